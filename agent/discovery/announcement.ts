@@ -31,9 +31,8 @@ const ADDRESS_TTL_S = 120;
 const POINTER_TTL_S = 4_500;
 const NODE_ID = /^[0-9a-f]{32}$/;
 
-export function encodeQuestion(): Buffer {
-  return encode({ type: "query", questions: [{ type: "PTR", name: SERVICE }] });
-}
+/** Asks all agents to announce themselves. */
+export const QUERY = encode({ type: "query", questions: [{ type: "PTR", name: SERVICE }] });
 
 /** `hostName` is an additional name for the address, such as `shop-2.local`. */
 export function encodeAnnouncement(announcement: Announcement, hostName: string | null = null): Buffer {
@@ -68,34 +67,26 @@ export function encodeAnnouncement(announcement: Announcement, hostName: string 
   });
 }
 
-/** Returns null for other services, malformed packets, and agents with another protocol version. */
-export function decodeMessage(bytes: Buffer): Message | null {
+/**
+ * Returns null for other services, malformed packets, and agents with another protocol version. A query for the address of `hostName`,
+ * which must be lower case, also counts as a question.
+ */
+export function decodeMessage(bytes: Buffer, hostName: string | null = null): Message | null {
+  const hasMark = bytes.includes(MARK);
   // Most mDNS traffic is for other services, so skip decoding it.
-  if (!bytes.includes(MARK)) return null;
-  const packet = decodePacket(bytes);
-  if (packet === null) return null;
-  if (packet.type === "response")
-    return parseAnswer([...(packet.answers ?? []), ...(packet.additionals ?? [])]);
-  const isOurs = (packet.questions ?? []).some(
-    ({ type, name }) => name.toLowerCase() === SERVICE && ["PTR", "ANY"].includes(type),
-  );
-  return isOurs ? { kind: "question" } : null;
-}
-
-/** True if the packet asks for the address of `hostName`, which must be lower case. */
-export function asksFor(bytes: Buffer, hostName: string): boolean {
-  const packet = decodePacket(bytes);
-  const questions = (packet?.type === "query" && packet.questions) || [];
-  return questions.some(({ type, name }) => name.toLowerCase() === hostName && ["A", "ANY"].includes(type));
-}
-
-/** Returns null for a malformed packet. The input is untrusted, and the decoder throws many kinds of errors. */
-function decodePacket(bytes: Buffer): Packet | null {
+  if (!hasMark && hostName === null) return null;
+  let packet: Packet;
   try {
-    return decode(bytes);
+    packet = decode(bytes);
   } catch {
+    // The input is untrusted, and the decoder throws many kinds of errors.
     return null;
   }
+  const { type, questions = [], answers = [], additionals = [] } = packet;
+  if (type === "response") return hasMark ? parseAnswer([...answers, ...additionals]) : null;
+  const asksFor = (wanted: string | null, kind: string): boolean =>
+    questions.some(({ type, name }) => name.toLowerCase() === wanted && [kind, "ANY"].includes(type));
+  return (hasMark && asksFor(SERVICE, "PTR")) || asksFor(hostName, "A") ? { kind: "question" } : null;
 }
 
 function parseAnswer(records: readonly Answer[]): Message | null {
@@ -105,16 +96,16 @@ function parseAnswer(records: readonly Answer[]): Message | null {
   const host = records.find((record) => record.type === "A" || record.type === "AAAA");
   if (pointer?.type !== "PTR" || service?.type !== "SRV" || text?.type !== "TXT") return null;
   if (host?.type !== "A" && host?.type !== "AAAA") return null;
-  const words = new Map([text.data].flat().map((word) => splitWord(String(word))));
-  const [nodeId, cluster] = [words.get("node"), words.get("cluster")];
-  if (words.get("protocol") !== PROTOCOL || cluster === undefined) return null;
+  const attributes = new Map([text.data].flat().map((attribute) => splitAttribute(String(attribute))));
+  const [nodeId, cluster] = [attributes.get("node"), attributes.get("cluster")];
+  if (attributes.get("protocol") !== PROTOCOL || cluster === undefined) return null;
   if (nodeId === undefined || !NODE_ID.test(nodeId) || service.data.port === 0) return null;
-  const scheme = words.get("scheme") === "mqtts" ? "mqtts" : "mqtt";
+  const scheme = attributes.get("scheme") === "mqtts" ? "mqtts" : "mqtt";
   const { port } = service.data;
   return { kind: "answer", nodeId, cluster, scheme, address: host.data, port, isGoodbye: pointer.ttl === 0 };
 }
 
-function splitWord(word: string): readonly [string, string] {
-  const [key = "", ...value] = word.split("=");
+function splitAttribute(attribute: string): readonly [string, string] {
+  const [key = "", ...value] = attribute.split("=");
   return [key, value.join("=")];
 }

@@ -1,10 +1,7 @@
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import type { Directory } from "../platform/files/directory.ts";
-import type { Logger } from "../platform/logger.ts";
-import type { Random } from "../platform/random.ts";
 import { KnownBrokers } from "./known-brokers.ts";
 import type { Mdns, MdnsOptions } from "./mdns.ts";
 
@@ -28,17 +25,13 @@ interface DiscoveryBus {
   setFoundSeeds(urls: readonly string[]): void;
 }
 
-interface DiscoveryOptions {
+interface DiscoveryOptions extends Context {
   readonly mode: "mdns" | "off";
   readonly nodeId: string;
   readonly cluster: string;
   readonly bus: DiscoveryBus;
   /** The directory that contains `peers.json`. */
   readonly directory: Directory;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
 }
 
 /**
@@ -46,10 +39,9 @@ interface DiscoveryOptions {
  * cluster members are retried forever. Those of other nodes are tried only while this node has no peers.
  */
 export class Discovery {
-  readonly #bus: DiscoveryBus;
-  readonly #clock: Clock;
+  readonly #options: DiscoveryOptions;
   readonly #known: KnownBrokers;
-  readonly #mdns: Mdns | null;
+  #mdns: Mdns | null = null;
   /** The node IDs of this node's cluster. */
   #members: ReadonlySet<string> = new Set();
   /** True if no peer is up. */
@@ -60,28 +52,22 @@ export class Discovery {
     const known = await KnownBrokers.open(options);
     options.scope.defer(() => known.written());
     const listen = await listenAddress(options);
-    let createMdns = (_onChange: () => void): Mdns | null => null;
+    const discovery = new Discovery(options, known);
     if (listen !== null) {
       // Load the mDNS code only if discovery is enabled.
       const { Mdns } = await import("./mdns.ts");
-      createMdns = (onChange) => new Mdns({ ...options, ...listen, interfaces: networkInterfaces, onChange });
+      const onChange = () => discovery.#offer();
+      discovery.#mdns = new Mdns({ ...options, ...listen, interfaces: networkInterfaces, onChange });
+      await discovery.#mdns.start();
     }
-    const discovery = new Discovery(options, known, createMdns);
-    await discovery.#mdns?.start();
     options.scope.every(TICK_MS, () => discovery.#tick(), "now");
     return discovery;
   }
 
-  private constructor(
-    options: DiscoveryOptions,
-    known: KnownBrokers,
-    createMdns: (onChange: () => void) => Mdns | null,
-  ) {
-    this.#bus = options.bus;
-    this.#clock = options.clock;
-    this.#searchedMs = this.#clock.nowMs();
+  private constructor(options: DiscoveryOptions, known: KnownBrokers) {
+    this.#options = options;
     this.#known = known;
-    this.#mdns = createMdns(() => this.#offer());
+    this.#searchedMs = options.clock.nowMs();
   }
 
   /** True if discovery could find other nodes, so it is worth waiting for them. */
@@ -102,29 +88,30 @@ export class Discovery {
   }
 
   #tick(): void {
-    const up = [...this.#bus.peers()].filter(([, peer]) => peer.up);
+    const up = [...this.#options.bus.peers()].filter(([, peer]) => peer.up);
     const wasAlone = this.#isAlone;
     this.#isAlone = up.length === 0;
-    if (this.#isAlone && (!wasAlone || this.#clock.nowMs() - this.#searchedMs >= SEARCH_MS)) this.#search();
+    if (this.#isAlone && (!wasAlone || this.#options.clock.nowMs() - this.#searchedMs >= SEARCH_MS))
+      this.#search();
     const brokers = up.map(([nodeId, { presence }]) => [nodeId, presence?.broker ?? ""] as const);
     this.#known.note(new Map(brokers.filter(([, url]) => url !== "")));
     this.#offer();
   }
 
   #search(): void {
-    this.#searchedMs = this.#clock.nowMs();
-    this.#mdns?.askAnew();
+    this.#searchedMs = this.#options.clock.nowMs();
+    this.#mdns?.restartQueries();
   }
 
   /** Offers the bus the brokers of nodes that are not up: mDNS results first, then last known addresses. */
   #offer(): void {
-    const peers = this.#bus.peers();
+    const peers = this.#options.bus.peers();
     const isMissing = (nodeId: string): boolean => peers.get(nodeId)?.up !== true;
     const finds = (this.#mdns?.finds ?? []).filter(({ nodeId }) => isMissing(nodeId));
     const known = [...this.#known.all].filter(
       ([nodeId]) => isMissing(nodeId) && (this.#isAlone || this.#members.has(nodeId)),
     );
-    this.#bus.setFoundSeeds([...finds.map(({ url }) => url), ...known.map(([, url]) => url)]);
+    this.#options.bus.setFoundSeeds([...finds.map(({ url }) => url), ...known.map(([, url]) => url)]);
   }
 }
 

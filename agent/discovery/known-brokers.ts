@@ -1,7 +1,6 @@
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
-import type { Logger } from "../platform/logger.ts";
 
 const FILE = "peers.json";
 /** The minimum time between writes, so that flapping nodes do not wear out an SD card. */
@@ -11,14 +10,17 @@ const NODE_ID = /^[0-9a-f]{32}$/;
 /** Rejects wildcard hosts, which are valid for listening but not for connecting. */
 const BROKER_URL = /^mqtts?:\/\/(?!0\.0\.0\.0|\[::\])[^\s/?#@]{1,255}$/;
 
+interface KnownBrokersOptions extends Pick<Context, "clock" | "logger"> {
+  /** The directory that contains `peers.json`. */
+  readonly directory: Directory;
+}
+
 /**
  * The last known broker URLs of the other nodes, saved in `peers.json` for the next start: `{"NODE": "mqtts://HOST:PORT"}`. The file is
  * only a hint, and may be missing or wrong.
  */
 export class KnownBrokers {
-  readonly #directory: Directory;
-  readonly #clock: Clock;
-  readonly #logger: Logger;
+  readonly #options: KnownBrokersOptions;
   /** The URLs by node ID, most recently seen first. */
   #brokers: ReadonlyMap<string, string>;
   #written: string;
@@ -28,25 +30,16 @@ export class KnownBrokers {
   #isWriting = false;
   #hasFailed = false;
 
-  private constructor(
-    options: { readonly directory: Directory; readonly clock: Clock; readonly logger: Logger },
-    brokers: ReadonlyMap<string, string>,
-  ) {
-    this.#directory = options.directory;
-    this.#clock = options.clock;
-    this.#logger = options.logger;
+  private constructor(options: KnownBrokersOptions, brokers: ReadonlyMap<string, string>) {
+    this.#options = options;
     this.#brokers = brokers;
     this.#written = format(brokers);
     this.#seen = this.#written;
   }
 
   /** Loads the saved URLs. A corrupt file is treated as empty. */
-  static async open(options: {
-    readonly directory: Directory;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  }): Promise<KnownBrokers> {
-    return new KnownBrokers(options, await read(options.directory, options.logger));
+  static async open(options: KnownBrokersOptions): Promise<KnownBrokers> {
+    return new KnownBrokers(options, await read(options));
   }
 
   /** The URLs by node ID, most recently seen first. */
@@ -65,12 +58,12 @@ export class KnownBrokers {
    */
   note(up: ReadonlyMap<string, string>): void {
     const gone = [...this.#brokers].filter(([nodeId]) => !up.has(nodeId));
-    const here = [...up].filter(isSound).slice(0, BROKERS_MAX - Math.min(gone.length, BROKERS_MAX / 2));
+    const here = [...up].filter(isValid).slice(0, BROKERS_MAX - Math.min(gone.length, BROKERS_MAX / 2));
     this.#brokers = new Map([...here, ...gone].slice(0, BROKERS_MAX));
     const text = format(this.#brokers);
     const isSettled = text === this.#seen;
     this.#seen = text;
-    const isDue = this.#clock.nowMs() >= this.#triedMs + WRITE_INTERVAL_MS && !this.#isWriting;
+    const isDue = this.#options.clock.nowMs() >= this.#triedMs + WRITE_INTERVAL_MS && !this.#isWriting;
     if (isSettled && isDue && text !== this.#written) this.#writing = this.#write(text);
   }
 
@@ -80,21 +73,21 @@ export class KnownBrokers {
   }
 
   async #write(text: string): Promise<void> {
-    this.#triedMs = this.#clock.nowMs();
+    this.#triedMs = this.#options.clock.nowMs();
     this.#isWriting = true;
     try {
-      await replaceWholeFile(this.#directory, FILE, Buffer.from(text));
+      await replaceWholeFile(this.#options.directory, FILE, Buffer.from(text));
       this.#written = text;
       this.#hasFailed = false;
     } catch (error) {
-      if (!this.#hasFailed) this.#logger.log("warn", `Failed to write ${FILE}.`, { reason: error });
+      if (!this.#hasFailed) this.#options.logger.log("warn", `Failed to write ${FILE}.`, { reason: error });
       this.#hasFailed = true;
     }
     this.#isWriting = false;
   }
 }
 
-async function read(directory: Directory, logger: Logger): Promise<ReadonlyMap<string, string>> {
+async function read({ directory, logger }: KnownBrokersOptions): Promise<ReadonlyMap<string, string>> {
   try {
     const bytes = await readWholeFile(directory, FILE);
     return bytes === null ? new Map() : parse(JSON.parse(bytes.toString("utf8")));
@@ -106,12 +99,12 @@ async function read(directory: Directory, logger: Logger): Promise<ReadonlyMap<s
 
 function parse(value: unknown): ReadonlyMap<string, string> {
   const brokers: readonly (readonly [string, unknown])[] = Object.entries(value ?? {});
-  if (typeof value !== "object" || !brokers.every(isSound))
+  if (typeof value !== "object" || !brokers.every(isValid))
     throw new SyntaxError("The file is not a valid list of brokers.");
   return new Map(brokers.slice(0, BROKERS_MAX));
 }
 
-function isSound(broker: readonly [nodeId: string, url: unknown]): broker is readonly [string, string] {
+function isValid(broker: readonly [nodeId: string, url: unknown]): broker is readonly [string, string] {
   const [nodeId, url] = broker;
   return NODE_ID.test(nodeId) && typeof url === "string" && BROKER_URL.test(url);
 }

@@ -1,15 +1,9 @@
 import type { networkInterfaces } from "node:os";
-import type { Scope, Timeout } from "../platform/async/scope.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Timeout } from "../platform/async/scope.ts";
 import { type Clock, pauseAtMost } from "../platform/clock.ts";
-import type { Logger } from "../platform/logger.ts";
-import type { Random } from "../platform/random.ts";
-import {
-  type Announcement,
-  asksFor,
-  decodeMessage,
-  encodeAnnouncement,
-  encodeQuestion,
-} from "./announcement.ts";
+import { dropOldest } from "../platform/lru-cache.ts";
+import { type Announcement, decodeMessage, encodeAnnouncement, QUERY } from "./announcement.ts";
 import { LinkSockets } from "./link-sockets.ts";
 import { type ServedNetwork, servedNetworks } from "./served-networks.ts";
 
@@ -25,7 +19,7 @@ const QUESTION_INTERVAL_MS_MIN = 1_000;
 const QUESTION_INTERVAL_MS_MAX = 3_600_000;
 const GOODBYE_MS_MAX = 500;
 
-export interface MdnsOptions {
+export interface MdnsOptions extends Context {
   readonly nodeId: string;
   readonly cluster: string;
   readonly scheme: Announcement["scheme"];
@@ -35,10 +29,6 @@ export interface MdnsOptions {
   readonly interfaces: typeof networkInterfaces;
   /** Called when `finds` has changed. */
   readonly onChange: () => void;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
 }
 
 /**
@@ -54,9 +44,9 @@ export class Mdns {
   #questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
   #answeredMs = Number.NEGATIVE_INFINITY;
   /** A new announcement is sent twice, because one may be lost (RFC 6762 8.3). */
-  #isNews = false;
+  #mustRepeat = false;
   #hostName: string | null = null;
-  #isBlind = false;
+  #hasWarned = false;
 
   constructor(options: MdnsOptions) {
     this.#options = options;
@@ -79,7 +69,7 @@ export class Mdns {
   }
 
   /** Restarts the queries at the shortest interval. */
-  askAnew(): void {
+  restartQueries(): void {
     this.#questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
     this.#nextQuestion.set(this.#jitterMs(), () => this.#ask());
   }
@@ -87,16 +77,16 @@ export class Mdns {
   /** Also answers for `NAME.local` from now on. The name must be lower case, and unique in the cluster. */
   announceName(name: string): void {
     this.#hostName = `${name}.local`;
-    this.#isNews = true;
+    this.#mustRepeat = true;
     this.#answerSoon();
   }
 
   async #followLinks(): Promise<void> {
     const hasNewLinks = await this.#sockets.use(this.#links());
     if (!hasNewLinks) return;
-    this.#isNews = true;
+    this.#mustRepeat = true;
     this.#answerSoon();
-    this.askAnew();
+    this.restartQueries();
   }
 
   async #sayGoodbye(): Promise<void> {
@@ -112,15 +102,15 @@ export class Mdns {
       return servedNetworks(host, interfaces());
     } catch (error) {
       // A service without AF_NETLINK cannot list interfaces. That does not change while it runs, so warn only once.
-      if (!this.#isBlind)
+      if (!this.#hasWarned)
         logger.log("warn", "Failed to list this machine's network addresses.", { reason: error });
-      this.#isBlind = true;
+      this.#hasWarned = true;
       return [];
     }
   }
 
   #ask(): void {
-    void this.#sockets.send(encodeQuestion);
+    void this.#sockets.send(() => QUERY);
     this.#nextQuestion.set(this.#questionIntervalMs, () => this.#ask());
     this.#questionIntervalMs = Math.min(2 * this.#questionIntervalMs, QUESTION_INTERVAL_MS_MAX);
   }
@@ -128,9 +118,8 @@ export class Mdns {
   #receive(bytes: Buffer, link: ServedNetwork): void {
     const { nodeId, cluster, scope, onChange } = this.#options;
     if (scope.isClosed) return;
-    const message = decodeMessage(bytes);
-    if (message?.kind === "question" || (this.#hostName !== null && asksFor(bytes, this.#hostName)))
-      this.#answerSoon();
+    const message = decodeMessage(bytes, this.#hostName);
+    if (message?.kind === "question") this.#answerSoon();
     if (message?.kind !== "answer" || message.cluster !== cluster || message.nodeId === nodeId) return;
     if (this.#finds.hear(message, link)) onChange();
   }
@@ -143,8 +132,8 @@ export class Mdns {
     this.#nextAnswer.set(Math.max(restMs, this.#jitterMs()), () => {
       this.#answeredMs = clock.nowMs();
       void this.#announce(false);
-      if (this.#isNews) this.#answerSoon();
-      this.#isNews = false;
+      if (this.#mustRepeat) this.#answerSoon();
+      this.#mustRepeat = false;
     });
   }
 
@@ -195,8 +184,7 @@ export class Finds {
     if (isGoodbye) return known !== undefined;
     const url = `${scheme}://${address.includes(":") ? `[${address}]` : address}:${port}`;
     this.#finds.set(key, { nodeId, url, heardMs: this.#clock.nowMs() });
-    const [oldest] = this.#finds.keys();
-    if (this.#finds.size > FINDS_MAX && oldest !== undefined) this.#finds.delete(oldest);
+    dropOldest(this.#finds, FINDS_MAX);
     return known?.url !== url;
   }
 }

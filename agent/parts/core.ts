@@ -53,7 +53,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const hasToken = token !== null;
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
-  // If the node's cluster has other members, the node asks them first: see `KeyFetcher`.
+  // If the node's cluster has other members, the node asks them first: see `fetchMissedKeys`.
   if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({

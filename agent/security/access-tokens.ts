@@ -46,7 +46,7 @@ export class AccessTokens {
 
   constructor(options: AccessTokensOptions) {
     this.#options = options;
-    this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: accessOf });
+    this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: readAccess });
   }
 
   /** Returns the token's role, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
@@ -72,7 +72,7 @@ export class AccessTokens {
   async list(): Promise<readonly RecordedAccess[]> {
     const where = { kind: KIND, namespace: NAMESPACE, limit: LISTED_MAX };
     const found = await this.#options.objects.list({ ...where, level: "weak", timeoutMs: TIMEOUT_MS });
-    return found.objects.map(accessOf);
+    return found.objects.map(readAccess);
   }
 
   /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
@@ -92,7 +92,7 @@ export class AccessTokens {
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
     );
-    await this.#write({ kind: "put", key: keyOf(name), body, revision: 0 }, taken);
+    await this.#write({ kind: "put", key: objectKey(name), body, revision: 0 }, taken);
     return token;
   }
 
@@ -102,7 +102,7 @@ export class AccessTokens {
       "unknown-token",
       `There is no access token named ${JSON.stringify(name)}.`,
     );
-    await this.#write({ kind: "delete", key: keyOf(name), revision: "any" }, unknown);
+    await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
   }
 
   async #write(write: ObjectWrite, conflict: TrivetError): Promise<void> {
@@ -114,12 +114,12 @@ export class AccessTokens {
   }
 }
 
-function keyOf(name: string): Parameters<ObjectsService["get"]>[0] {
+function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
   return { kind: KIND, namespace: NAMESPACE, name };
 }
 
 /** A record that cannot be read matches no token. It is still listed, so that it can be revoked. */
-function accessOf({ name, body }: StoredObject): RecordedAccess {
+function readAccess({ name, body }: StoredObject): RecordedAccess {
   return { name, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
 }
 

@@ -6,7 +6,14 @@ import {
   type X509Certificate,
 } from "node:crypto";
 import { derive, nodeIdOfKey, publicKeyOf } from "../platform/identity-key.ts";
-import { type CertificateName, keyIdOf, signCertificate, toPem } from "./sign-certificate.ts";
+import {
+  type CertificateContent,
+  type CertificateName,
+  keyIdOf,
+  signCertificate,
+  toPem,
+  type Validity,
+} from "./sign-certificate.ts";
 
 /** The order of the P-256 group (SP 800-186, 3.2.1.3). */
 const ORDER = 0xffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551n;
@@ -39,8 +46,7 @@ export class Authority {
     this.#publicKey = createPublicKey(this.#privateKey);
     const mark = keyIdOf(this.#publicKey).toString("hex", 0, 4);
     this.#name = { organization: cluster, commonName: `Trivet ${purpose} ${mark}` };
-    this.certificate = this.#sign({
-      subject: this.#name,
+    this.certificate = this.#sign(this.#name.commonName, {
       publicKey: this.#publicKey,
       use: "authority",
       ...ALWAYS,
@@ -48,32 +54,19 @@ export class Authority {
   }
 
   /** Issues a PEM certificate for the node with this private key. */
-  issue(privateKey: KeyObject, valid: { readonly fromMs: number; readonly untilMs: number }): string {
-    const subject = {
-      organization: this.#name.organization,
-      commonName: nodeIdOfKey(publicKeyOf(privateKey)),
-    };
-    return this.#sign({ subject, publicKey: createPublicKey(privateKey), use: "node", ...valid });
+  issue(privateKey: KeyObject, valid: Validity): string {
+    const name = nodeIdOfKey(publicKeyOf(privateKey));
+    return this.#sign(name, { publicKey: createPublicKey(privateKey), use: "node", ...valid });
   }
 
   /** Issues a PEM server certificate for `names`, which must hold at least one host name or IP address. */
-  issueFor(
-    publicKey: KeyObject,
-    names: readonly string[],
-    valid: { readonly fromMs: number; readonly untilMs: number },
-  ): string {
-    const subject = { organization: this.#name.organization, commonName: names[0] ?? "" };
-    return this.#sign({ subject, publicKey, names, use: "node", ...valid });
+  issueFor(publicKey: KeyObject, names: readonly string[], valid: Validity): string {
+    return this.#sign(names[0] ?? "", { publicKey, names, use: "node", ...valid });
   }
 
   /** Issues a PEM certificate for a client of the etcd API. */
-  issueToClient(
-    publicKey: KeyObject,
-    name: string,
-    valid: { readonly fromMs: number; readonly untilMs: number },
-  ): string {
-    const subject = { organization: this.#name.organization, commonName: name };
-    return this.#sign({ subject, publicKey, use: "client", ...valid });
+  issueToClient(publicKey: KeyObject, name: string, valid: Validity): string {
+    return this.#sign(name, { publicKey, use: "client", ...valid });
   }
 
   hasSigned(certificate: X509Certificate): boolean {
@@ -95,9 +88,10 @@ export class Authority {
     return certificate.subject.split("\n").includes(`CN=${nodeId}`) ? nodeId : null;
   }
 
-  #sign(content: Parameters<typeof signCertificate>[0]): string {
+  #sign(commonName: string, content: Omit<CertificateContent, "subject">): string {
+    const subject = { ...this.#name, commonName };
     const signer = { name: this.#name, privateKey: this.#privateKey, publicKey: this.#publicKey };
-    return toPem(signCertificate(content, signer));
+    return toPem(signCertificate({ ...content, subject }, signer));
   }
 }
 

@@ -6,6 +6,7 @@ import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { Authority } from "./authority.ts";
+import type { Validity } from "./sign-certificate.ts";
 
 /** Certificates are backdated by this much, in case a verifier's clock is behind. */
 const BACKDATED_MS = 24 * 3_600_000;
@@ -105,7 +106,7 @@ export class NodeCertificate {
     return signer;
   }
 
-  get #valid(): { readonly fromMs: number; readonly untilMs: number } {
+  get #valid(): Validity {
     return { fromMs: this.#issuedMs - BACKDATED_MS, untilMs: this.#issuedMs + this.#options.lifeMs };
   }
 

@@ -66,10 +66,10 @@ function tagged(number: number, content: Uint8Array, form: "explicit" | "implici
 }
 
 function element(tag: number, content: Uint8Array | readonly number[]): Buffer {
-  return Buffer.from([tag, ...lengthOf(content.length), ...content]);
+  return Buffer.from([tag, ...lengthOctets(content.length), ...content]);
 }
 
-function lengthOf(bytes: number): readonly number[] {
+function lengthOctets(bytes: number): readonly number[] {
   if (bytes < 0x80) return [bytes];
   return bytes < 0x100 ? [0x81, bytes] : [0x82, bytes >> 8, bytes & 0xff];
 }
@@ -93,12 +93,15 @@ export interface CertificateName {
   readonly commonName: string;
 }
 
-interface CertificateContent {
-  readonly subject: CertificateName;
-  readonly publicKey: KeyObject;
-  /** The validity period, in Unix milliseconds. */
+/** A validity period, in Unix milliseconds. */
+export interface Validity {
   readonly fromMs: number;
   readonly untilMs: number;
+}
+
+export interface CertificateContent extends Validity {
+  readonly subject: CertificateName;
+  readonly publicKey: KeyObject;
   /** `authority` may sign leaf certificates, and `chain` may also sign CAs. `node` is a TLS server and client, `client` only a client. */
   readonly use: "authority" | "chain" | "node" | "client";
   /** The subject alternative names: host names and IP addresses. */
@@ -142,10 +145,10 @@ export function signCertificate(content: CertificateContent, signer: Certificate
     tagged(0, VERSION_3, "explicit"),
     unsignedInteger(serial),
     ECDSA_WITH_SHA256,
-    encodeName(signer.name),
+    distinguishedName(signer.name),
     sequence(time(content.fromMs), time(content.untilMs)),
-    encodeName(content.subject),
-    encodeKey(content.publicKey),
+    distinguishedName(content.subject),
+    subjectPublicKeyInfo(content.publicKey),
     tagged(3, sequence(...extensionsOf(content, signer)), "explicit"),
   );
   const signature = sign("sha256", toBeSigned, signer.privateKey);
@@ -160,7 +163,7 @@ export function toPem(der: Buffer): string {
 
 /** Returns a key identifier, which distinguishes keys whose certificates have the same name (RFC 7093, 2, method 4). */
 export function keyIdOf(publicKey: KeyObject): Buffer {
-  return createHash("sha256").update(encodeKey(publicKey)).digest().subarray(0, KEY_ID_BYTES);
+  return createHash("sha256").update(subjectPublicKeyInfo(publicKey)).digest().subarray(0, KEY_ID_BYTES);
 }
 
 function extensionsOf(
@@ -204,14 +207,14 @@ function criticalExtension(id: Buffer, value: Buffer): Buffer {
   return sequence(id, TRUE, octetString(value));
 }
 
-function encodeName({ organization, commonName }: CertificateName): Buffer {
+function distinguishedName({ organization, commonName }: CertificateName): Buffer {
   return sequence(
     setOf(sequence(ORGANIZATION, utf8String(organization))),
     setOf(sequence(COMMON_NAME, utf8String(commonName))),
   );
 }
 
-function encodeKey(publicKey: KeyObject): Buffer {
+function subjectPublicKeyInfo(publicKey: KeyObject): Buffer {
   return publicKey.export({ type: "spki", format: "der" });
 }
 

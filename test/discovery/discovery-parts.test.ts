@@ -6,7 +6,7 @@ import {
   type Announcement,
   decodeMessage,
   encodeAnnouncement,
-  encodeQuestion,
+  QUERY,
 } from "../../agent/discovery/announcement.ts";
 import { Finds } from "../../agent/discovery/mdns.ts";
 import { type ServedNetwork, servedNetworks } from "../../agent/discovery/served-networks.ts";
@@ -23,7 +23,7 @@ const announced: Announcement = {
 };
 
 t.test("decodeMessage() decodes the agents' messages, and nothing else", async (t) => {
-  t.strictSame(decodeMessage(encodeQuestion()), { kind: "question" });
+  t.strictSame(decodeMessage(QUERY), { kind: "question" });
   for (const each of [
     announced,
     { ...announced, address: "::1" },

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { networkInterfaces } from "node:os";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import t from "tap";
-import { decodeMessage, encodeAnnouncement, encodeQuestion } from "../../agent/discovery/announcement.ts";
+import { decodeMessage, encodeAnnouncement, QUERY } from "../../agent/discovery/announcement.ts";
 import { Mdns, type MdnsOptions } from "../../agent/discovery/mdns.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -84,7 +84,7 @@ t.test("queries and responses do not flood the network", { skip }, async (t) => 
     });
     for (let round = 0; round < 20; round++) {
       const arrived = once(listener, "message");
-      say(listener, encodeQuestion());
+      say(listener, QUERY);
       await arrived;
       // A socket with more data is read first, so yield to give the others a turn.
       await nextTurn();

@@ -17,7 +17,7 @@ const [requester, member, other] = [identityOf("a"), identityOf("b"), identityOf
 const to = { cluster: CLUSTER, nodeId: member.nodeId };
 const RETRY_MS = 2_000;
 const SECRET = Buffer.alloc(32, 5);
-const GRANT = { ring: ringOf(SECRET), place: { clusterId: "1".repeat(32), revision: 9 } };
+const GRANT = { ring: ringOf(SECRET), version: { clusterId: "1".repeat(32), revision: 9 } };
 
 function changed(bytes: Uint8Array, bit: number): Buffer {
   const copy = Buffer.from(bytes);

@@ -3,7 +3,7 @@ import { t } from "tap";
 import type { KeyRing } from "../../agent/bus/encryption/keys.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
-import { KeyFollower } from "../../agent/security/keys/key-fetcher.ts";
+import { followKeyRecord } from "../../agent/security/keys/key-manager.ts";
 import {
   isKeyCompromised,
   KEY_RECORD,
@@ -315,7 +315,7 @@ t.test("KeyFollower accepts a record that existed before the node knew its clust
     uid: "",
     body: KEY_RECORD_BODY.encode(record.record),
   };
-  new KeyFollower({
+  followKeyRecord({
     objects: {
       // Like a founder's response, this one only arrives once there is a cluster.
       get: async () => {

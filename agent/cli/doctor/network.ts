@@ -4,7 +4,7 @@ import { connect } from "node:net";
 import { networkInterfaces } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Settings } from "../../config/settings.ts";
-import { decodeMessage, encodeQuestion } from "../../discovery/announcement.ts";
+import { decodeMessage, QUERY } from "../../discovery/announcement.ts";
 import { LinkSockets } from "../../discovery/link-sockets.ts";
 import { servedNetworks } from "../../discovery/served-networks.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
@@ -69,7 +69,7 @@ export async function checkMulticast(
   });
   if (!(await sockets.use(links))) return [skipped(`Cannot open a multicast socket for ${mqtt.host}.`)];
   for (let nth = 0; nth < QUESTIONS; nth += 1) {
-    await sockets.send(encodeQuestion);
+    await sockets.send(() => QUERY);
     await delay(QUESTION_INTERVAL_MS);
     if (heard.size > 0 && expected.every((host) => heard.has(host))) break;
   }

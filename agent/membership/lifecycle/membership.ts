@@ -300,7 +300,7 @@ export class Membership {
   #tick(): void {
     const { bus, data, scope, clock, logger } = this.#options;
     const { raft } = this.#announce();
-    this.keys?.look(raft.leader !== null);
+    this.keys?.tick(raft.leader !== null);
     this.#otherClusters.tick(bus.peers(), data.clusterId, clock.nowMs());
     this.#noteMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.

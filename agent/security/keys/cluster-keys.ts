@@ -1,4 +1,5 @@
 import { createHash, type KeyObject } from "node:crypto";
+import type { Bus } from "../../bus/bus.ts";
 import { type ClusterKey, type KeyRing, keyIdOf, ringOf } from "../../bus/encryption/keys.ts";
 import { convert, lenientObject, list, literal, nullable, object, text, uint } from "../../platform/codec.ts";
 import { checksummedJson, keepTwice, readKept } from "../../platform/files/atomic-file.ts";
@@ -26,6 +27,13 @@ export interface RecordVersion {
   readonly revision: number;
 }
 
+/** The keys that another node has sent on request. */
+export interface Grant {
+  readonly ring: KeyRing;
+  /** The version of the key record that the keys come from. */
+  readonly version: RecordVersion;
+}
+
 /** The cluster keys as a node stores them, so that it uses the right one after a restart. */
 export interface StoredKeys {
   readonly ring: KeyRing;
@@ -45,7 +53,7 @@ const hex = convert<Uint8Array, string>(
   (bytes) => Buffer.from(bytes).toString("hex"),
   (digits) => Buffer.from(digits, "hex"),
 );
-const place = nullable(object<RecordVersion>({ clusterId: text, revision: uint }));
+const version = nullable(object<RecordVersion>({ clusterId: text, revision: uint }));
 
 const STORED_KEYS = checksummedJson(
   1,
@@ -57,25 +65,25 @@ const STORED_KEYS = checksummedJson(
     }),
     origin: literal(ORIGINS),
     fileDigest: nullable(text),
-    record: place,
-    granted: place,
+    record: version,
+    granted: version,
     trusted: list(text),
   }),
 );
 
 /** Combines the stored keys with the key file at startup. Null if there is no key at all. */
-export function keysAtStart(kept: StoredKeys | null, fileKey: Uint8Array | null): StoredKeys | null {
-  if (fileKey === null) return kept;
+function keysAtStart(stored: StoredKeys | null, fileKey: Uint8Array | null): StoredKeys | null {
+  if (fileKey === null) return stored;
   const fileDigest = createHash("sha256").update(fileKey).digest("hex");
-  if (kept === null)
+  if (stored === null)
     return { ring: ringOf(fileKey), origin: "file", fileDigest, record: null, granted: null, trusted: [] };
-  if (kept.fileDigest === fileDigest) return kept;
+  if (stored.fileDigest === fileDigest) return stored;
   // A file that was merely updated to the cluster's current key is not an override.
   const id = keyIdOf(fileKey);
-  if (kept.ring.keys.some(({ secret }) => keyIdOf(secret).equals(id))) return { ...kept, fileDigest };
-  const number = 1 + Math.max(...kept.ring.keys.map((key) => key.number));
+  if (stored.ring.keys.some(({ secret }) => keyIdOf(secret).equals(id))) return { ...stored, fileDigest };
+  const number = 1 + Math.max(...stored.ring.keys.map((key) => key.number));
   const ring = { keys: [{ number, secret: fileKey }], inUse: number, revoked: [] };
-  return { ...kept, ring, origin: "operator", fileDigest, granted: null };
+  return { ...stored, ring, origin: "operator", fileDigest, granted: null };
 }
 
 /** Returns null if no keys are stored. Rejects with `keys-unreadable` if both the file and its backup are corrupt. */
@@ -84,14 +92,14 @@ export function readStoredKeys(directory: Directory): Promise<StoredKeys | null>
 }
 
 /** The keys are durable when the promise resolves. */
-export async function writeStoredKeys(directory: Directory, kept: StoredKeys): Promise<void> {
-  await keepTwice(directory, KEYS_FILE, STORED_KEYS.encode(kept));
+async function writeStoredKeys(directory: Directory, stored: StoredKeys): Promise<void> {
+  await keepTwice(directory, KEYS_FILE, STORED_KEYS.encode(stored));
 }
 
 /** Throws `keys-unreadable`. `path` is used only in the error message. */
 export function parseStoredKeys(bytes: Uint8Array, path: string): StoredKeys {
-  const kept = STORED_KEYS.tryDecode(bytes);
-  if (kept !== null) return kept;
+  const stored = STORED_KEYS.tryDecode(bytes);
+  if (stored !== null) return stored;
   throw new TrivetError(
     "keys-unreadable",
     `${path} and its backup are corrupt or from another version. Run \`trivet key show\` on another node, and start this node with that key (--key FILE).`,
@@ -109,6 +117,12 @@ export interface KeyReport {
 /** The default for a node that reports no keys is 0 in both fields. */
 export const KEY_REPORT = lenientObject<KeyReport>({ newest: uint, inUse: uint }, { newest: 0, inUse: 0 });
 
+/** Returns null for this node and for unreachable nodes. */
+export function peerKeyReport(bus: Pick<Bus, "peers">, nodeId: string): KeyReport | null {
+  const peer = bus.peers().get(nodeId);
+  return peer?.up === true ? KEY_REPORT.read(peer.presence?.extra?.["keys"]) : null;
+}
+
 /**
  * This node's cluster keys, which are stored on disk. If the disk is full, the node uses new keys without storing them. After a restart it
  * then needs a few seconds to fetch them from other nodes.
@@ -117,7 +131,7 @@ export class ClusterKeys {
   readonly identity: KeyObject;
   readonly nodeId: string;
   readonly #directory: Directory;
-  #kept: StoredKeys;
+  #stored: StoredKeys;
   #isWritten = true;
 
   /**
@@ -136,51 +150,51 @@ export class ClusterKeys {
       if (isTrivetError(error, "keys-unreadable") && (fileKey !== null || hasToken)) return null;
       throw error;
     });
-    const kept = keysAtStart(found, fileKey);
-    if (kept === null) return null;
-    await writeStoredKeys(directory, kept);
-    return new ClusterKeys(directory, identity, kept);
+    const stored = keysAtStart(found, fileKey);
+    if (stored === null) return null;
+    await writeStoredKeys(directory, stored);
+    return new ClusterKeys(directory, identity, stored);
   }
 
   /** Stores the keys that a cluster has granted to this joining node. They replace the keys in `before`. */
   static async begin(
     directory: Directory,
     identity: KeyObject,
-    grant: { readonly ring: KeyRing; readonly place: RecordVersion },
+    grant: Grant,
     trusted: readonly string[],
     before: ClusterKeys | null,
   ): Promise<ClusterKeys> {
-    const { ring, place: granted } = grant;
+    const { ring, version: granted } = grant;
     // Keep the digest, so that the old key file is not mistaken for a new key from the operator.
-    const fileDigest = before === null ? null : before.#kept.fileDigest;
-    const kept = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
-    await writeStoredKeys(directory, kept);
-    return new ClusterKeys(directory, identity, kept);
+    const fileDigest = before === null ? null : before.#stored.fileDigest;
+    const stored = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
+    await writeStoredKeys(directory, stored);
+    return new ClusterKeys(directory, identity, stored);
   }
 
-  private constructor(directory: Directory, identity: KeyObject, kept: StoredKeys) {
+  private constructor(directory: Directory, identity: KeyObject, stored: StoredKeys) {
     this.#directory = directory;
     this.identity = identity;
     this.nodeId = nodeIdOfKey(publicKeyOf(identity));
-    this.#kept = kept;
+    this.#stored = stored;
   }
 
   get ring(): KeyRing {
-    return this.#kept.ring;
+    return this.#stored.ring;
   }
 
   get origin(): StoredKeys["origin"] {
-    return this.#kept.origin;
+    return this.#stored.origin;
   }
 
   /** See `StoredKeys`. */
   get record(): RecordVersion | null {
-    return this.#kept.record;
+    return this.#stored.record;
   }
 
   /** The id of the cluster that admitted this node by join token. Null once the node has read that cluster's key record. */
   get host(): string | null {
-    return this.#kept.record === null ? (this.#kept.granted?.clusterId ?? null) : null;
+    return this.#stored.record === null ? (this.#stored.granted?.clusterId ?? null) : null;
   }
 
   /** False while the keys on disk are out of date. */
@@ -189,7 +203,7 @@ export class ClusterKeys {
   }
 
   get trusted(): readonly string[] {
-    return this.#kept.trusted;
+    return this.#stored.trusted;
   }
 
   get report(): KeyReport {
@@ -201,36 +215,44 @@ export class ClusterKeys {
    * Adopts the keys in the cluster's record, and returns true if the key ring changed. The record is ignored if it is stale, if a key from
    * the operator overrides it, or if this node cannot unwrap the key in use.
    */
-  async follow(record: KeyRecord, place: RecordVersion): Promise<boolean> {
-    const { record: known, granted, origin, ring: before, trusted: trustedBefore } = this.#kept;
-    if (isBefore(place, known) || isBefore(place, granted)) return false;
-    const isKnown = record.keys.some((each) => isSame(each, before));
+  async follow(record: KeyRecord, version: RecordVersion): Promise<boolean> {
+    const { record: known, granted, origin, ring: before, trusted: trustedBefore } = this.#stored;
+    if (isBefore(version, known) || isBefore(version, granted)) return false;
+    const isKnown = record.keys.some((each) => isInUse(each, before));
     if (origin === "operator" && !isKnown) return false;
-    const ring = this.#ringOf(record);
+    const ring = this.#unwrapRing(record);
     if (ring === null) return false;
     const trusted = [...record.nodes.keys()];
-    const kept = { ...this.#kept, ring, trusted, origin: "record", record: place, granted: null } as const;
-    const isNews =
+    const stored = {
+      ...this.#stored,
+      ring,
+      trusted,
+      origin: "record",
+      record: version,
+      granted: null,
+    } as const;
+    const hasRingChanged = fingerprint(ring) !== fingerprint(before);
+    const mustWrite =
       origin !== "record" ||
       trusted.join() !== trustedBefore.join() ||
-      textOf(ring) !== textOf(before) ||
-      known?.clusterId !== place.clusterId;
+      hasRingChanged ||
+      known?.clusterId !== version.clusterId;
     // Skip the write if the change affects only other nodes. The record is read again after a restart.
-    if (isNews || !this.#isWritten) await this.#write(kept);
-    this.#kept = kept;
-    return textOf(ring) !== textOf(before);
+    if (mustWrite || !this.#isWritten) await this.#write(stored);
+    this.#stored = stored;
+    return hasRingChanged;
   }
 
   /** Adopts keys granted by a trusted node. They apply until this node reads the cluster's record. */
   async accept(ring: KeyRing, granted: RecordVersion): Promise<void> {
-    const kept = { ...this.#kept, ring, origin: "grant", granted } as const;
-    await this.#write(kept);
-    this.#kept = kept;
+    const stored = { ...this.#stored, ring, origin: "grant", granted } as const;
+    await this.#write(stored);
+    this.#stored = stored;
   }
 
-  async #write(kept: StoredKeys): Promise<void> {
+  async #write(stored: StoredKeys): Promise<void> {
     try {
-      await writeStoredKeys(this.#directory, kept);
+      await writeStoredKeys(this.#directory, stored);
       this.#isWritten = true;
     } catch (error) {
       if (systemErrorCode(error) === undefined) throw error;
@@ -239,22 +261,22 @@ export class ClusterKeys {
   }
 
   /** Returns null if this node cannot obtain the key in use. */
-  #ringOf({ clusterId, keys: recorded, inUse, revoked }: KeyRecord): KeyRing | null {
-    const keys = recorded.flatMap((each) => this.#keyOf(each, clusterId) ?? []);
+  #unwrapRing({ clusterId, keys: recorded, inUse, revoked }: KeyRecord): KeyRing | null {
+    const keys = recorded.flatMap((each) => this.#unwrap(each, clusterId) ?? []);
     return keys.some(({ number }) => number === inUse) ? { keys, inUse, revoked } : null;
   }
 
-  #keyOf({ number, id, wrapped }: RecordedKey, clusterId: string): ClusterKey | null {
-    const known = this.ring.keys.find(({ secret }) => idOf(secret) === id);
+  #unwrap({ number, id, wrapped }: RecordedKey, clusterId: string): ClusterKey | null {
+    const known = this.ring.keys.find(({ secret }) => hexKeyId(secret) === id);
     if (known !== undefined) return { number, secret: known.secret };
     const own = wrapped.get(this.nodeId);
     const key = own === undefined ? null : unwrapKey(own, { clusterId, number }, this.identity);
-    return key !== null && idOf(key.secret) === id ? key : null;
+    return key !== null && hexKeyId(key.secret) === id ? key : null;
   }
 }
 
 /** Computes `RecordedKey.id`. */
-export function idOf(secret: Uint8Array): string {
+export function hexKeyId(secret: Uint8Array): string {
   return keyIdOf(secret).toString("hex");
 }
 
@@ -262,10 +284,10 @@ function isBefore(one: RecordVersion, other: RecordVersion | null): boolean {
   return other?.clusterId === one.clusterId && one.revision < other.revision;
 }
 
-function isSame({ id }: RecordedKey, { keys, inUse }: KeyRing): boolean {
-  return keys.some(({ number, secret }) => number === inUse && idOf(secret) === id);
+function isInUse({ id }: RecordedKey, { keys, inUse }: KeyRing): boolean {
+  return keys.some(({ number, secret }) => number === inUse && hexKeyId(secret) === id);
 }
 
-function textOf({ keys, inUse, revoked }: KeyRing): string {
-  return JSON.stringify([keys.map(({ number, secret }) => [number, idOf(secret)]), inUse, revoked]);
+function fingerprint({ keys, inUse, revoked }: KeyRing): string {
+  return JSON.stringify([keys.map(({ number, secret }) => [number, hexKeyId(secret)]), inUse, revoked]);
 }

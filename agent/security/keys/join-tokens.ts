@@ -5,7 +5,7 @@ import { float, json, list, nullable, object, text, uint } from "../../platform/
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectFound, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import { KEY_RECORD, KEY_RECORD_BODY, withoutNode } from "./key-record.ts";
+import { putKeyRecord, readKeyRecord, withoutNode } from "./key-record.ts";
 
 /** A bearer token that admits a new node to the cluster. It is encoded as a single string. */
 export interface JoinToken {
@@ -46,17 +46,17 @@ export function formatJoinToken({ cluster, key, members, brokers }: JoinToken): 
 
 /** Returns undefined if the text is not a join token. */
 export function parseJoinToken(text: string): JoinToken | undefined {
-  const word = text.trim();
-  if (!word.startsWith(PREFIX)) return undefined;
-  const reader = new CborReader(Buffer.from(word.slice(PREFIX.length), "base64url"));
+  const trimmed = text.trim();
+  if (!trimmed.startsWith(PREFIX)) return undefined;
+  const reader = new CborReader(Buffer.from(trimmed.slice(PREFIX.length), "base64url"));
   const isOurs = reader.uint() === VERSION;
   const cluster = reader.text(TEXT_BYTES_MAX);
   const seed = reader.bytes();
-  const lengthOf = (count: number): number => Math.min(count, LIST_MAX);
-  const members = Array.from({ length: lengthOf(reader.array()) }, () =>
+  const bounded = (count: number): number => Math.min(count, LIST_MAX);
+  const members = Array.from({ length: bounded(reader.array()) }, () =>
     Buffer.from(reader.bytes()).toString("hex"),
   );
-  const brokers = Array.from({ length: lengthOf(reader.array()) }, () => reader.text(TEXT_BYTES_MAX));
+  const brokers = Array.from({ length: bounded(reader.array()) }, () => reader.text(TEXT_BYTES_MAX));
   if (!isOurs || !reader.done || seed.length !== SEED_BYTES) return undefined;
   const key = createPrivateKey({ key: Buffer.concat([PKCS8_HEAD, seed]), type: "pkcs8", format: "der" });
   return { cluster, key, members, brokers };
@@ -110,14 +110,14 @@ export class JoinTokens {
   async add(key: KeyObject, { uses, ttlMs }: Pick<RecordedToken, "uses" | "ttlMs">): Promise<string> {
     if ((await this.list()).length >= TOKENS_MAX) throw tooManyTokens();
     const id = nodeIdOfKey(publicKeyOf(key));
-    await this.#write([putOf({ id, uses, usedBy: [], ttlMs, expiresMs: null, revision: 0 })]);
+    await this.#write([putToken({ id, uses, usedBy: [], ttlMs, expiresMs: null, revision: 0 })]);
     return id;
   }
 
   /** Rejects as `ObjectsService` does. */
   async list(level: "applied" | "weak" = "weak"): Promise<readonly RecordedToken[]> {
     const where = { kind: TOKEN_KIND, namespace: NAMESPACE, limit: TOKENS_MAX, level, timeoutMs: TIMEOUT_MS };
-    return (await this.#objects.list(where)).objects.map(tokenOf);
+    return (await this.#objects.list(where)).objects.map(readToken);
   }
 
   /** `wanted` is an id or a unique prefix of one. Rejects with `unknown-token`, and as `ObjectsService` does. */
@@ -125,7 +125,7 @@ export class JoinTokens {
     const found = (await this.list()).filter(({ id }) => wanted !== "" && id.startsWith(wanted));
     const [token] = found;
     if (token === undefined || found.length > 1) throw unknownToken(wanted, found.length);
-    await this.#write([deletionOf(token)]);
+    await this.#write([deleteToken(token)]);
     return token.id;
   }
 
@@ -138,11 +138,11 @@ export class JoinTokens {
     const key = { kind: TOKEN_KIND, namespace: NAMESPACE, name };
     return retryConflict(async () => {
       const { object } = await this.#objects.get(key, { level: "weak", timeoutMs: TIMEOUT_MS });
-      const token = object && tokenOf(object);
+      const token = object && readToken(object);
       if (token === null) return false;
       if (token.usedBy.includes(nodeId)) return true;
       if (token.usedBy.length >= token.uses) return false;
-      await this.#write([putOf({ ...token, usedBy: [...token.usedBy, nodeId] })]);
+      await this.#write([putToken({ ...token, usedBy: [...token.usedBy, nodeId] })]);
       return true;
     });
   }
@@ -155,20 +155,20 @@ export class JoinTokens {
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
     const [nowMs, wallMs] = [clock.nowMs(), clock.wallMs()];
-    const endOf = ({ id, ttlMs, expiresMs }: RecordedToken): number =>
+    const endMsOf = ({ id, ttlMs, expiresMs }: RecordedToken): number =>
       this.#endsMs.get(id) ?? nowMs + Math.min(ttlMs, (expiresMs ?? Number.POSITIVE_INFINITY) - wallMs);
     const isJustStarted = nowMs < JUST_STARTED_MS;
     const settled = tokens.filter(
       ({ id, expiresMs }) => !isJustStarted || expiresMs === null || this.#endsMs.has(id),
     );
-    this.#endsMs = new Map(settled.map((token) => [token.id, endOf(token)]));
+    this.#endsMs = new Map(settled.map((token) => [token.id, endMsOf(token)]));
     const writes = tokens.flatMap((token) => {
-      const leftMs = endOf(token) - nowMs;
-      if (leftMs <= 0) return [deletionOf(token)];
+      const leftMs = endMsOf(token) - nowMs;
+      if (leftMs <= 0) return [deleteToken(token)];
       if (!this.#endsMs.has(token.id)) return [];
       const expiresMs = Math.round(wallMs + leftMs);
       const isDated = token.expiresMs !== null && Math.abs(token.expiresMs - expiresMs) <= DATE_OFF_MS_MAX;
-      return isDated ? [] : [putOf({ ...token, expiresMs })];
+      return isDated ? [] : [putToken({ ...token, expiresMs })];
     });
     if (writes.length > 0) await this.#write(writes);
     return tokens.length;
@@ -179,16 +179,16 @@ export class JoinTokens {
   }
 }
 
-function deletionOf({ id, revision }: Pick<RecordedToken, "id" | "revision">): ObjectWrite {
+function deleteToken({ id, revision }: Pick<RecordedToken, "id" | "revision">): ObjectWrite {
   return { kind: "delete", key: { kind: TOKEN_KIND, namespace: NAMESPACE, name: id }, revision };
 }
 
-function putOf({ id, revision, ...body }: RecordedToken): ObjectWrite {
+function putToken({ id, revision, ...body }: RecordedToken): ObjectWrite {
   const key = { kind: TOKEN_KIND, namespace: NAMESPACE, name: id };
   return { kind: "put", key, body: TOKEN_BODY.encode(body), revision };
 }
 
-function tokenOf({ name: id, revision, body }: NonNullable<ObjectFound["object"]>): RecordedToken {
+function readToken({ name: id, revision, body }: NonNullable<ObjectFound["object"]>): RecordedToken {
   return { id, revision, ...(TOKEN_BODY.tryDecode(body) ?? UNREADABLE) };
 }
 
@@ -212,11 +212,8 @@ export async function revocationWrite(
   nodeId: string,
   objects: Pick<ObjectsService, "get">,
 ): Promise<ObjectWrite | null> {
-  const { object } = await objects.get(KEY_RECORD, { level: "weak", timeoutMs: TIMEOUT_MS });
-  const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-  if (record === null || object === null) return null;
-  const body = KEY_RECORD_BODY.encode(withoutNode(record, nodeId));
-  return { kind: "put", key: KEY_RECORD, body, revision: object.revision };
+  const { record, revision } = await readKeyRecord(objects, "weak");
+  return record && putKeyRecord(withoutNode(record, nodeId), revision);
 }
 
 /**
@@ -227,8 +224,8 @@ export async function revokeNode(
   nodeId: string,
   objects: Pick<ObjectsService, "get" | "list" | "write">,
 ): Promise<readonly ObjectWrite[]> {
-  const silencing = await revocationWrite(nodeId, objects);
-  if (silencing === null) return [];
+  const revocation = await revocationWrite(nodeId, objects);
+  if (revocation === null) return [];
   const tokens = await new JoinTokens(objects).list();
-  return [silencing, ...tokens.map((token) => deletionOf(token))];
+  return [revocation, ...tokens.map(deleteToken)];
 }

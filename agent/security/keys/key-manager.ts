@@ -1,31 +1,24 @@
 import type { Bus } from "../../bus/bus.ts";
-import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey } from "../../platform/identity-key.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import { type ClusterKeys, KEY_REPORT } from "./cluster-keys.ts";
-import {
-  formatJoinToken,
-  type JoinToken,
-  JoinTokens,
-  newTokenKey,
-  type RecordedToken,
-} from "./join-tokens.ts";
-import { KeyFetcher, KeyFollower, type KeyFollowerOptions } from "./key-fetcher.ts";
-import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
+import { peerKeyReport } from "./cluster-keys.ts";
+import { formatJoinToken, JoinTokens, newTokenKey, type RecordedToken } from "./join-tokens.ts";
+import { fetchMissedKeys, type KeyFetchOptions } from "./key-fetcher.ts";
+import { KEY_RECORD, putKeyRecord, readKeyRecord } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
 
 const TIMEOUT_MS = 5_000;
+/** How long to go without a leader before requesting keys. It is longer than an election, during which having no leader is normal. */
+const LEADERLESS_MS = 2_000;
+const FETCH_PAUSE_MS = 3_000;
 
-interface KeyManagerOptions extends Omit<KeyFollowerOptions, "objects" | "onRing"> {
-  /** The cluster's name. */
-  readonly cluster: string;
+interface KeyManagerOptions extends KeyFetchOptions {
   readonly objects: ObjectsService;
   readonly bus: Bus;
-  /** See `KeyFetcherOptions`. */
-  readonly token: JoinToken | null;
+  /** Returns null while this node belongs to no cluster. */
+  readonly clusterId: () => string | null;
   /** Returns the URLs at which other nodes can reach this node's broker. */
   readonly brokers: () => readonly string[];
   /** Called when this node's `KeyReport` has changed. */
@@ -47,35 +40,38 @@ export interface KeyStatus {
 export class KeyManager {
   readonly #tokens: JoinTokens;
   readonly #options: KeyManagerOptions;
-  readonly #fetcher: KeyFetcher;
+  /** Since when this node has had no leader while it sees members whose messages it cannot decrypt. */
+  #outdatedSinceMs: number | null = null;
+  /** Infinite while a fetch is running. */
+  #nextFetchMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: KeyManagerOptions) {
-    const { bus, keys, objects, onChange } = options;
-    const onRing = (): void => {
-      bus.setRing(keys.ring, keys.trusted);
-      onChange();
-    };
     this.#options = options;
-    this.#tokens = new JoinTokens(objects);
-    new KeyFollower({ ...options, onRing });
-    this.#fetcher = new KeyFetcher({ ...options, onRing });
+    this.#tokens = new JoinTokens(options.objects);
+    followKeyRecord({ ...options, onRing: () => this.#ringChanged() });
     new KeyGranter({ ...options, tokens: this.#tokens });
   }
 
   get status(): KeyStatus {
     const { keys, bus } = this.#options;
     const { inUse, keys: all } = keys.ring;
-    const isLacking = (nodeId: string): boolean => {
-      const peer = bus.peers().get(nodeId);
-      return peer?.up !== true || KEY_REPORT.read(peer.presence?.extra?.["keys"]).inUse !== inUse;
-    };
+    const isLacking = (nodeId: string): boolean => peerKeyReport(bus, nodeId)?.inUse !== inUse;
     const others = keys.trusted.filter((nodeId) => nodeId !== keys.nodeId);
     return { inUse, isChanging: all.length > 1, lacking: others.filter(isLacking) };
   }
 
-  /** Call this periodically. `isLed` is true if this node is in contact with a leader. */
-  look(isLed: boolean): void {
-    this.#fetcher.look(isLed);
+  /** Call this periodically. Fetches the current key if this node seems to have missed a rotation. */
+  tick(hasLeader: boolean): void {
+    const { scope, clock, bus, keys, token } = this.#options;
+    const trusted = [...keys.trusted, ...(token?.members ?? [])];
+    if (hasLeader || !bus.nodesWithOtherKey().some((nodeId) => trusted.includes(nodeId))) {
+      this.#outdatedSinceMs = null;
+      return;
+    }
+    const nowMs = clock.nowMs();
+    this.#outdatedSinceMs ??= nowMs;
+    if (nowMs - this.#outdatedSinceMs >= LEADERLESS_MS && nowMs >= this.#nextFetchMs)
+      scope.spawn(this.#fetch(trusted));
   }
 
   /**
@@ -83,18 +79,13 @@ export class KeyManager {
    * recorded its first key, and as `ObjectsService` does.
    */
   rotate(): Promise<number> {
-    return retryConflict(() => this.#order());
-  }
-
-  async #order(): Promise<number> {
     const { objects } = this.#options;
-    const { object } = await objects.get(KEY_RECORD, { level: "weak", timeoutMs: TIMEOUT_MS });
-    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-    if (record === null || object === null) throw notRecorded();
-    const body = KEY_RECORD_BODY.encode({ ...record, isDue: true });
-    const write = { kind: "put", key: KEY_RECORD, body, revision: object.revision } as const;
-    await objects.write([write], { timeoutMs: TIMEOUT_MS });
-    return record.inUse;
+    return retryConflict(async () => {
+      const { record, revision } = await readKeyRecord(objects, "weak");
+      if (record === null) throw notRecorded();
+      await objects.write([putKeyRecord({ ...record, isDue: true }, revision)], { timeoutMs: TIMEOUT_MS });
+      return record.inUse;
+    });
   }
 
   /** Creates a join token, with which a new node can fetch the cluster key from a current member. Rejects as `JoinTokens.add` does. */
@@ -117,6 +108,21 @@ export class KeyManager {
   revokeToken(id: string): Promise<string> {
     return this.#tokens.revoke(id);
   }
+
+  async #fetch(trusted: readonly string[]): Promise<void> {
+    this.#nextFetchMs = Number.POSITIVE_INFINITY;
+    try {
+      if (await fetchMissedKeys(this.#options, trusted)) this.#ringChanged();
+    } finally {
+      this.#nextFetchMs = this.#options.clock.nowMs() + FETCH_PAUSE_MS;
+    }
+  }
+
+  #ringChanged(): void {
+    const { bus, keys, onChange } = this.#options;
+    bus.setRing(keys.ring, keys.trusted);
+    onChange();
+  }
 }
 
 function notRecorded(): TrivetError {
@@ -126,20 +132,61 @@ function notRecorded(): TrivetError {
   );
 }
 
+const READ_TIMEOUT_MS = 10_000;
+/** The long-poll timeout. A node without a replica polls a different node each time. */
+const WAIT_MS = 30_000;
+const RETRY_MS = 500;
+
+interface KeyFollowOptions extends Pick<KeyManagerOptions, "scope" | "logger" | "clusterId" | "keys"> {
+  readonly objects: Pick<ObjectsService, "get" | "changes">;
+  /** Called when the key ring has changed. */
+  readonly onRing: () => void;
+}
+
+/** Keeps this node's keys in sync with the key record, which it reads from the local replica or from another node. */
+export function followKeyRecord(options: KeyFollowOptions): void {
+  const { objects, scope } = options;
+  const { signal } = scope;
+  const followUntilFailure = async (): Promise<void> => {
+    try {
+      let after = await applyKeyRecord(options);
+      while (!signal.aborted) {
+        const page = await objects.changes({ after, filter: KEY_RECORD, waitMs: WAIT_MS, signal });
+        after = page.changes.length === 0 || signal.aborted ? page.revision : await applyKeyRecord(options);
+      }
+    } catch (error) {
+      // This node has no cluster, or its replica is out of service.
+      if (!isTrivetError(error)) throw error;
+    }
+  };
+  scope.every(RETRY_MS, followUntilFailure, "now");
+}
+
+/** Reads and applies the record. Resolves with the revision of the read. */
+async function applyKeyRecord(options: KeyFollowOptions): Promise<number> {
+  const { objects, keys, onRing, logger } = options;
+  const clusterId = options.clusterId();
+  const { record, revision, storeRevision } = await readKeyRecord(objects, "applied", READ_TIMEOUT_MS);
+  // The read may have waited for the node to join a cluster. Trust the record only if the cluster id was the same before and after.
+  if (clusterId === null || clusterId !== options.clusterId())
+    throw new TrivetError("no-cluster", "This node has just joined a cluster. Reloading the cluster keys.");
+  if (record === null || !(await keys.follow(record, { clusterId, revision }))) return storeRevision;
+  const { inUse, keys: all } = keys.ring;
+  if (!keys.isWritten) logger.log("warn", "Failed to save the new cluster keys. Free some disk space.");
+  logger.log("info", "The cluster keys have changed.", { inUse, keys: all.map(({ number }) => number) });
+  onRing();
+  return storeRevision;
+}
+
 /**
  * The rate limit for each member, and for all non-members combined. Anyone can send a request, and each costs up to two signature checks.
  */
 const REQUESTS_PER_SECOND_MAX = 20;
 
-interface KeyGranterOptions {
-  /** The cluster's name. */
-  readonly cluster: string;
+interface KeyGranterOptions
+  extends Pick<KeyManagerOptions, "scope" | "clock" | "logger" | "cluster" | "keys"> {
   readonly bus: Pick<Bus, "onUnauthenticatedRequest" | "respondUnauthenticated">;
-  readonly keys: ClusterKeys;
   readonly tokens: Pick<JoinTokens, "redeem">;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** Grants the cluster keys to members that missed a key rotation and to nodes with a join token. */
@@ -159,23 +206,23 @@ export class KeyGranter {
       });
     };
     scope.defer(
-      bus.onUnauthenticatedRequest((question) =>
-        scope.spawn(this.#answer(Buffer.from(question)).catch(refuse)),
+      bus.onUnauthenticatedRequest((payload) =>
+        scope.spawn(this.#respond(Buffer.from(payload)).catch(refuse)),
       ),
     );
   }
 
-  async #answer(question: Buffer): Promise<void> {
+  async #respond(payload: Buffer): Promise<void> {
     const { bus, keys, cluster, logger } = this.#options;
     const to = { cluster, nodeId: keys.nodeId };
-    const request = readKeyRequest(question, to, (nodeId) => this.#hasTimeFor(nodeId));
+    const request = readKeyRequest(payload, to, (nodeId) => this.#isWithinRate(nodeId));
     if (request === null || !(await this.#isEntitled(request))) return;
-    const { ring, record: place, origin } = keys;
+    const { ring, record: version, origin } = keys;
     // Pass on only keys from the record. Granted keys may be newer than this node's list of removed nodes.
-    if (place === null || origin !== "record") return;
+    if (version === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });
-    bus.respondUnauthenticated(nodeId, encodeGrant(request, { ring, place }, keys.identity));
+    bus.respondUnauthenticated(nodeId, encodeGrant(request, { ring, version }, keys.identity));
   }
 
   async #isEntitled({ publicKey, token }: ReceivedKeyRequest): Promise<boolean> {
@@ -186,7 +233,7 @@ export class KeyGranter {
     return token !== null && tokens.redeem(token, nodeId);
   }
 
-  #hasTimeFor(nodeId: string): boolean {
+  #isWithinRate(nodeId: string): boolean {
     const { clock, keys } = this.#options;
     const second = Math.floor(clock.nowMs() / 1_000);
     if (second !== this.#second) this.#counts.clear();

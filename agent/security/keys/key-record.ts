@@ -58,3 +58,30 @@ export const KEY_RECORD_BODY = struct<KeyRecord>({
   revoked: list(text),
   isDue: bool,
 });
+
+const TIMEOUT_MS = 5_000;
+
+export interface FoundKeyRecord {
+  /** Null if there is none, or if it cannot be read. */
+  readonly record: KeyRecord | null;
+  /** The revision of the object; 0 if there is none. */
+  readonly revision: number;
+  /** The revision of the store at the time of the read. */
+  readonly storeRevision: number;
+}
+
+/** Rejects as `ObjectsService.get` does. */
+export async function readKeyRecord(
+  objects: Pick<ObjectsService, "get">,
+  level: "applied" | "weak",
+  timeoutMs = TIMEOUT_MS,
+): Promise<FoundKeyRecord> {
+  const { object, revision: storeRevision } = await objects.get(KEY_RECORD, { level, timeoutMs });
+  const record = object && KEY_RECORD_BODY.tryDecode(object.body);
+  return { record, revision: object?.revision ?? 0, storeRevision };
+}
+
+/** Returns the write that replaces the record if it still has this revision. */
+export function putKeyRecord(record: KeyRecord, revision: number) {
+  return { kind: "put", key: KEY_RECORD, body: KEY_RECORD_BODY.encode(record), revision } as const;
+}

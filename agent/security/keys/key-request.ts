@@ -1,8 +1,7 @@
 import { type KeyObject, randomBytes } from "node:crypto";
 import { CborReader, CborWriter } from "../../bus/cbor-fields.ts";
-import type { KeyRing } from "../../bus/encryption/keys.ts";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, signAs } from "../../platform/identity-key.ts";
-import type { RecordVersion } from "./cluster-keys.ts";
+import type { Grant } from "./cluster-keys.ts";
 import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 
 /**
@@ -28,12 +27,6 @@ export interface ReceivedKeyRequest {
   readonly nonce: Uint8Array;
   /** The token's public key, or null if the request has no token. */
   readonly token: Uint8Array | null;
-}
-
-interface Grant {
-  readonly ring: KeyRing;
-  /** The version of the key record that the keys come from. */
-  readonly place: RecordVersion;
 }
 
 /** Context strings that bind each signature to its purpose. */
@@ -69,13 +62,13 @@ export class KeyRequest {
     return new CborWriter(CAPACITY).bytes(body).bytes(signature).bytes(proof).finish();
   }
 
-  /** Returns null unless `answer` is a grant for this request, signed by a node in `trusted`. Never throws. */
-  read(answer: Uint8Array, trusted: readonly string[]): Grant | null {
-    const outer = new CborReader(answer);
+  /** Returns null unless `response` is a grant for this request, signed by a node in `trusted`. Never throws. */
+  read(response: Uint8Array, trusted: readonly string[]): Grant | null {
+    const outer = new CborReader(response);
     const [body, signature] = [outer.bytes(), outer.bytes()];
     const reader = new CborReader(body);
     const [nonce, publicKey] = [reader.bytes(), reader.bytes()];
-    const place = { clusterId: reader.text(TEXT_BYTES_MAX), revision: reader.uint() };
+    const version = { clusterId: reader.text(TEXT_BYTES_MAX), revision: reader.uint() };
     const inUse = reader.uint();
     const count = Math.min(reader.array(), KEYS_MAX);
     const wrapped = Array.from({ length: count }, () => [reader.uint(), reader.bytes()] as const);
@@ -83,27 +76,29 @@ export class KeyRequest {
     if (!trusted.includes(nodeIdOfKey(publicKey)) || !isSignedBy(publicKey, signature, "grant", [body]))
       return null;
     const keys = wrapped.flatMap(([number, bytes]) => {
-      return unwrapKey(bytes, { clusterId: place.clusterId, number }, this.#options.identity) ?? [];
+      return unwrapKey(bytes, { clusterId: version.clusterId, number }, this.#options.identity) ?? [];
     });
-    return keys.some(({ number }) => number === inUse) ? { ring: { keys, inUse, revoked: [] }, place } : null;
+    return keys.some(({ number }) => number === inUse)
+      ? { ring: { keys, inUse, revoked: [] }, version }
+      : null;
   }
 }
 
 /**
- * Returns null if the request is malformed, is addressed to another node or cluster, or has a bad signature. Never throws. If `hasTimeFor`
+ * Returns null if the request is malformed, is addressed to another node or cluster, or has a bad signature. Never throws. If `isWithinRate`
  * returns false for the claimed sender, the request is dropped before the signature check.
  */
 export function readKeyRequest(
   request: Uint8Array,
   to: { readonly cluster: string; readonly nodeId: string },
-  hasTimeFor: (nodeId: string) => boolean = () => true,
+  isWithinRate: (nodeId: string) => boolean = () => true,
 ): ReceivedKeyRequest | null {
   const outer = new CborReader(request);
   const [body, signature, proof] = [outer.bytes(), outer.bytes(), outer.bytes()];
   const reader = new CborReader(body);
   const isForUs = reader.text(TEXT_BYTES_MAX) === to.cluster && reader.text(TEXT_BYTES_MAX) === to.nodeId;
   const [publicKey, nonce, token] = [reader.bytes(), reader.bytes(), reader.bytes()];
-  if (!outer.done || !reader.done || !isForUs || !hasTimeFor(nodeIdOfKey(publicKey))) return null;
+  if (!outer.done || !reader.done || !isForUs || !isWithinRate(nodeIdOfKey(publicKey))) return null;
   if (!isSignedBy(publicKey, signature, SIGNED, [body])) return null;
   if (token.length === 0) return { publicKey, nonce, token: null };
   return isSignedBy(token, proof, SIGNED_BY_TOKEN, [body]) ? { publicKey, nonce, token } : null;
@@ -112,18 +107,18 @@ export function readKeyRequest(
 /** Encodes the response to a key request and signs it with `identity`. */
 export function encodeGrant(
   { publicKey, nonce }: ReceivedKeyRequest,
-  { ring, place }: Grant,
+  { ring, version }: Grant,
   identity: KeyObject,
 ): Uint8Array {
   const body = new CborWriter(CAPACITY)
     .bytes(nonce)
     .bytes(publicKeyOf(identity))
-    .text(place.clusterId)
-    .uint(place.revision)
+    .text(version.clusterId)
+    .uint(version.revision)
     .uint(ring.inUse)
     .array(ring.keys.length);
   for (const key of ring.keys)
-    body.uint(key.number).bytes(wrapKey(key, place.clusterId, publicKey) ?? NOTHING);
+    body.uint(key.number).bytes(wrapKey(key, version.clusterId, publicKey) ?? NOTHING);
   const signed = body.finish();
   return new CborWriter(2 * CAPACITY)
     .bytes(signed)

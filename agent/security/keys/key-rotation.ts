@@ -1,37 +1,30 @@
 import type { Bus } from "../../bus/bus.ts";
 import { CLUSTER_KEY_BYTES, type ClusterKey, type KeyRing } from "../../bus/encryption/keys.ts";
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { systemRandom } from "../../platform/random.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { type ClusterKeys, idOf, KEY_REPORT, type KeyReport } from "./cluster-keys.ts";
+import { type ClusterKeys, hexKeyId, type KeyReport, peerKeyReport } from "./cluster-keys.ts";
 import { JoinTokens } from "./join-tokens.ts";
 import {
+  type FoundKeyRecord,
   isKeyCompromised,
-  KEY_RECORD,
-  KEY_RECORD_BODY,
   type KeyRecord,
+  putKeyRecord,
   type RecordedKey,
+  readKeyRecord,
 } from "./key-record.ts";
 import { wrapKey } from "./wrapped-key.ts";
 
 const TIMEOUT_MS = 5_000;
-/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `KeyFetcher`. */
+/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `fetchMissedKeys`. */
 const STAGE_MS_MAX = 30_000;
 
-interface KeyRotationOptions {
+interface KeyRotationOptions extends Pick<Context, "clock" | "logger"> {
   readonly keys: ClusterKeys;
   readonly clusterId: string;
   readonly objects: Pick<ObjectsService, "get" | "list" | "write">;
   readonly bus: Pick<Bus, "peers" | "publicKeyOf">;
-  readonly clock: Clock;
-  readonly logger: Logger;
-}
-
-interface Found {
-  readonly record: KeyRecord | null;
-  readonly revision: number;
 }
 
 /** The leader's periodic work: rotating the cluster key and expiring join tokens. */
@@ -39,7 +32,7 @@ export class KeyRotation {
   readonly #options: KeyRotationOptions;
   readonly #tokens: JoinTokens;
   #tokensSeen = { appliedIndex: 0, count: 0 };
-  #read: { readonly appliedIndex: number; readonly found: Found } | null = null;
+  #read: { readonly appliedIndex: number; readonly found: FoundKeyRecord } | null = null;
   /** The current stage of the rotation, and when this leader first saw it. */
   #stage = { text: "", sinceMs: 0 };
 
@@ -61,50 +54,38 @@ export class KeyRotation {
     const text = JSON.stringify([record?.inUse, record?.keys.map(({ number }) => number)]);
     if (text !== this.#stage.text) this.#stage = { text, sinceMs: clock.nowMs() };
     const next = nextKeyRecord({
-      ...{ clusterId, record, ring: keys.ring, isFromOperator: keys.origin === "operator" },
+      clusterId,
+      record,
+      ring: keys.ring,
+      isFromOperator: keys.origin === "operator",
       nodes: new Map(nodeIds.map((nodeId) => [nodeId, bus.publicKeyOf(nodeId)])),
-      reports: [keys.report, ...nodeIds.flatMap((nodeId) => this.#reportOf(nodeId) ?? [])],
+      reports: [keys.report, ...nodeIds.flatMap((nodeId) => peerKeyReport(bus, nodeId) ?? [])],
       isOverdue: clock.nowMs() - this.#stage.sinceMs >= STAGE_MS_MAX,
       newSecret: () => systemRandom.bytes(CLUSTER_KEY_BYTES),
     });
     if (next === null) return;
-    const body = KEY_RECORD_BODY.encode(next.record);
-    await objects.write([{ kind: "put", key: KEY_RECORD, body, revision }], { timeoutMs: TIMEOUT_MS });
+    await objects.write([putKeyRecord(next.record, revision)], { timeoutMs: TIMEOUT_MS });
     const number = next.record.keys.at(-1)?.number;
     logger.log("info", `Cluster key: ${next.why}.`, { number });
   }
 
   /** Rejects with `key-changing` while an unknown node could be a removed node under a new identity, and as `ObjectsService.get` does. */
   async requireUncompromisedKey(): Promise<void> {
-    const options = { level: "weak", timeoutMs: TIMEOUT_MS } as const;
-    const { object } = await this.#options.objects.get(KEY_RECORD, options);
-    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-    if (record !== null && isKeyCompromised(record)) throw keyChanging();
+    const { record } = await readKeyRecord(this.#options.objects, "weak");
+    if (record === null || !isKeyCompromised(record)) return;
+    throw new TrivetError(
+      "key-changing",
+      "The cluster key is being rotated because a node was removed. New nodes can join in a few seconds.",
+    );
   }
 
   /** Reads the key record. The result is cached by applied index, so that an idle cluster does not query twice a second. */
-  async #find(appliedIndex: number): Promise<Found> {
+  async #find(appliedIndex: number): Promise<FoundKeyRecord> {
     if (this.#read?.appliedIndex === appliedIndex) return this.#read.found;
-    const options = { level: "applied", timeoutMs: TIMEOUT_MS } as const;
-    const { object } = await this.#options.objects.get(KEY_RECORD, options);
-    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-    const found = { record, revision: object?.revision ?? 0 };
+    const found = await readKeyRecord(this.#options.objects, "applied");
     this.#read = { appliedIndex, found };
     return found;
   }
-
-  /** Returns null for this node and for unreachable nodes. */
-  #reportOf(nodeId: string): KeyReport | null {
-    const peer = this.#options.bus.peers().get(nodeId);
-    return peer?.up === true ? KEY_REPORT.read(peer.presence?.extra?.["keys"]) : null;
-  }
-}
-
-function keyChanging(): TrivetError {
-  return new TrivetError(
-    "key-changing",
-    "The cluster key is being rotated because a node was removed. New nodes can join in a few seconds.",
-  );
 }
 
 /** The leader's input to `nextKeyRecord`. */
@@ -141,7 +122,7 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
   if (record === null || isFromOperator || record.clusterId !== view.clusterId)
     return { record: firstRecord(view, inUse), why: "stored the current key" };
   // Wait until the leader's own key ring has caught up with the record.
-  if (!record.keys.every(({ id }) => ring.keys.some(({ secret }) => idOf(secret) === id))) return null;
+  if (!record.keys.every(({ id }) => ring.keys.some(({ secret }) => hexKeyId(secret) === id))) return null;
   const completed = withMissing(record, view);
   if (completed !== null) return { record: completed, why: "shared the key with a node" };
 
@@ -179,7 +160,7 @@ function withMissing(record: KeyRecord, view: KeysView): KeyRecord | null {
   const missing = new Map([...knownNodes(view)].filter(([nodeId]) => !record.nodes.has(nodeId)));
   if (missing.size === 0) return null;
   const keys = record.keys.map((key) => {
-    const own = view.ring.keys.find(({ secret }) => idOf(secret) === key.id);
+    const own = view.ring.keys.find(({ secret }) => hexKeyId(secret) === key.id);
     const added = own && recordedKey({ ...own, number: key.number }, missing, view.clusterId).wrapped;
     return { ...key, wrapped: new Map([...key.wrapped, ...(added ?? [])]) };
   });
@@ -201,5 +182,5 @@ function recordedKey(
     const own = wrapKey(key, clusterId, publicKey);
     return own === null ? [] : [[nodeId, own] as const];
   });
-  return { number: key.number, id: idOf(key.secret), wrapped: new Map(wrapped) };
+  return { number: key.number, id: hexKeyId(key.secret), wrapped: new Map(wrapped) };
 }
