@@ -1,19 +1,21 @@
 import { isSecretKind } from "../membership/own-kinds.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
-import type { Services } from "../membership/view/service.ts";
-import type { Role } from "../security/access-tokens.ts";
+import { Services } from "../membership/view/service.ts";
+import type { AccessTokens } from "../security/access-tokens.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
-import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
+import { type Answer, JSON_HEADERS, json } from "./http/error-response.ts";
 import { QueryString } from "./http/query-string.ts";
 import { type Admit, type Handler, Router } from "./http/router.ts";
 import { readinessOf } from "./routes/agent-metrics.ts";
-import type { BackupHandler, KeySpaceAccess } from "./routes/backup-handler.ts";
-import type { AccessHandler, ClusterHandler, KeyHandler } from "./routes/cluster-handler.ts";
-import type { LoadHandler, LoadKind } from "./routes/load-handler.ts";
-import type { ObjectHandler } from "./routes/object-handler.ts";
-import { redirectToLeader } from "./routes/redirect-to-leader.ts";
-import { leaderOf, nodesOf, rqliteStatusOf } from "./routes/rqlite-status.ts";
-import type { SqlHandler } from "./routes/sql-handler.ts";
+import { BackupHandler, type KeySpaceAccess } from "./routes/backup-handler.ts";
+import type { ClusterControl } from "./routes/cluster-handler.ts";
+import * as cluster from "./routes/cluster-handler.ts";
+import { LoadHandler, type LoadKind } from "./routes/load-handler.ts";
+import { getObject, listObjects, writeObject } from "./routes/object-handler.ts";
+import type { RouteContext } from "./routes/route-context.ts";
+import { leaderOf, nodesOf, redirectToLeader, rqliteStatusOf } from "./routes/rqlite-discovery.ts";
+import * as sql from "./routes/sql-handler.ts";
+import type { WatchHandler } from "./routes/watch-handler.ts";
 
 const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf-8" } as const;
 
@@ -24,33 +26,34 @@ export function isHotRoute(url: string): boolean {
   return HOT.test(url);
 }
 
-/** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
-export function createRouter(parts: {
-  readonly sql: SqlHandler;
-  readonly objects: ObjectHandler;
-  readonly cluster: ClusterHandler;
-  readonly keys: KeyHandler;
-  readonly access: AccessHandler | null;
-  readonly backups: BackupHandler;
-  readonly loads: LoadHandler;
-  /** The role required to back up and restore etcd's key space, which holds Kubernetes' Secrets. */
-  readonly keySpaceRole: Role;
+export interface RouterOptions {
+  readonly control: ClusterControl;
+  /** If omitted, access tokens are disabled. */
+  readonly access?: AccessTokens;
+  readonly services?: Services;
+  /** True if any local user can use the etcd API. The `local` role is then enough to back up etcd's keys. */
+  readonly isEtcdOpen?: boolean;
   readonly status: () => AgentStatus;
-  readonly services: Services;
   readonly score: () => AgentScore;
-  readonly settings: () => readonly object[];
-}): Router {
-  const { sql, objects, cluster, keys, access, services, backups, loads, status, score, settings } = parts;
+  /** Returns all settings of the agent, each with its source. */
+  readonly settings?: () => readonly object[];
+}
+
+/** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
+export function createRouter(api: RouteContext & RouterOptions, watches: WatchHandler): Router {
+  const { control, access, services = new Services(), status, score, settings = () => [] } = api;
+  const [backups, loads] = [new BackupHandler(api), new LoadHandler(api)];
   const router = new Router();
   const orLeader = (handle: Handler): Handler => {
     return (request, admit) => redirectToLeader(request, status) ?? handle(request, admit);
   };
 
   const read = { GET: "reader" } as const;
-  const query = orLeader(async (request) => json(await sql.query(request)));
+  const query = orLeader((request) => sql.query(api, request));
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
   const keySpace = (admit: Admit): KeySpaceAccess => ({
-    admit: () => admit(parts.keySpaceRole),
+    // The key space holds Kubernetes' Secrets.
+    admit: () => admit(api.isEtcdOpen ? "local" : "admin"),
     isInUse: () => status().etcd.bytes > 0,
   });
   // The reader role is enough: a reader can already query all the data in its backup.
@@ -58,39 +61,46 @@ export function createRouter(parts: {
   router.route("/db/backup", read, backup);
 
   const write = { POST: "writer" } as const;
-  const execute = orLeader(async (request) => json(await sql.execute(request)));
+  const execute = orLeader((request) => sql.execute(api, request));
   router.route("/db/execute", write, execute);
-  const unified = orLeader(async (request) => json(await sql.execute(request, true)));
+  const unified = orLeader((request) => sql.execute(api, request, true));
   router.route("/db/request", write, unified);
-  router.route("/db/session", write, async (request) => json(await sql.openSession(request)));
+  router.route("/db/session", write, (request) => sql.openSession(api, request));
 
   // Replacing the whole database or changing the membership requires more than the writer role.
-  const control = { POST: "local" } as const;
+  const local = { POST: "local" } as const;
   const load = (kind: LoadKind): Handler => {
-    return async (request, admit) => json(await loads.load(request, kind, keySpace(admit)));
+    return (request, admit) => loads.load(request, kind, keySpace(admit));
   };
-  router.route("/db/load", control, orLeader(load("any")));
-  router.route("/boot", control, load("database"));
+  router.route("/db/load", local, orLeader(load("any")));
+  router.route("/boot", local, load("database"));
   // The writer role is enough, since this only adds tables, as SQL could. `trivet sql` uses it for large dumps.
   router.route("/db/add", write, load("addition"));
-  router.route("/cluster/leave", control, async (request) => json(await cluster.leave(request)));
-  router.route("/cluster/lead", control, async () => json(await cluster.lead()));
-  router.route("/cluster/remove", control, async (request) => json(await cluster.remove(request)));
-  router.route("/cluster/recover", control, async (request) => json(await cluster.recover(request)));
+  router.route("/cluster/leave", local, (request) => cluster.leave(control, api.limits, request));
+  router.route("/cluster/lead", local, () => cluster.lead(control));
+  router.route("/cluster/remove", local, (request) => cluster.remove(control, request));
+  router.route("/cluster/recover", local, (request) => cluster.recover(control, request));
 
-  const ofKind = (handle: Handler): Handler => {
+  const guardSecrets = (handle: Handler): Handler => {
     return (request, admit) => {
       if (isSecretKind(request.target.segments[1] ?? "")) admit("admin");
       return handle(request, admit);
     };
   };
-  const many = ofKind((request) => objects.many(request));
-  router.route("/objects", read, (request) => objects.all(request));
-  router.route("/objects/:kind", read, many);
-  router.route("/objects/:kind/:namespace", read, many);
+  const orWatch = (read: typeof getObject): Handler => {
+    return (request) => {
+      const parameters = new QueryString(request.target.query);
+      return parameters.flag("watch") ? watches.watch(request, parameters) : read(api, request, parameters);
+    };
+  };
+  for (const path of ["/objects", "/objects/:kind", "/objects/:kind/:namespace"])
+    router.route(path, read, guardSecrets(orWatch(listObjects)));
   const change = { GET: "reader", PUT: "writer", DELETE: "writer" } as const;
-  const one = ofKind(async (request, admit) => {
-    const answer = await objects.one(request);
+  const get = orWatch(getObject);
+  const one = guardSecrets(async (request, admit) => {
+    const { method } = request.incoming;
+    if (method === "PUT" || method === "DELETE") return writeObject(api, request);
+    const answer = await get(request, admit);
     const kind = request.target.segments[1] ?? "";
     const unsealed = answer.body instanceof Uint8Array ? services.unseal(kind, answer.body) : null;
     if (unsealed === null) return answer;
@@ -103,18 +113,18 @@ export function createRouter(parts: {
   // Keys and tokens grant access to the cluster, so they require the admin role.
   const list = { GET: "admin", POST: "admin" } as const;
   const revoke = { DELETE: "admin" } as const;
-  router.route("/cluster/key/rotate", { POST: "admin" }, async () => json(await keys.rotate()));
-  router.route("/cluster/tokens", list, async (request) => json(await keys.tokens(request)));
-  router.route("/cluster/tokens/:id", revoke, async (request) => json(await keys.revoke(request)));
-  if (access !== null) {
-    router.route("/cluster/access", list, async (request) => json(await access.tokens(request)));
-    router.route("/cluster/access/:name", revoke, async (request) => json(await access.revoke(request)));
+  router.route("/cluster/key/rotate", { POST: "admin" }, () => cluster.rotateKey(control));
+  router.route("/cluster/tokens", list, (request) => cluster.joinTokens(control, request));
+  router.route("/cluster/tokens/:id", revoke, (request) => cluster.revokeJoinToken(control, request));
+  if (access !== undefined) {
+    router.route("/cluster/access", list, (request) => cluster.accessTokens(access, request));
+    router.route("/cluster/access/:name", revoke, (request) => cluster.revokeAccessToken(access, request));
   }
 
   for (const { path, roles, bodyBytesMax, handle } of services.routes)
     router.route(path, roles, async ({ incoming }) => {
       const body = bodyBytesMax ? await readBody(incoming, bodyBytesMax, () => undefined) : new Uint8Array();
-      return json(`${JSON.stringify(await handle(body))}\n`);
+      return json(await handle(body));
     });
 
   const monitor = { GET: "monitor" } as const;
@@ -135,7 +145,7 @@ export function createRouter(parts: {
   router.route("/readyz", health, async ({ target }) => {
     const parameters = new QueryString(target.query);
     if (parameters.flag("noleader")) return text(200, "[+]node ok\n");
-    const behind = parameters.flag("sync") ? await sql.catchUp(parameters) : undefined;
+    const behind = parameters.flag("sync") ? await sql.catchUp(api, parameters) : undefined;
     const { isReady, lines } = readinessOf(status(), behind);
     return text(isReady ? 200 : 503, `${lines.join("\n")}\n`);
   });
@@ -149,12 +159,7 @@ export function createRouter(parts: {
 }
 
 function jsonFor({ target }: ApiRequest, value: object): Answer {
-  const indent = new QueryString(target.query).flag("pretty") ? 4 : 0;
-  return json(`${JSON.stringify(value, null, indent)}\n`);
-}
-
-function json(body: Answer["body"]): Answer {
-  return { status: 200, headers: JSON_HEADERS, body };
+  return json(value, new QueryString(target.query).flag("pretty") ? 4 : 0);
 }
 
 function text(status: number, body: string): Answer {

@@ -3,21 +3,20 @@ import { type AgentScore, type AgentStatus, localApisOf } from "../membership/vi
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeSummary } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";
+import type { Context } from "../platform/async/context.ts";
 import type { Scope } from "../platform/async/scope.ts";
-import type { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import { readProcessUsage } from "../platform/files/system-files.ts";
-import type { Sample } from "../platform/metrics-text.ts";
+import { DurationHistogram, type Sample } from "../platform/metrics-text.ts";
 import type { SqlService } from "../replica/sql-service.ts";
 import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
-import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
+import { type Answer, JSON_HEADERS, jsonText } from "./http/error-response.ts";
 import type { Router } from "./http/router.ts";
-import type { UnsentAnswers } from "./http/unsent-answers.ts";
-import { type AgentFigures, metricsOf, SqlTimes, timedSql } from "./routes/agent-metrics.ts";
-import { type HistorySample, WriteHistory } from "./write-history.ts";
+import { type AgentFigures, metricsOf, type SqlTimes } from "./routes/agent-metrics.ts";
+import type { RouteContext } from "./routes/route-context.ts";
 
 /** The observer's data sources, which it reads on each request. */
-export interface ObserverSources {
+interface ObserverSources extends Pick<Context, "scope" | "clock"> {
   readonly status: () => AgentStatus;
   readonly score: () => AgentScore;
   /** All nodes of the cluster. */
@@ -28,8 +27,6 @@ export interface ObserverSources {
   readonly services: Pick<Services, "status" | "metrics">;
   /** Returns the gzipped dashboard page. */
   readonly page: () => Promise<Uint8Array>;
-  readonly scope: Scope;
-  readonly clock: Clock;
 }
 
 const METRICS_HEADERS = {
@@ -40,41 +37,68 @@ const METRICS_HEADERS = {
 /** Serves the monitoring routes. Counters are updated continuously and aggregated on request. */
 export class Observer {
   readonly #sources: ObserverSources;
-  readonly #times = new SqlTimes();
+  readonly #times = {
+    writes: { latency: new DurationHistogram(), failures: 0 },
+    reads: { latency: new DurationHistogram(), failures: 0 },
+  };
+  /** The counts of finished requests, by route and status. The number of series is bounded, whatever paths clients request. */
+  readonly #requests = new Map<string, Map<number, number>>();
   readonly #history: WriteHistory;
 
   constructor(sources: ObserverSources) {
     this.#sources = sources;
     this.#history = new WriteHistory(sources.scope, () => {
-      const { count, sumMs } = this.#times.writes;
+      const { count, sumMs } = this.#times.writes.latency;
       return { commitIndex: sources.status().raft.commitIndex, count, sumMs };
     });
   }
 
   /** Wraps the SQL service so that its latency is recorded. */
   timed(sql: SqlService): SqlService {
-    return timedSql(sql, this.#times, this.#sources.clock);
+    const { writes, reads } = this.#times;
+    return {
+      execute: (statements, options) => this.#time(writes, () => sql.execute(statements, options)),
+      query: (statements, options) => this.#time(reads, () => sql.query(statements, options)),
+      openSession: (options) => sql.openSession(options),
+    };
+  }
+
+  async #time<T>(times: SqlTimes, run: () => Promise<T>): Promise<T> {
+    const { clock } = this.#sources;
+    const startMs = clock.nowMs();
+    try {
+      const results = await run();
+      times.latency.add(clock.nowMs() - startMs);
+      return results;
+    } catch (error) {
+      times.failures += 1;
+      throw error;
+    }
   }
 
   /** Adds `/metrics`, `/overview` and the dashboard to the router. Returns a function to call for each request, which counts it. */
   observe(
     router: Router,
-    held: { readonly budget: Budget; readonly unsent: UnsentAnswers },
+    held: Pick<RouteContext, "budget" | "unsent">,
   ): (incoming: Incoming, outgoing: Outgoing) => void {
-    const counts = new RequestCounts(router.paths);
     router.route("/metrics", { GET: "monitor" }, async () => {
-      const { requests: requestsRunning, bytes: bodyBytes } = held.budget;
-      const { bytes: unsentBytes } = held.unsent;
-      const body = await this.#metrics({ requests: counts.samples, requestsRunning, bodyBytes, unsentBytes });
-      return { status: 200, headers: METRICS_HEADERS, body };
+      return { status: 200, headers: METRICS_HEADERS, body: await this.#metrics(held) };
     });
-    router.route("/overview", { GET: "monitor" }, async () => {
-      return { status: 200, headers: JSON_HEADERS, body: JSON.stringify(await this.#overview()) };
-    });
+    router.route("/overview", { GET: "monitor" }, async () =>
+      jsonText(JSON.stringify(await this.#overview())),
+    );
     router.route("/", { GET: "monitor" }, async (request) =>
       dashboardPage(request, await this.#sources.page()),
     );
-    return (incoming, outgoing) => counts.track(incoming, outgoing);
+    return ({ url = "" }, outgoing) => {
+      outgoing.on("close", () => {
+        // As in nginx, 499 means that the client disconnected before the response.
+        const status = outgoing.headersSent ? outgoing.statusCode : 499;
+        const route = routeLabel(url, router.paths);
+        const counts = this.#requests.get(route) ?? new Map<number, number>();
+        this.#requests.set(route, counts.set(status, (counts.get(status) ?? 0) + 1));
+      });
+    };
   }
 
   async #overview(): Promise<Overview> {
@@ -93,13 +117,17 @@ export class Observer {
     };
   }
 
-  async #metrics(
-    api: Pick<AgentFigures, "requests" | "requestsRunning" | "bodyBytes" | "unsentBytes">,
-  ): Promise<string> {
+  async #metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
+    const { requests: requestsRunning, bytes: bodyBytes } = budget;
     const { status, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
     return metricsOf({
-      ...api,
+      requests: [...this.#requests].flatMap(([route, counts]) =>
+        [...counts].map(([status, count]): Sample => [{ route, status: String(status) }, count]),
+      ),
+      requestsRunning,
+      bodyBytes,
+      unsentBytes: unsent.bytes,
       status: status(),
       score: score(),
       leaderChanges: journal.leaderChanges,
@@ -118,44 +146,15 @@ const OTHER = "other";
 /** No route has this many path segments. */
 const PARTS_MAX = 8;
 
-/** Counts finished requests by route and status. The number of series is bounded, whatever paths clients request. */
-class RequestCounts {
-  readonly #routes: ReadonlySet<string>;
-  readonly #counts = new Map<string, Map<number, number>>();
-
-  /** `routes` holds the route paths, each cut off before its first variable segment. */
-  constructor(routes: ReadonlySet<string>) {
-    this.#routes = routes;
+/** Returns the longest prefix of the URL's path that is in `routes`. */
+function routeLabel(url: string, routes: ReadonlySet<string>): string {
+  const mark = url.indexOf("?");
+  let known = mark < 0 ? url : url.slice(0, mark);
+  for (let parts = 0; parts < PARTS_MAX && known !== ""; parts++) {
+    if (routes.has(known)) return known;
+    known = known.slice(0, known.lastIndexOf("/"));
   }
-
-  /** Counts the request once its response has been sent or its client has disconnected. */
-  track({ url = "" }: Incoming, outgoing: Outgoing): void {
-    outgoing.on("close", () => {
-      // As in nginx, 499 means that the client disconnected before the response.
-      this.#add(this.#routeOf(url), outgoing.headersSent ? outgoing.statusCode : 499);
-    });
-  }
-
-  get samples(): readonly Sample[] {
-    return [...this.#counts].flatMap(([route, counts]) =>
-      [...counts].map(([status, count]): Sample => [{ route, status: String(status) }, count]),
-    );
-  }
-
-  #add(route: string, status: number): void {
-    const counts = this.#counts.get(route) ?? new Map<number, number>();
-    this.#counts.set(route, counts.set(status, (counts.get(status) ?? 0) + 1));
-  }
-
-  #routeOf(url: string): string {
-    const mark = url.indexOf("?");
-    let known = mark < 0 ? url : url.slice(0, mark);
-    for (let parts = 0; parts < PARTS_MAX && known !== ""; parts++) {
-      if (this.#routes.has(known)) return known;
-      known = known.slice(0, known.lastIndexOf("/"));
-    }
-    return OTHER;
-  }
+  return OTHER;
 }
 
 const HEADERS = {
@@ -185,4 +184,64 @@ export interface Overview {
   readonly events: readonly JournalEvent[];
   /** Covers the last ten minutes. */
   readonly history: readonly HistorySample[];
+}
+
+const SAMPLE_MS = 5_000;
+/** Ten minutes. */
+const SAMPLES_MAX = 120;
+
+/** A null field could not be measured in that interval. */
+export interface HistorySample {
+  /** Wall clock, milliseconds. */
+  readonly atMs: number;
+  /** The rate of committed log entries in the whole cluster. */
+  readonly writesPerSecond: number | null;
+  /** The mean latency of the writes through this node. */
+  readonly writeMs: number | null;
+}
+
+interface Figures {
+  readonly commitIndex: number;
+  /** The number and total duration of the writes completed since the agent started. */
+  readonly count: number;
+  readonly sumMs: number;
+}
+
+/** Samples the write rate and latency over the last ten minutes, so that a newly opened dashboard can show recent history. */
+export class WriteHistory {
+  readonly #clock: Clock;
+  readonly #read: () => Figures;
+  #samples: readonly HistorySample[] = [];
+  #before: (Figures & { readonly nowMs: number }) | null = null;
+
+  constructor(scope: Scope, read: () => Figures) {
+    this.#clock = scope.clock;
+    this.#read = read;
+    scope.every(SAMPLE_MS, () => this.#sample(), "now");
+  }
+
+  /** Oldest first. */
+  get samples(): readonly HistorySample[] {
+    return this.#samples;
+  }
+
+  #sample(): void {
+    const now = { ...this.#read(), nowMs: this.#clock.nowMs() };
+    const before = this.#before;
+    this.#before = now;
+    if (before === null) return;
+    const entries = now.commitIndex - before.commitIndex;
+    const answered = now.count - before.count;
+    const sample = {
+      atMs: this.#clock.wallMs(),
+      // The commit index goes down if the node has started over with an empty log.
+      writesPerSecond: entries < 0 ? null : round((1_000 * entries) / (now.nowMs - before.nowMs)),
+      writeMs: answered === 0 ? null : round((now.sumMs - before.sumMs) / answered),
+    };
+    this.#samples = [...this.#samples, sample].slice(-SAMPLES_MAX);
+  }
+}
+
+function round(value: number): number {
+  return Math.round(100 * value) / 100;
 }

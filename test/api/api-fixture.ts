@@ -1,9 +1,9 @@
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import type { Test } from "tap";
-import type { ReadingPace } from "../../agent/api/http/answer-deadline.ts";
-import type { ApiLimits } from "../../agent/api/http/request-limits.ts";
+import type { ReadingPace } from "../../agent/api/http/unsent-answers.ts";
 import type { Observer } from "../../agent/api/observer.ts";
+import type { ApiLimits } from "../../agent/api/routes/route-context.ts";
 import { type ApiTimeouts, startApiServer } from "../../agent/api/start-api-server.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { Services } from "../../agent/membership/view/service.ts";

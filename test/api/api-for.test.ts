@@ -2,7 +2,7 @@ import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
 import t from "tap";
 import { type ListenerKind, parseRequestTarget } from "../../agent/api/http/api-request.ts";
-import { apiFor } from "../../agent/api/routes/redirect-to-leader.ts";
+import { apiFor } from "../../agent/api/routes/rqlite-discovery.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agent-status.ts";
 import { sampleStatus } from "./sample-status.ts";

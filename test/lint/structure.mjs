@@ -45,6 +45,7 @@ const FOLDERS = {
   api: {
     layers: ["http", "routes", "."],
     folders: [
+      ...["store/data/types.ts", "store/data/objects.ts"],
       ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
       ...["config/duration.ts", "tls/sign-certificate.ts", "replica", "membership", "platform"],
     ],

@@ -2,18 +2,15 @@ import type { IncomingMessage } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { limitReading, type ReadingPace } from "./answer-deadline.ts";
 import { CLUSTER_HEADER, hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
-import { PREFLIGHT, shareWith } from "./cors.ts";
 import { type Answer, errorResponse } from "./error-response.ts";
 import type { ExtraListeners } from "./extra-listeners.ts";
 import type { Router } from "./router.ts";
-import type { UnsentAnswers } from "./unsent-answers.ts";
+import { limitReading, type ReadingPace, type UnsentAnswers } from "./unsent-answers.ts";
 import { TextPieces } from "./write-json.ts";
 
 interface Parts extends SendingParts {
-  readonly router: Pick<Router, "answer">;
   readonly listeners: Pick<ExtraListeners, "kindOf">;
   readonly authorizer: Pick<Authorizer, "admit">;
   readonly guard: ReturnType<typeof createRequestGuard>;
@@ -21,34 +18,39 @@ interface Parts extends SendingParts {
   readonly origins: ReadonlySet<string>;
   readonly clusterId: () => string | null;
   readonly logger: Logger;
-  /** Called once the request is authorized, before its body is read. */
-  readonly onAdmitted?: (() => void) | undefined;
 }
 
-/** Handles one request and sends the response. Never rejects: an error becomes an error response. */
-export async function answerRequest(incoming: Incoming, outgoing: Outgoing, parts: Parts): Promise<void> {
+/**
+ * Handles one request and sends the response. Never rejects: an error becomes an error response. `onAdmitted` is called once the request
+ * is authorized, before its body is read.
+ */
+export async function answerRequest(
+  incoming: Incoming,
+  outgoing: Outgoing,
+  parts: Parts,
+  router: Pick<Router, "answer">,
+  onAdmitted?: () => void,
+): Promise<void> {
   if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
   const isShared = parts.origins.has(origin);
   const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
-  const answer = isPreflight ? PREFLIGHT : await findAnswer(incoming, outgoing, parts);
+  const answer = isPreflight ? PREFLIGHT : await findAnswer(incoming, outgoing, parts, router, onAdmitted);
   await sendAnswer(outgoing, isShared ? shareWith(origin, answer) : answer, parts);
 }
 
 async function findAnswer(
   incoming: Incoming,
   outgoing: Outgoing,
-  { router, listeners, guard, authorizer, clusterId, logger, onAdmitted }: Parts,
+  { listeners, guard, authorizer, clusterId, logger }: Parts,
+  router: Pick<Router, "answer">,
+  onAdmitted?: () => void,
 ): Promise<Answer> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
-    const request = { incoming, outgoing, target, listener: listeners.kindOf(incoming.socket) };
-    guard({
-      listener: request.listener,
-      host: hostOf(request),
-      path: target.path,
-      headers: incoming.headers,
-    });
+    const listener = listeners.kindOf(incoming.socket);
+    const request = { incoming, outgoing, target, listener };
+    guard({ listener, host: hostOf(request), path: target.path, headers: incoming.headers });
     const meant = incoming.headers[CLUSTER_HEADER];
     if (meant !== undefined && meant !== clusterId())
       throw new TrivetError(
@@ -127,4 +129,26 @@ async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
     };
     outgoing.on("drain", finish).on("close", finish);
   });
+}
+
+/**
+ * Cross-origin resource sharing (WHATWG Fetch, 3.3) for the origins listed in `http-origin`. A page from such an origin has the same rights
+ * as any other client. It must send a token explicitly: credentials that the browser remembers are not accepted across origins.
+ */
+
+/** The response to a preflight request, which browsers send without credentials. */
+const PREFLIGHT: Answer = {
+  status: 200,
+  headers: {
+    "access-control-allow-methods": "GET, POST, PUT, DELETE",
+    "access-control-allow-headers": `authorization, content-type, if-match, if-none-match, ${CLUSTER_HEADER}`,
+    "access-control-max-age": "600",
+  },
+  body: "",
+};
+
+/** Lets the page at `origin` read the response, including headers such as ETag. */
+function shareWith(origin: string, answer: Answer): Answer {
+  const shared = { "access-control-allow-origin": origin, "access-control-expose-headers": "*" };
+  return { ...answer, headers: { ...answer.headers, ...shared, vary: "origin" } };
 }

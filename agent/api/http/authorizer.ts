@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders } from "node:http";
-import type { Clock } from "../../platform/clock.ts";
-import { claimedUser, type Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { claimedUser } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type AccessTokens,
@@ -14,15 +14,13 @@ import {
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
 
-interface GateOptions {
+interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
   /** The role of a request on the loopback port that has no token. */
   readonly loopbackRole: Role;
   /** Null if access tokens are disabled. */
   readonly access: AccessTokens | null;
   /** The node's private key, used to verify an `operatorToken`. If null, all operator tokens are rejected. */
   readonly identity: KeyObject | null;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 interface Caller {
@@ -36,7 +34,7 @@ const WARN_MS = 60_000;
 
 /** Authenticates requests, checks their roles and writes the audit log. */
 export class Authorizer {
-  readonly #options: GateOptions;
+  readonly #options: AuthorizerOptions;
   readonly #openTo: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: FailureLimiter;
   readonly #startedMs: number;
@@ -46,7 +44,7 @@ export class Authorizer {
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
   readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Role }>();
 
-  constructor(options: GateOptions) {
+  constructor(options: AuthorizerOptions) {
     this.#options = options;
     this.#openTo = {
       network: "anyone",
@@ -169,26 +167,6 @@ function notOperator(): TrivetError {
     "not-operator",
     "Admin access required. Use an admin token, or run the command as root or as the agent's user (add --data DIR if the agent has no socket).",
   );
-}
-
-/** The administrative operations on the cluster key and on join tokens. */
-export interface KeyControl {
-  /** Resolves with the number of the key that is about to be replaced. */
-  rotate(): Promise<number>;
-  createToken(limits: {
-    readonly uses: number;
-    readonly ttlMs: number;
-  }): Promise<{ readonly id: string; readonly token: string }>;
-  listTokens(): Promise<
-    readonly {
-      readonly id: string;
-      readonly uses: number;
-      readonly usedBy: readonly string[];
-      readonly expiresMs: number | null;
-    }[]
-  >;
-  /** Takes an id or a prefix of one, and resolves with the full id. */
-  revokeToken(id: string): Promise<string>;
 }
 
 /** The parts of a request that show where it comes from. */

@@ -1,4 +1,4 @@
-import { ServerResponse, STATUS_CODES } from "node:http";
+import { type IncomingMessage, ServerResponse, STATUS_CODES } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { Outgoing } from "./api-request.ts";
@@ -87,4 +87,42 @@ function garbageResponse(code: string | undefined): ErrorResponse {
     default:
       return describeError("bad-request", "Malformed HTTP/1.1 request.");
   }
+}
+
+/** The maximum number of pipelined requests queued on one connection. */
+const WAITING_MAX = 100;
+const waitingCounts = new WeakMap<Socket, number>();
+
+/**
+ * Runs the pipelined requests of a connection one at a time. Node emits each request as soon as it is parsed, but there are two reasons to
+ * wait until the previous response has been sent:
+ *
+ * - Only safe requests may run in parallel (RFC 9112 9.3.2): a client's second write must not overtake its first.
+ * - When a connection ends, Node emits "close" only on the current response, not on queued ones. A request that has not started holds no
+ *   resources that could leak.
+ *
+ * Calls `take` when the response is assigned the socket, unless the connection ends first. After that, `outgoing` will emit "close".
+ */
+export function runInOrder(incoming: IncomingMessage, outgoing: ServerResponse, take: () => void): void {
+  const { socket } = incoming;
+  if (outgoing.socket !== null) {
+    if (socket.writable) take();
+    return;
+  }
+  const count = waitingCounts.get(socket) ?? 0;
+  if (count >= WAITING_MAX) return void refusePipelined(outgoing);
+  waitingCounts.set(socket, count + 1);
+  outgoing.once("socket", () => {
+    waitingCounts.set(socket, (waitingCounts.get(socket) ?? 0) - 1);
+    // Node assigns the socket to the next response even if the previous one closed the connection.
+    if (socket.writable) take();
+  });
+}
+
+/** Rejects the request and closes the connection. The response is queued at once, since queued output makes Node stop reading. */
+function refusePipelined(outgoing: ServerResponse): void {
+  const message = `Overloaded: ${WAITING_MAX} requests are already queued on this connection. Nothing was changed. Try again.`;
+  const { status, headers, body } = describeError("overloaded", message);
+  const length = Buffer.byteLength(body);
+  outgoing.writeHead(status, { ...headers, connection: "close", "content-length": length }).end(body);
 }

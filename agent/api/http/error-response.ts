@@ -37,6 +37,15 @@ export function describeError(code: ErrorCode, message: string): ErrorResponse {
   };
 }
 
+/** A successful response with a body of JSON text. */
+export function jsonText(body: Answer["body"]): Answer {
+  return { status: 200, headers: JSON_HEADERS, body };
+}
+
+export function json(value: unknown, indent = 0): Answer {
+  return jsonText(`${JSON.stringify(value, null, indent)}\n`);
+}
+
 export const JSON_HEADERS = {
   "content-type": "application/json; charset=utf-8",
   "cache-control": "no-store",

@@ -1,9 +1,8 @@
 import type { Server as HttpServer } from "node:http";
 import { createServer, type Server, type Socket } from "node:net";
 import { createServer as createTlsServer } from "node:tls";
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { type ListenAddress, listenOn, listenOnPath } from "../../platform/listen.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import type { ListenerKind } from "./api-request.ts";
@@ -16,20 +15,24 @@ const CONNECTIONS_MAX_EACH = 200;
 /** The limit on all network connections, including those still in the TLS handshake. */
 const CONNECTIONS_MAX = 2_000;
 
+const STALE_CERTIFICATE = ["warn", "The new HTTPS certificate is invalid. Still using the old one."] as const;
+const NO_CERTIFICATE = [
+  "error",
+  "The HTTPS certificate is invalid. The --https listener is unavailable until it is fixed.",
+] as const;
+
 /** Additional listeners for one HTTP server: the Unix socket and TLS. The server treats their connections like its own. */
 export class ExtraListeners {
   readonly #http: HttpServer;
-  readonly #scope: Scope;
-  readonly #logger: Logger;
+  readonly #context: Pick<Context, "scope" | "logger">;
   readonly #listeners = new WeakMap<Socket, ListenerKind>();
   readonly #servers: Server[] = [];
   /** The TCP sockets underneath the TLS connections. */
   readonly #tcpSockets = new Set<Socket>();
 
-  constructor(parts: { readonly http: HttpServer; readonly scope: Scope; readonly logger: Logger }) {
-    this.#http = parts.http;
-    this.#scope = parts.scope;
-    this.#logger = parts.logger;
+  constructor(http: HttpServer, context: Pick<Context, "scope" | "logger">) {
+    this.#http = http;
+    this.#context = context;
   }
 
   kindOf(socket: Socket): ListenerKind {
@@ -67,26 +70,15 @@ export class ExtraListeners {
     const reload = async (): Promise<void> => {
       await show().catch((error: unknown) => {
         // The certificate file may have been replaced before the key file, or vice versa.
-        const reason = messageOf(error);
-        if (shown !== null)
-          this.#logger.log("warn", "The new HTTPS certificate is invalid. Still using the old one.", {
-            reason,
-          });
-        else
-          this.#logger.log(
-            "error",
-            "The HTTPS certificate is invalid. The --https listener is unavailable until it is fixed.",
-            {
-              reason,
-            },
-          );
+        const [level, message] = shown === null ? NO_CERTIFICATE : STALE_CERTIFICATE;
+        this.#context.logger.log(level, message, { reason: messageOf(error) });
       });
     };
     // An invalid certificate file is only logged: it must not take the database down.
     await reload();
     server.maxConnections = CONNECTIONS_MAX;
     const port = await listenOn(this.#add(server), listen, "--https");
-    this.#scope.every(RELOAD_MS, reload);
+    this.#context.scope.every(RELOAD_MS, reload);
     return port;
   }
 

@@ -1,6 +1,6 @@
 import { parseDuration } from "../../config/duration.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { SessionGuard } from "./service-types.ts";
+import type { SessionGuard } from "../../store/data/types.ts";
 
 /** A strictly parsed query string. A parameter that is undecodable, repeated or has an invalid value throws `bad-parameter`. */
 export class QueryString {

@@ -1,4 +1,5 @@
 import type { Duplex } from "node:stream";
+import type { Clock } from "../../platform/clock.ts";
 import { fitToMemory } from "../../platform/memory-limit.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Outgoing } from "./api-request.ts";
@@ -65,4 +66,28 @@ export class UnsentAnswers {
       "The request was executed, but its large response was dropped because too many clients are not reading their responses.",
     );
   }
+}
+
+/** The slowest rate at which a client may read its response. */
+export interface ReadingPace {
+  /** Extra time that the client gets on top of the time that the rate allows. */
+  readonly graceMs: number;
+  readonly bytesPerSecondMin: number;
+}
+
+/** The minimum rate is below that of any real network. */
+export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 16 * 1024 };
+
+/**
+ * Closes the connection if the client does not read its response of `bytes` in time. An idle timeout would not catch a client that reads
+ * byte by byte, and that client could tie up its share of the memory for unsent responses indefinitely.
+ */
+export function limitReading(
+  outgoing: Outgoing,
+  bytes: number,
+  { clock, pace }: { readonly clock: Clock; readonly pace: ReadingPace },
+): void {
+  const timeMs = pace.graceMs + (bytes * 1_000) / pace.bytesPerSecondMin;
+  const timer = clock.setTimer(timeMs, () => outgoing.destroy());
+  outgoing.on("close", () => timer.cancel());
 }

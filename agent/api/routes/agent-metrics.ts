@@ -1,9 +1,12 @@
 import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/view/agent-status.ts";
 import type { Services } from "../../membership/view/service.ts";
-import type { Clock } from "../../platform/clock.ts";
 import type { ProcessUsage } from "../../platform/files/system-files.ts";
-import { DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
-import type { SqlService } from "../../replica/sql-service.ts";
+import { type DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
+
+export interface SqlTimes {
+  readonly latency: DurationHistogram;
+  failures: number;
+}
 
 /** A snapshot of all the data that `/metrics` reports. */
 export interface AgentFigures {
@@ -11,7 +14,8 @@ export interface AgentFigures {
   readonly score: AgentScore;
   /** The number of leader changes that this node has seen. */
   readonly leaderChanges: number;
-  readonly sql: SqlTimes;
+  /** The SQL requests that this node's API has received. */
+  readonly sql: Readonly<Record<"writes" | "reads", SqlTimes>>;
   /** The counts of API requests, by route and status. */
   readonly requests: readonly Sample[];
   readonly requestsRunning: number;
@@ -116,12 +120,20 @@ function describeRaft(text: MetricsText, { status, leaderChanges }: AgentFigures
 }
 
 function describeSql(text: MetricsText, { sql }: AgentFigures): void {
-  const { writes, reads, failedWrites, failedReads } = sql;
-  text.histogram("trivet_sql_write_duration_seconds", "Latency of SQL writes at this node's API.", writes);
-  text.histogram("trivet_sql_read_duration_seconds", "Latency of SQL reads at this node's API.", reads);
+  const { writes, reads } = sql;
+  text.histogram(
+    "trivet_sql_write_duration_seconds",
+    "Latency of SQL writes at this node's API.",
+    writes.latency,
+  );
+  text.histogram(
+    "trivet_sql_read_duration_seconds",
+    "Latency of SQL reads at this node's API.",
+    reads.latency,
+  );
   text.counter("trivet_sql_failures_total", "Number of SQL requests that this node failed to serve.", [
-    [{ kind: "write" }, failedWrites],
-    [{ kind: "read" }, failedReads],
+    [{ kind: "write" }, writes.failures],
+    [{ kind: "read" }, reads.failures],
   ]);
 }
 
@@ -224,41 +236,4 @@ export function readinessOf(
 
 function lineOf(what: string, obstacle: string | null): string {
   return obstacle === null ? `[+]${what} ok` : `[-]${what} ${obstacle}`;
-}
-
-/** The latencies and failure counts of the SQL requests that this node's API has received. */
-export class SqlTimes {
-  readonly writes = new DurationHistogram();
-  readonly reads = new DurationHistogram();
-  failedWrites = 0;
-  failedReads = 0;
-}
-
-/** Wraps the SQL service so that it records latencies and failures in `times`. */
-export function timedSql(sql: SqlService, times: SqlTimes, clock: Clock): SqlService {
-  return {
-    execute: async (statements, options) => {
-      const startMs = clock.nowMs();
-      try {
-        const results = await sql.execute(statements, options);
-        times.writes.add(clock.nowMs() - startMs);
-        return results;
-      } catch (error) {
-        times.failedWrites += 1;
-        throw error;
-      }
-    },
-    query: async (statements, options) => {
-      const startMs = clock.nowMs();
-      try {
-        const results = await sql.query(statements, options);
-        times.reads.add(clock.nowMs() - startMs);
-        return results;
-      } catch (error) {
-        times.failedReads += 1;
-        throw error;
-      }
-    },
-    openSession: (options) => sql.openSession(options),
-  };
 }

@@ -1,13 +1,11 @@
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
-import type { Scratch } from "../../platform/files/scratch-directory.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { BackupRequest, DatabaseService } from "../../replica/sql-service.ts";
+import type { BackupRequest } from "../../replica/sql-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-limits.ts";
+import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 /** The maximum number of concurrent downloads. Each uses disk space until the client has read it or is disconnected for being slow. */
 const SENT_MAX = 4;
@@ -30,23 +28,12 @@ export interface KeySpaceAccess {
 
 /** Serves backups of the user's data. Only one backup is created at a time. */
 export class BackupHandler {
-  readonly #database: DatabaseService;
-  readonly #scratch: Scratch;
-  readonly #limits: ApiLimits;
-  readonly #logger: Logger;
+  readonly #api: RouteContext;
   #isMaking = false;
   #sent = 0;
 
-  constructor(parts: {
-    readonly database: DatabaseService;
-    readonly scratch: Scratch;
-    readonly limits: ApiLimits;
-    readonly logger: Logger;
-  }) {
-    this.#database = parts.database;
-    this.#scratch = parts.scratch;
-    this.#limits = parts.limits;
-    this.#logger = parts.logger;
+  constructor(api: RouteContext) {
+    this.#api = api;
   }
 
   /**
@@ -61,7 +48,6 @@ export class BackupHandler {
    */
   async make({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<Answer> {
     const parameters = new QueryString(target.query);
-    const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
     parameters.refuse("tables", "a backup always includes all tables");
     // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
     const fmt = parameters.choice("fmt", ["binary", "delete", "sql", "raw"], "binary");
@@ -72,7 +58,7 @@ export class BackupHandler {
       format: fmt === "sql" ? "sql" : "database",
       only: !hasKeys ? "sql" : part === "all" ? undefined : part,
       level: parameters.flag("noleader") ? "none" : "linearizable",
-      timeoutMs: parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax),
+      timeoutMs: parseTimeoutMs(parameters, this.#api.limits, "queryTimeoutMs"),
     } as const;
     const isPacked = parameters.flag("compress");
     if (this.#isMaking || this.#sent >= SENT_MAX) throw busy();
@@ -99,15 +85,15 @@ export class BackupHandler {
   }
 
   async #makeFile(request: BackupRequest): Promise<Download> {
-    const path = await this.#scratch.nextPath();
-    await this.#database.backUp(path, request);
-    const file = await this.#scratch.take(path);
+    const path = await this.#api.scratch.nextPath();
+    await this.#api.database.backUp(path, request);
+    const file = await this.#api.scratch.take(path);
     const { size } = await file.stat();
     return { content: file.createReadStream(), size };
   }
 
   async #openRaw(request: BackupRequest): Promise<Download> {
-    const snapshot = await this.#database.openSnapshot(request);
+    const snapshot = await this.#api.database.openSnapshot(request);
     const size = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
     async function* pieces(): AsyncGenerator<Uint8Array> {
       for (let at = 0; at < size; at += PIECE_BYTES) yield await snapshot.read("app.db", at, PIECE_BYTES);
@@ -129,7 +115,7 @@ export class BackupHandler {
     } catch (error) {
       // Abort the connection, so that the client does not mistake a truncated backup for a complete one.
       if (!outgoing.destroyed)
-        this.#logger.log("error", "Failed to read a backup.", { reason: messageOf(error) });
+        this.#api.logger.log("error", "Failed to read a backup.", { reason: messageOf(error) });
       outgoing.destroy();
     }
   }

@@ -2,10 +2,9 @@ import { HISTORIES, type History, type Recovered } from "../../membership/lifecy
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import type { KeyControl } from "../http/authorizer.ts";
+import { type Answer, json } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-limits.ts";
-import { writeJson } from "../http/write-json.ts";
+import { type ApiLimits, parseTimeoutMs } from "./route-context.ts";
 
 /** The administrative operations on the cluster. */
 export interface ClusterControl {
@@ -24,127 +23,113 @@ export interface ClusterControl {
   readonly keys: KeyControl | null;
 }
 
-/** Handles the routes that change the cluster's membership or leader. */
-export class ClusterHandler {
-  readonly #control: ClusterControl;
-  readonly #limits: ApiLimits;
-
-  constructor(control: ClusterControl, limits: ApiLimits) {
-    this.#control = control;
-    this.#limits = limits;
-  }
-
-  /** `POST /cluster/leave` */
-  async leave({ target }: ApiRequest): Promise<string> {
-    const { requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = new QueryString(target.query).durationMs(
-      "timeout",
-      requestTimeoutMsMax,
-      requestTimeoutMsMax,
-    );
-    await this.#control.leave(timeoutMs);
-    return `${writeJson({ left: true })}\n`;
-  }
-
-  /** `POST /cluster/recover`. If the history has forked, `?keep=own` or `?keep=others` selects the side to keep. */
-  async recover({ target }: ApiRequest): Promise<string> {
-    const parameters = new QueryString(target.query);
-    const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
-    const { clusterId, backup } = await this.#control.recover(kept);
-    return `${writeJson({ recovered: { cluster: clusterId, backup } })}\n`;
-  }
-
-  /** `POST /cluster/lead` */
-  async lead(): Promise<string> {
-    await this.#control.lead();
-    return `${writeJson({ leads: true })}\n`;
-  }
-
-  /** `POST /cluster/remove?node=`. Add `&force` to remove a node that is still reachable. */
-  async remove({ target }: ApiRequest): Promise<string> {
-    const parameters = new QueryString(target.query);
-    const wanted = parameters.text("node");
-    if (!wanted)
-      throw new TrivetError(
-        "bad-parameter",
-        "Specify the node by name or id, for example /cluster/remove?node=shop-3",
-      );
-    const { nodeId: id, name } = await this.#control.remove(wanted, { isForced: parameters.flag("force") });
-    return `${writeJson({ removed: { id, name } })}\n`;
-  }
+/** The administrative operations on the cluster key and on join tokens. */
+interface KeyControl {
+  /** Resolves with the number of the key that is about to be replaced. */
+  rotate(): Promise<number>;
+  createToken(limits: {
+    readonly uses: number;
+    readonly ttlMs: number;
+  }): Promise<{ readonly id: string; readonly token: string }>;
+  listTokens(): Promise<
+    readonly {
+      readonly id: string;
+      readonly uses: number;
+      readonly usedBy: readonly string[];
+      readonly expiresMs: number | null;
+    }[]
+  >;
+  /** Takes an id or a prefix of one, and resolves with the full id. */
+  revokeToken(id: string): Promise<string>;
 }
 
-/** Handles the admin routes for access tokens. */
-export class AccessHandler {
-  readonly #tokens: AccessTokens;
+/** `POST /cluster/leave` */
+export async function leave(
+  control: ClusterControl,
+  limits: ApiLimits,
+  { target }: ApiRequest,
+): Promise<Answer> {
+  await control.leave(parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMsMax"));
+  return json({ left: true });
+}
 
-  constructor(tokens: AccessTokens) {
-    this.#tokens = tokens;
-  }
+/** `POST /cluster/recover`. If the history has forked, `?keep=own` or `?keep=others` selects the side to keep. */
+export async function recover(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+  const parameters = new QueryString(target.query);
+  const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
+  const { clusterId, backup } = await control.recover(kept);
+  return json({ recovered: { cluster: clusterId, backup } });
+}
 
-  /** `GET /cluster/access`, `POST /cluster/access?name=&role=` */
-  async tokens({ incoming, target }: ApiRequest): Promise<string> {
-    if (incoming.method !== "POST") {
-      const tokens = (await this.#tokens.list()).map(({ name, role }) => ({ name, role }));
-      return `${writeJson({ tokens })}\n`;
-    }
-    const parameters = new QueryString(target.query);
-    const name = parameters.text("name") ?? "";
-    const role = parameters.choice("role", ROLES, "reader");
-    return `${writeJson({ name, role, token: await this.#tokens.create(name, role) })}\n`;
-  }
+/** `POST /cluster/lead` */
+export async function lead(control: ClusterControl): Promise<Answer> {
+  await control.lead();
+  return json({ leads: true });
+}
 
-  /** `DELETE /cluster/access/NAME` */
-  async revoke({ target }: ApiRequest): Promise<string> {
-    const name = target.segments.at(-1) ?? "";
-    await this.#tokens.revoke(name);
-    return `${writeJson({ revoked: name })}\n`;
-  }
+/** `POST /cluster/remove?node=`. Add `&force` to remove a node that is still reachable. */
+export async function remove(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+  const parameters = new QueryString(target.query);
+  const wanted = parameters.text("node");
+  if (!wanted)
+    throw new TrivetError(
+      "bad-parameter",
+      "Specify the node by name or id, for example /cluster/remove?node=shop-3",
+    );
+  const { nodeId: id, name } = await control.remove(wanted, { isForced: parameters.flag("force") });
+  return json({ removed: { id, name } });
+}
+
+/** `GET /cluster/access`, `POST /cluster/access?name=&role=` */
+export async function accessTokens(access: AccessTokens, { incoming, target }: ApiRequest): Promise<Answer> {
+  if (incoming.method !== "POST")
+    return json({ tokens: (await access.list()).map(({ name, role }) => ({ name, role })) });
+  const parameters = new QueryString(target.query);
+  const name = parameters.text("name") ?? "";
+  const role = parameters.choice("role", ROLES, "reader");
+  return json({ name, role, token: await access.create(name, role) });
+}
+
+/** `DELETE /cluster/access/NAME` */
+export async function revokeAccessToken(access: AccessTokens, { target }: ApiRequest): Promise<Answer> {
+  const name = target.segments.at(-1) ?? "";
+  await access.revoke(name);
+  return json({ revoked: name });
 }
 
 const HOUR_MS = 3_600_000;
 const TTL_MS_MAX = 30 * 24 * HOUR_MS;
 const USES_MAX = 1_000;
 
-/** Handles the routes for cluster keys and join tokens. Either one grants membership, so the routes require the admin role. */
-export class KeyHandler {
-  readonly #control: KeyControl | null;
+/** `POST /cluster/key/rotate` */
+export async function rotateKey(control: ClusterControl): Promise<Answer> {
+  return json({ replacing: await requireKeys(control).rotate() });
+}
 
-  /** `control` is null if the cluster has no key. */
-  constructor(control: KeyControl | null) {
-    this.#control = control;
+/** `GET /cluster/tokens`, `POST /cluster/tokens?uses=&ttl=` */
+export async function joinTokens(control: ClusterControl, { incoming, target }: ApiRequest): Promise<Answer> {
+  const keys = requireKeys(control);
+  if (incoming.method !== "POST") {
+    const tokens = await keys.listTokens();
+    return json({
+      tokens: tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs })),
+    });
   }
+  const parameters = new QueryString(target.query);
+  const uses = parameters.integer("uses", 1) ?? 1;
+  if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
+  return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
+}
 
-  /** `POST /cluster/key/rotate` */
-  async rotate(): Promise<string> {
-    return `${writeJson({ replacing: await this.#present.rotate() })}\n`;
-  }
+/** `DELETE /cluster/tokens/ID` */
+export async function revokeJoinToken(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+  return json({ revoked: await requireKeys(control).revokeToken(target.segments.at(-1) ?? "") });
+}
 
-  /** `GET /cluster/tokens`, `POST /cluster/tokens?uses=&ttl=` */
-  async tokens(request: ApiRequest): Promise<string> {
-    const control = this.#present;
-    if (request.incoming.method !== "POST") {
-      const tokens = await control.listTokens();
-      const listed = tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs }));
-      return `${writeJson({ tokens: listed })}\n`;
-    }
-    const parameters = new QueryString(request.target.query);
-    const uses = parameters.integer("uses", 1) ?? 1;
-    if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
-    const ttlMs = parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX);
-    return `${writeJson(await control.createToken({ uses, ttlMs }))}\n`;
-  }
-
-  /** `DELETE /cluster/tokens/ID` */
-  async revoke({ target }: ApiRequest): Promise<string> {
-    return `${writeJson({ revoked: await this.#present.revokeToken(target.segments.at(-1) ?? "") })}\n`;
-  }
-
-  get #present(): KeyControl {
-    if (this.#control !== null) return this.#control;
-    throw new TrivetError(
-      "no-cluster-key",
-      "This cluster has no cluster key, so key rotation and join tokens are unavailable. Start its nodes with --key FILE.",
-    );
-  }
+function requireKeys({ keys }: ClusterControl): KeyControl {
+  if (keys !== null) return keys;
+  throw new TrivetError(
+    "no-cluster-key",
+    "This cluster has no cluster key, so key rotation and join tokens are unavailable. Start its nodes with --key FILE.",
+  );
 }

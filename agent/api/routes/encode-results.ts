@@ -1,6 +1,6 @@
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { CommandResult, SqlValue, StatementResult } from "../http/service-types.ts";
+import type { CommandResult, SqlValue, StatementResult } from "../../store/data/types.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../http/write-json.ts";
 
 /** The response format that the client requested. */

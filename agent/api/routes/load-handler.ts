@@ -1,20 +1,16 @@
 import type { IncomingMessage } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
-import type { Clock } from "../../platform/clock.ts";
-import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
-import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
-import type { ReadingPace } from "../http/answer-deadline.ts";
+import type { CommandResult } from "../../store/data/types.ts";
 import type { ApiRequest } from "../http/api-request.ts";
+import { type Answer, json, jsonText } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-limits.ts";
-import type { CommandResult } from "../http/service-types.ts";
-import type { TextPieces } from "../http/write-json.ts";
 import type { KeySpaceAccess } from "./backup-handler.ts";
 import { encodeResults } from "./encode-results.ts";
+import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 const DATABASE_HEAD = "SQLite format 3\0";
 const GZIP_HEAD = [0x1f, 0x8b];
@@ -34,62 +30,41 @@ export type LoadKind = "any" | "database" | "addition";
 
 /** Loads an uploaded file atomically. Only one load runs at a time. */
 export class LoadHandler {
-  readonly #database: DatabaseService;
-  readonly #sql: SqlService;
-  readonly #scratch: Scratch;
-  readonly #limits: ApiLimits;
-  readonly #clock: Clock;
-  readonly #pace: ReadingPace;
+  readonly #api: RouteContext;
   #isLoading = false;
 
-  constructor(parts: {
-    readonly database: DatabaseService;
-    readonly sql: SqlService;
-    readonly scratch: Scratch;
-    readonly limits: ApiLimits;
-    readonly clock: Clock;
-    /** The minimum upload rate, which is the same as the minimum download rate. */
-    readonly pace: ReadingPace;
-  }) {
-    this.#database = parts.database;
-    this.#sql = parts.sql;
-    this.#scratch = parts.scratch;
-    this.#limits = parts.limits;
-    this.#clock = parts.clock;
-    this.#pace = parts.pace;
+  constructor(api: RouteContext) {
+    this.#api = api;
   }
 
   /**
    * `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response includes a `Loaded` as `loaded`.
    */
-  async load(
-    { incoming, target }: ApiRequest,
-    kind: LoadKind,
-    keySpace: KeySpaceAccess,
-  ): Promise<TextPieces | string> {
+  async load({ incoming, target }: ApiRequest, kind: LoadKind, keySpace: KeySpaceAccess): Promise<Answer> {
     const parameters = new QueryString(target.query);
-    const { requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", requestTimeoutMsMax, requestTimeoutMsMax);
+    const { database, scratch, limits, clock } = this.#api;
+    const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMsMax");
     const pretty = parameters.flag("pretty");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
     if (this.#isLoading) throw busy();
     this.#isLoading = true;
     let path: string | null = null;
     try {
-      path = await this.#scratch.nextPath();
-      invariant(!("body" in incoming), "a load is no hot route");
-      const size = await this.#scratch.write(path, this.#bodyOf(incoming));
+      path = await scratch.nextPath();
+      invariant(!("body" in incoming), "a load never takes the fast path");
+      const size = await scratch.write(path, this.#readBody(incoming));
       // The socket is idle while the nodes install the database. Each step of that has its own deadline.
       incoming.socket.setTimeout(0);
-      const isDatabase = await this.#isDatabase(path);
-      const { bodyBytesMax } = this.#limits;
+      const isDatabase =
+        (await scratch.read(path, DATABASE_HEAD.length)).toString("latin1") === DATABASE_HEAD;
+      const { bodyBytesMax } = limits;
       if (!isDatabase && (kind !== "any" || part === "etcd" || size > bodyBytesMax))
         throw notLoadable(bodyBytesMax);
       const format = { associative: false, blobArray: false, pretty, seconds: undefined };
-      const encode = (results: CommandResult) => encodeResults(results, format, this.#clock);
+      const encode = async (results: CommandResult) => jsonText(await encodeResults(results, format, clock));
       if (!isDatabase) return await encode(await this.#runScript(path, size, timeoutMs));
       const only = part === "all" ? undefined : part;
-      const loaded = await this.#database.load(path, {
+      const loaded = await database.load(path, {
         isAdded: kind === "addition",
         only,
         admitKeys: keySpace.admit,
@@ -97,22 +72,22 @@ export class LoadHandler {
       const rowsAffected = loaded.rows ?? 0;
       if (loaded.keys === null && !keySpace.isInUse())
         return await encode([{ kind: "changed", lastInsertId: 0, rowsAffected }]);
-      return `${JSON.stringify({ results: [{ rows_affected: rowsAffected }], loaded }, null, pretty ? 4 : 0)}\n`;
+      return json({ results: [{ rows_affected: rowsAffected }], loaded }, pretty ? 4 : 0);
     } finally {
       this.#isLoading = false;
-      if (path !== null) await this.#scratch.remove(path);
+      if (path !== null) await scratch.remove(path);
     }
   }
 
-  async *#bodyOf(incoming: IncomingMessage): AsyncGenerator<Uint8Array, void, undefined> {
-    const { graceMs, bytesPerSecondMin } = this.#pace;
-    const startMs = this.#clock.nowMs();
+  async *#readBody(incoming: IncomingMessage): AsyncGenerator<Uint8Array, void, undefined> {
+    const { clock, pace } = this.#api;
+    const startMs = clock.nowMs();
     const { socket } = incoming;
     const bytesBefore = socket.bytesRead;
     try {
       for await (const piece of await unpack(incoming)) {
-        const mustHaveMs = graceMs + ((socket.bytesRead - bytesBefore) * 1_000) / bytesPerSecondMin;
-        if (this.#clock.nowMs() - startMs > mustHaveMs) throw tooSlow();
+        const mustHaveMs = pace.graceMs + ((socket.bytesRead - bytesBefore) * 1_000) / pace.bytesPerSecondMin;
+        if (clock.nowMs() - startMs > mustHaveMs) throw tooSlow();
         yield piece;
       }
     } catch (cause) {
@@ -122,15 +97,10 @@ export class LoadHandler {
     }
   }
 
-  async #isDatabase(path: string): Promise<boolean> {
-    const head = await this.#scratch.read(path, DATABASE_HEAD.length);
-    return head.toString("latin1") === DATABASE_HEAD;
-  }
-
   async #runScript(path: string, size: number, timeoutMs: number): Promise<CommandResult> {
-    const text = await this.#scratch.read(path, size);
+    const text = await this.#api.scratch.read(path, size);
     const statements = splitScript(decodeScript(text)).map((sql) => ({ sql, parameters: [] }));
-    return this.#sql.execute(statements, { transaction: true, timeoutMs });
+    return this.#api.sql.execute(statements, { transaction: true, timeoutMs });
   }
 }
 

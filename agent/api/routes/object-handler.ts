@@ -1,152 +1,117 @@
 import type { IncomingHttpHeaders } from "node:http";
 import { isOwnKind } from "../../membership/own-kinds.ts";
-import type { Budget } from "../../platform/budget.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { ObjectsService } from "../../replica/objects-service.ts";
+import type { ObjectFilter, ObjectReadOptions } from "../../replica/objects-service.ts";
 import { READ_LEVELS } from "../../replica/sql-service.ts";
-import { withDeadline } from "../http/answer-deadline.ts";
-import { type ApiRequest, readBody } from "../http/api-request.ts";
-import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
+import type {
+  ObjectHead,
+  ObjectKey,
+  ObjectPrecondition,
+  ObjectWrite,
+  StoredObject,
+} from "../../store/data/objects.ts";
+import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from "../http/api-request.ts";
+import { type Answer, JSON_HEADERS, jsonText } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-limits.ts";
-import type { ObjectPrecondition, ObjectWrite } from "../http/service-types.ts";
-import type { UnsentAnswers } from "../http/unsent-answers.ts";
-import { encodeObjectList, parseAfter, parseObjectKey, parseObjectPath } from "./object-path.ts";
-import type { WatchHandler } from "./watch-handler.ts";
+import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
+import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
 
 const LIST_LIMIT = 500;
 const BYTES_HEADERS = { ...JSON_HEADERS, "content-type": "application/octet-stream" } as const;
 
-/** Handles the `/objects` routes. */
-export class ObjectHandler {
-  readonly #objects: ObjectsService;
-  readonly #limits: ApiLimits;
-  readonly #budget: Budget;
-  readonly #unsent: UnsentAnswers;
-  readonly #clock: Clock;
-  readonly #watches: WatchHandler;
-
-  constructor(parts: {
-    readonly objects: ObjectsService;
-    readonly limits: ApiLimits;
-    readonly budget: Budget;
-    readonly unsent: UnsentAnswers;
-    readonly clock: Clock;
-    readonly watches: WatchHandler;
-  }) {
-    this.#objects = parts.objects;
-    this.#limits = parts.limits;
-    this.#budget = parts.budget;
-    this.#unsent = parts.unsent;
-    this.#clock = parts.clock;
-    this.#watches = parts.watches;
+/** `GET /objects/KIND/NAMESPACE/NAME` */
+export async function getObject(
+  api: RouteContext,
+  { target }: ApiRequest,
+  parameters: QueryString,
+): Promise<Answer> {
+  const key = parseObjectKey(target);
+  const { object } = await read(api, parameters, (options) => api.objects.get(key, options));
+  if (object === null) {
+    throw new TrivetError(
+      "no-such-object",
+      `There is no ${key.kind} ${JSON.stringify(key.name)} in this namespace.`,
+    );
   }
+  const { body, revision, createdRevision, uid } = object;
+  const headers = {
+    etag: formatEtag(revision),
+    "trivet-uid": uid,
+    "trivet-created-revision": String(createdRevision),
+    ...BYTES_HEADERS,
+  };
+  return { status: 200, headers, body };
+}
 
-  /** Handles `/objects/KIND/NAMESPACE/NAME`. */
-  async one(request: ApiRequest): Promise<Answer> {
-    const parameters = new QueryString(request.target.query);
-    switch (request.incoming.method) {
-      case "PUT":
-      case "DELETE":
-        return this.#write(request, parameters);
-      default:
-        return parameters.flag("watch")
-          ? this.#watches.watch(request, parameters)
-          : this.#get(request, parameters);
-    }
-  }
-
-  /** Handles `/objects/KIND` and `/objects/KIND/NAMESPACE`. */
-  async many(request: ApiRequest): Promise<Answer> {
-    const parameters = new QueryString(request.target.query);
-    return parameters.flag("watch")
-      ? this.#watches.watch(request, parameters)
-      : this.#list(request, parameters);
-  }
-
-  /** Handles `/objects`, which supports only watches. */
-  async all(request: ApiRequest): Promise<Answer> {
-    const parameters = new QueryString(request.target.query);
-    if (parameters.flag("watch")) return this.#watches.watch(request, parameters);
+/** `GET /objects/KIND[/NAMESPACE]` returns `{"revision", "objects", "after"}`. `after` is the cursor for the next page, if there may be one. */
+export async function listObjects(
+  api: RouteContext,
+  { target }: ApiRequest,
+  parameters: QueryString,
+): Promise<Answer> {
+  const { kind, namespace } = parseObjectPath(target);
+  if (kind === undefined)
     throw new TrivetError(
       "bad-parameter",
       "Specify a kind to list (/objects/KIND), or watch all objects (/objects?watch).",
     );
-  }
+  const after = parameters.text("after");
+  const wanted = {
+    kind,
+    limit: Math.min(parameters.integer("limit", 1) ?? LIST_LIMIT, LIST_LIMIT),
+    ...(namespace === undefined ? {} : { namespace }),
+    ...(after === undefined ? {} : { after: parseAfter(after) }),
+  };
+  const list = await read(api, parameters, (options) => api.objects.list({ ...wanted, ...options }));
+  const last = list.isComplete ? undefined : list.objects.at(-1);
+  const page = {
+    revision: list.revision,
+    objects: mapEach(list.objects, objectToJson),
+    after: last && formatAfter(last),
+  };
+  const text = new TextPieces();
+  writeJsonTo(text, page, parameters.flag("pretty") ? 4 : 0);
+  text.add("\n");
+  return jsonText(text);
+}
 
-  async #get(request: ApiRequest, parameters: QueryString): Promise<Answer> {
-    const key = parseObjectKey(request.target);
-    const { object } = await this.#read(parameters, (options) => this.#objects.get(key, options));
-    if (object === null) {
-      throw new TrivetError(
-        "no-such-object",
-        `There is no ${key.kind} ${JSON.stringify(key.name)} in this namespace.`,
-      );
-    }
-    const { body, revision, createdRevision, uid } = object;
-    const headers = {
-      etag: etagOf(revision),
-      "trivet-uid": uid,
-      "trivet-created-revision": String(createdRevision),
-      ...BYTES_HEADERS,
-    };
-    return { status: 200, headers, body };
-  }
+/** `PUT` or `DELETE /objects/KIND/NAMESPACE/NAME` */
+export function writeObject(
+  { objects, limits, budget, clock }: RouteContext,
+  { incoming, target }: ApiRequest,
+): Promise<Answer> {
+  const parameters = new QueryString(target.query);
+  const key = parseObjectKey(target);
+  if (isOwnKind(key.kind)) throw ownKind(key.kind);
+  const session = parameters.session();
+  const revision = parsePrecondition(incoming.headers, parameters);
+  const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
+  return budget.run(async (claim) => {
+    const write: ObjectWrite =
+      incoming.method === "DELETE"
+        ? { kind: "delete", key, revision }
+        : { kind: "put", key, body: await readBody(incoming, limits.bodyBytesMax, claim), revision };
+    const written = await withDeadline(clock, timeoutMs, objects.write([write], { session, timeoutMs }));
+    const [uid] = written.uids;
+    const headers =
+      write.kind === "put" ? { etag: formatEtag(written.revision), ...JSON_HEADERS } : JSON_HEADERS;
+    return { status: 200, headers, body: `${JSON.stringify({ revision: written.revision, uid })}\n` };
+  });
+}
 
-  async #list(request: ApiRequest, parameters: QueryString): Promise<Answer> {
-    const { kind = "", namespace } = parseObjectPath(request.target);
-    const after = parameters.text("after");
-    const limit = Math.min(parameters.integer("limit", 1) ?? LIST_LIMIT, LIST_LIMIT);
-    const wanted = {
-      kind,
-      limit,
-      ...(namespace === undefined ? {} : { namespace }),
-      ...(after === undefined ? {} : { after: parseAfter(after) }),
-    };
-    const list = await this.#read(parameters, (options) => this.#objects.list({ ...wanted, ...options }));
-    const body = encodeObjectList(list, parameters.flag("pretty") ? 4 : 0);
-    return { status: 200, headers: JSON_HEADERS, body };
-  }
-
-  #write(request: ApiRequest, parameters: QueryString): Promise<Answer> {
-    const key = parseObjectKey(request.target);
-    if (isOwnKind(key.kind)) throw ownKind(key.kind);
-    const session = parameters.session();
-    const revision = preconditionOf(request.incoming.headers, parameters);
-    const { bodyBytesMax, requestTimeoutMs, requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", requestTimeoutMs, requestTimeoutMsMax);
-    return this.#budget.run(async (claim) => {
-      const write: ObjectWrite =
-        request.incoming.method === "DELETE"
-          ? { kind: "delete", key, revision }
-          : { kind: "put", key, body: await readBody(request.incoming, bodyBytesMax, claim), revision };
-      const written = this.#objects.write([write], { session, timeoutMs });
-      const answer = await withDeadline(this.#clock, timeoutMs, written);
-      const [uid] = answer.uids;
-      const headers =
-        write.kind === "put" ? { etag: etagOf(answer.revision), ...JSON_HEADERS } : JSON_HEADERS;
-      return { status: 200, headers, body: `${JSON.stringify({ revision: answer.revision, uid })}\n` };
-    });
-  }
-
-  #read<T>(
-    parameters: QueryString,
-    read: (options: {
-      readonly level: (typeof READ_LEVELS)[number];
-      readonly timeoutMs: number;
-    }) => Promise<T>,
-  ): Promise<T> {
-    const level = parameters.choice("level", READ_LEVELS, "linearizable");
-    const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax);
-    return this.#budget.run(async () => {
-      this.#unsent.assertCapacityForRead();
-      const found = await withDeadline(this.#clock, timeoutMs, read({ level, timeoutMs }));
-      this.#unsent.assertCapacityForRead();
-      return found;
-    });
-  }
+function read<T>(
+  { limits, budget, unsent, clock }: RouteContext,
+  parameters: QueryString,
+  run: (options: ObjectReadOptions) => Promise<T>,
+): Promise<T> {
+  const level = parameters.choice("level", READ_LEVELS, "linearizable");
+  const timeoutMs = parseTimeoutMs(parameters, limits, "queryTimeoutMs");
+  return budget.run(async () => {
+    unsent.assertCapacityForRead();
+    const found = await withDeadline(clock, timeoutMs, run({ level, timeoutMs }));
+    unsent.assertCapacityForRead();
+    return found;
+  });
 }
 
 function ownKind(kind: string): TrivetError {
@@ -163,7 +128,7 @@ function ownKind(kind: string): TrivetError {
  * - 0 for `If-None-Match: *` or `?revision=0`, which means that the object must not exist;
  * - null for an unconditional write.
  */
-function preconditionOf(headers: IncomingHttpHeaders, parameters: QueryString): ObjectPrecondition {
+function parsePrecondition(headers: IncomingHttpHeaders, parameters: QueryString): ObjectPrecondition {
   const { "if-match": match, "if-none-match": noneMatch } = headers;
   const revision = parameters.integer("revision", 0);
   const given = [match, noneMatch, revision].filter((value) => value !== undefined);
@@ -182,10 +147,55 @@ function preconditionOf(headers: IncomingHttpHeaders, parameters: QueryString): 
 }
 
 /** Formats a revision as `If-Match` expects it. */
-function etagOf(revision: number): string {
+function formatEtag(revision: number): string {
   return `"${revision}"`;
 }
 
 function refuse(reason: string): TrivetError {
   return new TrivetError("bad-parameter", `Invalid precondition: ${reason}.`);
+}
+
+/** Stands for the empty namespace in a path, which would otherwise contain two slashes in a row. */
+const NO_NAMESPACE = "-";
+
+/** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */
+export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
+  const [kind, namespace, name] = segments.slice(1);
+  return {
+    ...(kind === undefined ? {} : { kind }),
+    ...(namespace === undefined ? {} : { namespace: namespace === NO_NAMESPACE ? "" : namespace }),
+    ...(name === undefined ? {} : { name }),
+  };
+}
+
+/** Parses a path that includes the name. Throws `bad-parameter` for a shorter one. */
+function parseObjectKey(target: RequestTarget): ObjectKey {
+  const { kind, namespace, name } = parseObjectPath(target);
+  if (kind !== undefined && namespace !== undefined && name !== undefined) return { kind, namespace, name };
+  throw new TrivetError("bad-parameter", "The object path must be /objects/KIND/NAMESPACE/NAME.");
+}
+
+/** Parses a pagination cursor: `NAMESPACE/NAME`, percent-encoded as in a path. */
+function parseAfter(text: string): { readonly namespace: string; readonly name: string } {
+  const [namespace, name, ...rest] = text.split("/").map(decodePathPart);
+  if (namespace === undefined || name === undefined || rest.length > 0) {
+    throw new TrivetError(
+      "bad-parameter",
+      'The "after" parameter must be the NAMESPACE/NAME of the last object on the previous page.',
+    );
+  }
+  return { namespace: namespace === NO_NAMESPACE ? "" : namespace, name };
+}
+
+/** The inverse of `parseAfter`. */
+function formatAfter({ namespace, name }: { readonly namespace: string; readonly name: string }): string {
+  const first = namespace === "" ? NO_NAMESPACE : encodeURIComponent(namespace);
+  return `${first}/${encodeURIComponent(name)}`;
+}
+
+/** The body is arbitrary bytes, so it is encoded as base64. A deleted object has no body. */
+export function objectToJson(object: StoredObject | ObjectHead): JsonValue {
+  const { kind, namespace, name, uid, revision, createdRevision } = object;
+  const body = "body" in object ? Buffer.from(object.body).toString("base64") : undefined;
+  return { kind, namespace, name, uid, revision, createdRevision, body };
 }

@@ -1,6 +1,6 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { SqlParameter, SqlParameters, SqlStatement } from "../../store/data/types.ts";
 import { JsonReal, parseJson } from "../http/parse-json.ts";
-import type { SqlParameter, SqlParameters, SqlStatement } from "../http/service-types.ts";
 
 /** A request with more statements is almost certainly a mistake, and would delay all other writes. */
 const STATEMENTS_MAX = 10_000;

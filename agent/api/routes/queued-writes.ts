@@ -1,10 +1,9 @@
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { errorTraits } from "../../platform/errors.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { standsAlone } from "../../replica/services/write-plan.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
-import type { CommandResult, SqlStatement } from "../http/service-types.ts";
+import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
 
 /** The capacity of the queue, in statements and in request body bytes. */
 const STATEMENTS_MAX = 65_536;
@@ -15,6 +14,10 @@ const BATCH_BYTES = 256 * 1024;
 
 const TRY_MS = 10_000;
 const RETRY_MS = 250;
+
+interface QueuedWritesOptions extends Pick<Context, "clock" | "logger"> {
+  readonly sql: SqlService;
+}
 
 interface QueuedWrite {
   readonly statements: readonly SqlStatement[];
@@ -30,9 +33,7 @@ interface QueuedWrite {
  * in memory, so its contents are lost if the agent dies. Errors appear only in the log.
  */
 export class QueuedWrites {
-  readonly #sql: SqlService;
-  readonly #clock: Clock;
-  readonly #logger: Logger;
+  readonly #options: QueuedWritesOptions;
   readonly #waiting: QueuedWrite[] = [];
   /** The totals of the waiting and the running writes. */
   #statements = 0;
@@ -42,10 +43,8 @@ export class QueuedWrites {
   #session: { readonly id: number; sequence: number } | null = null;
   #endsMs = Number.POSITIVE_INFINITY;
 
-  constructor(parts: { readonly sql: SqlService; readonly clock: Clock; readonly logger: Logger }) {
-    this.#sql = parts.sql;
-    this.#clock = parts.clock;
-    this.#logger = parts.logger;
+  constructor(options: QueuedWritesOptions) {
+    this.#options = options;
   }
 
   /**
@@ -66,7 +65,7 @@ export class QueuedWrites {
     }
     this.#statements += statements.length;
     this.#bytes += bytes;
-    this.#number = Math.max(this.#number + 1, this.#clock.wallMs() * 1_000);
+    this.#number = Math.max(this.#number + 1, this.#options.clock.wallMs() * 1_000);
     // A single statement is atomic in any batch.
     const isTransaction = transaction && statements.length > 1;
     const isAlone = isTransaction || standsAlone(statements);
@@ -80,14 +79,16 @@ export class QueuedWrites {
   /** Resolves once the queue is empty, or after `timeoutMs`. Any writes still queued then are dropped. */
   async close(timeoutMs: number): Promise<void> {
     if (this.#running === null) return;
-    this.#endsMs = this.#clock.nowMs() + timeoutMs;
+    this.#endsMs = this.#options.clock.nowMs() + timeoutMs;
     await new Promise<void>((resolve) => {
-      const timer = this.#clock.setTimer(timeoutMs, resolve);
+      const timer = this.#options.clock.setTimer(timeoutMs, resolve);
       void this.#running?.then(resolve).finally(() => timer.cancel());
     });
     const statements = this.#statements;
     if (statements > 0) {
-      this.#logger.log("error", "Dropped queued writes because this node is stopping.", { statements });
+      this.#options.logger.log("error", "Dropped queued writes because this node is stopping.", {
+        statements,
+      });
     }
   }
 
@@ -106,7 +107,7 @@ export class QueuedWrites {
   }
 
   #isEnding(): boolean {
-    return this.#clock.nowMs() >= this.#endsMs;
+    return this.#options.clock.nowMs() >= this.#endsMs;
   }
 
   #take(): readonly QueuedWrite[] {
@@ -137,23 +138,21 @@ export class QueuedWrites {
         return;
       }
       // mark: api: queued writes are given up
-      const reason = messageOf(error);
-      this.#logger.log("error", "Dropped queued writes after an error.", {
-        statements: statements.length,
-        reason,
-      });
+      const fields = { statements: statements.length, reason: messageOf(error) };
+      this.#options.logger.log("error", "Dropped queued writes after an error.", fields);
     }
   }
 
   async #write(statements: readonly SqlStatement[], transaction: boolean): Promise<void> {
+    const { sql, clock } = this.#options;
     let isDoubtful = false;
     for (;;) {
-      const timeoutMs = Math.max(1, Math.min(TRY_MS, this.#endsMs - this.#clock.nowMs()));
+      const timeoutMs = Math.max(1, Math.min(TRY_MS, this.#endsMs - clock.nowMs()));
       try {
-        this.#session ??= { id: await this.#sql.openSession({ timeoutMs }), sequence: 0 };
+        this.#session ??= { id: await sql.openSession({ timeoutMs }), sequence: 0 };
         const { id, sequence } = this.#session;
         const session = { id, sequence: sequence + 1 };
-        const results = await this.#sql.execute(statements, { transaction, session, timeoutMs });
+        const results = await sql.execute(statements, { transaction, session, timeoutMs });
         this.#session.sequence += 1;
         this.#logFailures(results, transaction);
         return;
@@ -168,7 +167,7 @@ export class QueuedWrites {
         }
         if (isExpired) this.#session = null;
         isDoubtful ||= this.#session !== null && outcome === "unknown";
-        await new Promise<void>((resolve) => this.#clock.setTimer(RETRY_MS, resolve));
+        await new Promise<void>((resolve) => clock.setTimer(RETRY_MS, resolve));
       }
     }
   }
@@ -181,7 +180,7 @@ export class QueuedWrites {
     const message = transaction
       ? "A queued transaction failed and was rolled back."
       : "Some queued statements failed.";
-    this.#logger.log("warn", message, found);
+    this.#options.logger.log("warn", message, found);
   }
 }
 

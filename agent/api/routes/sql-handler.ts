@@ -1,186 +1,150 @@
 import type { Socket } from "node:net";
-import type { Budget } from "../../platform/budget.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
-import { READ_LEVELS, type ReadLevel, type SqlService } from "../../replica/sql-service.ts";
-import { withDeadline } from "../http/answer-deadline.ts";
-import { type ApiRequest, readBody } from "../http/api-request.ts";
+import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
+import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
+import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
+import { type Answer, json, jsonText } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-limits.ts";
-import type { CommandResult, SqlStatement } from "../http/service-types.ts";
-import type { UnsentAnswers } from "../http/unsent-answers.ts";
 import { type TextPieces, writeJson } from "../http/write-json.ts";
 import { encodeResults } from "./encode-results.ts";
 import { parseStatements } from "./parse-statements.ts";
-import type { QueuedWrites } from "./queued-writes.ts";
+import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
 
-/** Handles the SQL routes, which are compatible with rqlite. */
-export class SqlHandler {
-  readonly #sql: SqlService;
-  readonly #limits: ApiLimits;
-  readonly #budget: Budget;
-  readonly #unsent: UnsentAnswers;
-  readonly #clock: Clock;
-  readonly #queue: QueuedWrites;
-  readonly #gone = new WeakMap<Socket, AbortSignal>();
+/** The SQL routes, which are compatible with rqlite. */
 
-  constructor(parts: {
-    readonly sql: SqlService;
-    readonly queue: QueuedWrites;
-    readonly limits: ApiLimits;
-    readonly budget: Budget;
-    readonly unsent: UnsentAnswers;
-    readonly clock: Clock;
-  }) {
-    this.#sql = parts.sql;
-    this.#queue = parts.queue;
-    this.#limits = parts.limits;
-    this.#budget = parts.budget;
-    this.#unsent = parts.unsent;
-    this.#clock = parts.clock;
-  }
+/** `POST /db/execute`, or `POST /db/request` with `mayRead`. The latter runs a read-only request as a query. */
+export async function execute(
+  api: RouteContext,
+  { incoming, target }: ApiRequest,
+  mayRead = false,
+): Promise<Answer> {
+  const parameters = sqlParameters(target.query);
+  if (parameters.flag("queue") && !mayRead) return enqueue(api, incoming, parameters);
+  const transaction = isTransaction(parameters);
+  const session = parameters.session();
+  const level = parseLevel(parameters);
+  const text = await runAndEncode(api, parameters, "requestTimeoutMs", async (timeoutMs, claim) => {
+    const statements = parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim));
+    if (mayRead && areReads(statements)) return read(api, statements, level, timeoutMs, incoming.socket);
+    const written = api.sql.execute(statements, { transaction, session, timeoutMs });
+    return withDeadline(api.clock, timeoutMs, written);
+  });
+  api.unsent.assertCapacityForResult(text.bytes);
+  return jsonText(text);
+}
 
-  /** `POST /db/execute`, or `POST /db/request` with `mayRead`. The latter runs a read-only request as a query. */
-  async execute({ incoming, target }: ApiRequest, mayRead = false): Promise<TextPieces | string> {
-    const parameters = sqlParameters(target.query);
-    if (parameters.flag("queue") && !mayRead) return this.#enqueue(incoming, parameters);
-    const transaction = isTransaction(parameters);
-    const session = parameters.session();
-    const level = levelOf(parameters);
-    const text = await this.#answer(parameters, this.#limits.requestTimeoutMs, async (timeoutMs, claim) => {
-      const body = await readBody(incoming, this.#limits.bodyBytesMax, claim);
-      const statements = parseStatements(body);
-      if (mayRead && areReads(statements)) return this.#read(statements, level, timeoutMs, incoming.socket);
-      const answer = this.#sql.execute(statements, { transaction, session, timeoutMs });
-      return withDeadline(this.#clock, timeoutMs, answer);
-    });
-    this.#unsent.assertCapacityForResult(text.bytes);
-    return text;
-  }
+/** `POST /db/session` */
+export function openSession(
+  { sql, limits, budget, clock }: RouteContext,
+  { target }: ApiRequest,
+): Promise<Answer> {
+  const timeoutMs = parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMs");
+  return budget.run(async () =>
+    json({ session: await withDeadline(clock, timeoutMs, sql.openSession({ timeoutMs })) }),
+  );
+}
 
-  /** `POST /db/session` */
-  openSession({ target }: ApiRequest): Promise<string> {
-    const parameters = new QueryString(target.query);
-    const { requestTimeoutMs, requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", requestTimeoutMs, requestTimeoutMsMax);
-    return this.#budget.run(async () => {
-      const session = await withDeadline(this.#clock, timeoutMs, this.#sql.openSession({ timeoutMs }));
-      return `${writeJson({ session })}\n`;
-    });
-  }
+/** `POST /db/query`, `GET /db/query?q=` */
+export async function query(api: RouteContext, { incoming, target }: ApiRequest): Promise<Answer> {
+  const parameters = sqlParameters(target.query);
+  const level = parseLevel(parameters);
+  const text = await runAndEncode(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
+    // Check before reading the body too, so that a rejected request uses no memory.
+    api.unsent.assertCapacityForRead();
+    const statements =
+      incoming.method === "POST"
+        ? parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim))
+        : [statementInUrl(parameters)];
+    return read(api, statements, level, timeoutMs, incoming.socket);
+  });
+  return jsonText(text);
+}
 
-  /** `POST /db/query`, `GET /db/query?q=` */
-  query({ incoming, target }: ApiRequest): Promise<TextPieces> {
-    const parameters = sqlParameters(target.query);
-    const level = levelOf(parameters);
-    return this.#answer(parameters, this.#limits.queryTimeoutMs, async (timeoutMs, claim) => {
-      // Check before reading the body too, so that a rejected request uses no memory.
-      this.#unsent.assertCapacityForRead();
-      const statements = await this.#queryStatements(incoming, parameters, claim);
-      return this.#read(statements, level, timeoutMs, incoming.socket);
-    });
-  }
+function statementInUrl(parameters: QueryString): SqlStatement {
+  const sql = parameters.text("q");
+  if (sql) return { sql, parameters: [] };
+  throw new TrivetError(
+    "bad-parameter",
+    "A GET query requires the SQL in the q parameter, for example ?q=SELECT+1",
+  );
+}
 
-  /** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
-  async catchUp(parameters: QueryString): Promise<string | null> {
-    const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax);
-    try {
-      await this.#read([{ sql: "SELECT 1", parameters: [] }], "linearizable", timeoutMs);
-      return null;
-    } catch (error) {
-      return messageOf(error);
+/** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
+export function catchUp(api: RouteContext, parameters: QueryString): Promise<string | null> {
+  const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
+  const statements = [{ sql: "SELECT 1", parameters: [] }];
+  return read(api, statements, "linearizable", timeoutMs).then(() => null, messageOf);
+}
+
+async function read(
+  { sql, unsent, clock }: RouteContext,
+  statements: readonly SqlStatement[],
+  level: ReadLevel,
+  timeoutMs: number,
+  client?: Socket,
+): Promise<CommandResult> {
+  unsent.assertCapacityForRead();
+  const unwanted = client && disconnectSignal(client);
+  const results = await withDeadline(clock, timeoutMs, sql.query(statements, { level, timeoutMs, unwanted }));
+  unsent.assertCapacityForRead();
+  return results;
+}
+
+/** One signal is kept per connection, since creating one costs more than a small query. */
+const disconnectSignals = new WeakMap<Socket, AbortSignal>();
+
+function disconnectSignal(client: Socket): AbortSignal {
+  const known = disconnectSignals.get(client);
+  if (known !== undefined) return known;
+  const gone = new AbortController();
+  client.once("close", () => gone.abort());
+  disconnectSignals.set(client, gone.signal);
+  return gone.signal;
+}
+
+/** Queues a write. With `wait`, responds once it has been executed or dropped. An empty request with `wait` flushes the queue. */
+function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<Answer> {
+  const timeoutMs = parseTimeoutMs(parameters, api.limits, "requestTimeoutMs");
+  parameters.refuse("session", "sessions cannot be combined with the queue parameter");
+  const mustWait = parameters.flag("wait");
+  const transaction = isTransaction(parameters);
+  return api.budget.run(async (claim) => {
+    const body = await readBody(incoming, api.limits.bodyBytesMax, claim);
+    const statements = parseStatements(body, mustWait ? 0 : 1);
+    if (statements.some(({ expect }) => expect !== undefined)) {
+      const message =
+        'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';
+      throw new TrivetError("bad-parameter", message);
     }
-  }
+    const { number, done } = api.queue.add(statements, body.byteLength, { transaction });
+    if (mustWait) await withDeadline(api.clock, timeoutMs, done);
+    return jsonText(writeJson({ results: [], sequence_number: number }));
+  });
+}
 
-  async #read(
-    statements: readonly SqlStatement[],
-    level: ReadLevel,
-    timeoutMs: number,
-    client?: Socket,
-  ): Promise<CommandResult> {
-    this.#unsent.assertCapacityForRead();
-    const answer = this.#sql.query(statements, {
-      level,
-      timeoutMs,
-      unwanted: client && this.#whenGone(client),
-    });
-    const results = await withDeadline(this.#clock, timeoutMs, answer);
-    this.#unsent.assertCapacityForRead();
-    return results;
-  }
-
-  /** Returns a signal that aborts on disconnect. It is cached per connection, since creating one costs more than a small query. */
-  #whenGone(client: Socket): AbortSignal {
-    const known = this.#gone.get(client);
-    if (known !== undefined) return known;
-    const gone = new AbortController();
-    client.once("close", () => gone.abort());
-    this.#gone.set(client, gone.signal);
-    return gone.signal;
-  }
-
-  /** Queues a write. With `wait`, responds once it has been executed or dropped. An empty request with `wait` flushes the queue. */
-  #enqueue(incoming: ApiRequest["incoming"], parameters: QueryString): Promise<string> {
-    const { requestTimeoutMs, requestTimeoutMsMax } = this.#limits;
-    const timeoutMs = parameters.durationMs("timeout", requestTimeoutMs, requestTimeoutMsMax);
-    parameters.refuse("session", "sessions cannot be combined with the queue parameter");
-    const mustWait = parameters.flag("wait");
-    const transaction = isTransaction(parameters);
-    return this.#budget.run(async (claim) => {
-      const body = await readBody(incoming, this.#limits.bodyBytesMax, claim);
-      const statements = parseStatements(body, mustWait ? 0 : 1);
-      if (statements.some(({ expect }) => expect !== undefined)) {
-        const message =
-          'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';
-        throw new TrivetError("bad-parameter", message);
-      }
-      const { number, done } = this.#queue.add(statements, body.byteLength, { transaction });
-      if (mustWait) await withDeadline(this.#clock, timeoutMs, done);
-      return writeJson({ results: [], sequence_number: number });
-    });
-  }
-
-  async #queryStatements(
-    incoming: ApiRequest["incoming"],
-    parameters: QueryString,
-    claim: (bytes: number) => void,
-  ): Promise<readonly SqlStatement[]> {
-    if (incoming.method === "POST")
-      return parseStatements(await readBody(incoming, this.#limits.bodyBytesMax, claim));
-    const sql = parameters.text("q");
-    if (!sql) {
-      throw new TrivetError(
-        "bad-parameter",
-        "A GET query requires the SQL in the q parameter, for example ?q=SELECT+1",
-      );
-    }
-    return [{ sql, parameters: [] }];
-  }
-
-  #answer(
-    parameters: QueryString,
-    otherwiseMs: number,
-    run: (timeoutMs: number, claim: (bytes: number) => void) => Promise<CommandResult>,
-  ): Promise<TextPieces> {
-    const startMs = this.#clock.nowMs();
-    const timeoutMs = Math.min(
-      parameters.durationMs("timeout", otherwiseMs, this.#limits.requestTimeoutMsMax),
-      dbTimeoutMsOf(parameters),
-    );
-    const format = {
-      associative: parameters.flag("associative"),
-      blobArray: parameters.flag("blob_array"),
-      pretty: parameters.flag("pretty"),
-    };
-    const timings = parameters.flag("timings");
-    return this.#budget.run(async (claim) => {
-      const results = await run(timeoutMs, claim);
-      const seconds = timings ? (this.#clock.nowMs() - startMs) / 1000 : undefined;
-      return encodeResults(results, { seconds, ...format }, this.#clock);
-    });
-  }
+function runAndEncode(
+  { limits, budget, clock }: RouteContext,
+  parameters: QueryString,
+  defaultTimeout: "requestTimeoutMs" | "queryTimeoutMs",
+  run: (timeoutMs: number, claim: (bytes: number) => void) => Promise<CommandResult>,
+): Promise<TextPieces> {
+  const startMs = clock.nowMs();
+  const timeoutMs = Math.min(
+    parseTimeoutMs(parameters, limits, defaultTimeout),
+    parseDbTimeoutMs(parameters),
+  );
+  const format = {
+    associative: parameters.flag("associative"),
+    blobArray: parameters.flag("blob_array"),
+    pretty: parameters.flag("pretty"),
+  };
+  const timings = parameters.flag("timings");
+  return budget.run(async (claim) => {
+    const results = await run(timeoutMs, claim);
+    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
+    return encodeResults(results, { seconds, ...format }, clock);
+  });
 }
 
 /**
@@ -197,7 +161,7 @@ function sqlParameters(query: string): QueryString {
 }
 
 /** Parses `db_timeout`, where zero means no limit. rqlite applies it to the time in the database; here it bounds the whole request. */
-function dbTimeoutMsOf(parameters: QueryString): number {
+function parseDbTimeoutMs(parameters: QueryString): number {
   const none = Number.MAX_SAFE_INTEGER;
   return /^0[a-z]*$/.test(parameters.text("db_timeout") ?? "0")
     ? none
@@ -205,7 +169,7 @@ function dbTimeoutMsOf(parameters: QueryString): number {
 }
 
 /** The default is linearizable, unlike in rqlite, where it is weak. */
-function levelOf(parameters: QueryString): ReadLevel {
+function parseLevel(parameters: QueryString): ReadLevel {
   const level = parameters.choice("level", [...READ_LEVELS, "auto"], "linearizable");
   // A weak read goes to the leader, so it satisfies any `freshness` bound.
   const isWeak = level === "auto" || (level === "none" && parameters.text("freshness") !== undefined);

@@ -1,0 +1,60 @@
+import type { Context } from "../../platform/async/context.ts";
+import type { Budget } from "../../platform/budget.ts";
+import type { Clock } from "../../platform/clock.ts";
+import type { Scratch } from "../../platform/files/scratch-directory.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { ObjectsService } from "../../replica/objects-service.ts";
+import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
+import type { QueryString } from "../http/query-string.ts";
+import type { ReadingPace, UnsentAnswers } from "../http/unsent-answers.ts";
+import type { QueuedWrites } from "./queued-writes.ts";
+
+/** The services and the shared limits that the handlers of the data routes use. */
+export interface RouteContext extends Pick<Context, "clock" | "logger"> {
+  readonly sql: SqlService;
+  readonly objects: ObjectsService;
+  readonly database: DatabaseService;
+  readonly scratch: Scratch;
+  readonly queue: QueuedWrites;
+  readonly limits: ApiLimits;
+  readonly budget: Budget;
+  readonly unsent: UnsentAnswers;
+  /** The minimum rate of both downloads and uploads. */
+  readonly pace: ReadingPace;
+}
+
+/** The limits on a single request, taken from the settings. */
+export interface ApiLimits {
+  readonly bodyBytesMax: number;
+  /** The default timeout of a write. */
+  readonly requestTimeoutMs: number;
+  /** The default timeout of a query. */
+  readonly queryTimeoutMs: number;
+  /** The longest timeout that a request may specify. */
+  readonly requestTimeoutMsMax: number;
+}
+
+/** Parses the `timeout` parameter. `otherwise` names the limit that is the default. */
+export function parseTimeoutMs(
+  parameters: QueryString,
+  limits: ApiLimits,
+  otherwise: Exclude<keyof ApiLimits, "bodyBytesMax">,
+): number {
+  return parameters.durationMs("timeout", limits[otherwise], limits.requestTimeoutMsMax);
+}
+
+/** How long after a request's deadline the API gives up on a service that has not responded. */
+const GRACE_MS = 1_000;
+
+/** Settles like `answer`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
+export function withDeadline<T>(clock: Clock, timeoutMs: number, answer: Promise<T>): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const timer = clock.setTimer(timeoutMs + GRACE_MS, () => {
+      const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
+      reject(new TrivetError("timeout", message));
+    });
+    answer.then(resolve, reject);
+    const end = (): void => timer.cancel();
+    answer.then(end, end);
+  });
+}
