@@ -3,17 +3,17 @@ import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts
 import { Services } from "../membership/view/service.ts";
 import type { AccessTokens } from "../security/access-tokens.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
-import { type Answer, JSON_HEADERS, json } from "./http/error-response.ts";
+import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { QueryString } from "./http/query-string.ts";
 import { type Admit, type Handler, Router } from "./http/router.ts";
-import { readinessOf } from "./routes/agent-metrics.ts";
+import { checkReadiness } from "./routes/agent-metrics.ts";
 import { BackupHandler, type KeySpaceAccess } from "./routes/backup-handler.ts";
 import type { ClusterControl } from "./routes/cluster-handler.ts";
 import * as cluster from "./routes/cluster-handler.ts";
 import { LoadHandler, type LoadKind } from "./routes/load-handler.ts";
 import { getObject, listObjects, writeObject } from "./routes/object-handler.ts";
 import type { RouteContext } from "./routes/route-context.ts";
-import { leaderOf, nodesOf, redirectToLeader, rqliteStatusOf } from "./routes/rqlite-discovery.ts";
+import { findLeader, listNodes, redirectToLeader, rqliteStatus } from "./routes/rqlite-discovery.ts";
 import * as sql from "./routes/sql-handler.ts";
 import type { WatchHandler } from "./routes/watch-handler.ts";
 
@@ -57,7 +57,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     isInUse: () => status().etcd.bytes > 0,
   });
   // The reader role is enough: a reader can already query all the data in its backup.
-  const backup = orLeader((request, admit) => backups.make(request, keySpace(admit)));
+  const backup = orLeader((request, admit) => backups.download(request, keySpace(admit)));
   router.route("/db/backup", read, backup);
 
   const write = { POST: "writer" } as const;
@@ -100,13 +100,13 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const one = guardSecrets(async (request, admit) => {
     const { method } = request.incoming;
     if (method === "PUT" || method === "DELETE") return writeObject(api, request);
-    const answer = await get(request, admit);
+    const response = await get(request, admit);
     const kind = request.target.segments[1] ?? "";
-    const unsealed = answer.body instanceof Uint8Array ? services.unseal(kind, answer.body) : null;
-    if (unsealed === null) return answer;
+    const unsealed = response.body instanceof Uint8Array ? services.unseal(kind, response.body) : null;
+    if (unsealed === null) return response;
     // Secrets are stored encrypted, so this is the only route that can reveal them.
     admit("local");
-    return { ...answer, body: unsealed };
+    return { ...response, body: unsealed };
   });
   router.route("/objects/:kind/:namespace/:name", change, one);
 
@@ -131,10 +131,10 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/status", monitor, (request) => {
     new QueryString(request.target.query).refuse("key", "request the full status and read the field from it");
     const now = status();
-    return jsonFor(request, { ...now, ...rqliteStatusOf(now), ...services.status() });
+    return jsonFor(request, { ...now, ...rqliteStatus(now), ...services.status() });
   });
-  router.route("/nodes", monitor, (request) => jsonFor(request, nodesOf(status(), request)));
-  router.route("/leader", monitor, (request) => jsonFor(request, leaderOf(status(), request)));
+  router.route("/nodes", monitor, (request) => jsonFor(request, listNodes(status(), request)));
+  router.route("/leader", monitor, (request) => jsonFor(request, findLeader(status(), request)));
   // The score has its own route: `/status` is polled every second, and the score's explanation would more than double its size.
   router.route("/score", monitor, (request) => jsonFor(request, score()));
 
@@ -146,22 +146,24 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const parameters = new QueryString(target.query);
     if (parameters.flag("noleader")) return text(200, "[+]node ok\n");
     const behind = parameters.flag("sync") ? await sql.catchUp(api, parameters) : undefined;
-    const { isReady, lines } = readinessOf(status(), behind);
+    const { isReady, lines } = checkReadiness(status(), behind);
     return text(isReady ? 200 : 503, `${lines.join("\n")}\n`);
   });
   router.route("/livez", health, ({ target }) => {
-    const answer = text(200, "[+]node ok\n");
-    // A page of another origin can read the answer only if it names this node's cluster, whose id cannot be guessed.
+    const response = text(200, "[+]node ok\n");
+    // A page of another origin can read the response only if it names this node's cluster, whose id cannot be guessed.
     const isOwn = new QueryString(target.query).text("cluster") === status().cluster.id;
-    return isOwn ? { ...answer, headers: { ...answer.headers, "access-control-allow-origin": "*" } } : answer;
+    return isOwn
+      ? { ...response, headers: { ...response.headers, "access-control-allow-origin": "*" } }
+      : response;
   });
   return router;
 }
 
-function jsonFor({ target }: ApiRequest, value: object): Answer {
+function jsonFor({ target }: ApiRequest, value: object): ApiResponse {
   return json(value, new QueryString(target.query).flag("pretty") ? 4 : 0);
 }
 
-function text(status: number, body: string): Answer {
+function text(status: number, body: string): ApiResponse {
   return { status, headers: TEXT_HEADERS, body };
 }

@@ -10,9 +10,9 @@ import { readProcessUsage } from "../platform/files/system-files.ts";
 import { DurationHistogram, type Sample } from "../platform/metrics-text.ts";
 import type { SqlService } from "../replica/sql-service.ts";
 import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
-import { type Answer, JSON_HEADERS, jsonText } from "./http/error-response.ts";
+import { type ApiResponse, JSON_HEADERS, jsonText } from "./http/api-response.ts";
 import type { Router } from "./http/router.ts";
-import { type AgentFigures, metricsOf, type SqlTimes } from "./routes/agent-metrics.ts";
+import { type AgentFigures, formatMetrics, type SqlTimes } from "./routes/agent-metrics.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 
 /** The observer's data sources, which it reads on each request. */
@@ -121,7 +121,7 @@ export class Observer {
     const { requests: requestsRunning, bytes: bodyBytes } = budget;
     const { status, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
-    return metricsOf({
+    return formatMetrics({
       requests: [...this.#requests].flatMap(([route, counts]) =>
         [...counts].map(([status, count]): Sample => [{ route, status: String(status) }, count]),
       ),
@@ -167,10 +167,10 @@ const HEADERS = {
 } as const;
 
 /** Serves `GET /`. The page is stored gzipped, and is decompressed for clients that do not accept gzip. */
-function dashboardPage({ incoming }: ApiRequest, packed: Uint8Array): Answer {
-  const takesPacked = /\bgzip\b/.test(String(incoming.headers["accept-encoding"] ?? ""));
-  if (!takesPacked) return { status: 200, headers: HEADERS, body: gunzipSync(packed) };
-  return { status: 200, headers: { ...HEADERS, "content-encoding": "gzip" }, body: packed };
+function dashboardPage({ incoming }: ApiRequest, gzipped: Uint8Array): ApiResponse {
+  const acceptsGzip = /\bgzip\b/.test(String(incoming.headers["accept-encoding"] ?? ""));
+  if (!acceptsGzip) return { status: 200, headers: HEADERS, body: gunzipSync(gzipped) };
+  return { status: 200, headers: { ...HEADERS, "content-encoding": "gzip" }, body: gzipped };
 }
 
 /** The response of `/overview`, to which each service adds its status. It has all that the dashboard shows, and no secrets. */
@@ -231,12 +231,12 @@ export class WriteHistory {
     this.#before = now;
     if (before === null) return;
     const entries = now.commitIndex - before.commitIndex;
-    const answered = now.count - before.count;
+    const completed = now.count - before.count;
     const sample = {
       atMs: this.#clock.wallMs(),
       // The commit index goes down if the node has started over with an empty log.
       writesPerSecond: entries < 0 ? null : round((1_000 * entries) / (now.nowMs - before.nowMs)),
-      writeMs: answered === 0 ? null : round((now.sumMs - before.sumMs) / answered),
+      writeMs: completed === 0 ? null : round((now.sumMs - before.sumMs) / completed),
     };
     this.#samples = [...this.#samples, sample].slice(-SAMPLES_MAX);
   }

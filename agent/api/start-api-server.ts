@@ -8,20 +8,20 @@ import { fitToMemory } from "../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { createRouter, isHotRoute, type RouterOptions } from "./create-router.ts";
-import { answerRequest } from "./http/answer-request.ts";
 import type { Incoming, Outgoing } from "./http/api-request.ts";
 import { Authorizer, createRequestGuard } from "./http/authorizer.ts";
 import {
   ConnectionLimiter,
   HEADER_BYTES_MAX,
-  refuseGarbage,
+  refuseMalformed,
   refuseTunnel,
   runInOrder,
 } from "./http/connection-limiter.ts";
 import { ExtraListeners } from "./http/extra-listeners.ts";
 import { HttpFastPath } from "./http/fast-path.ts";
+import { handleRequest } from "./http/handle-request.ts";
 import { type Router, refuseExpectation } from "./http/router.ts";
-import { READING_PACE, type ReadingPace, UnsentAnswers } from "./http/unsent-answers.ts";
+import { READING_PACE, type ReadingPace, UnsentResponses } from "./http/unsent-responses.ts";
 import type { Observer } from "./observer.ts";
 import { takesLongBody } from "./routes/load-handler.ts";
 import { QueuedWrites } from "./routes/queued-writes.ts";
@@ -95,8 +95,8 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const { listen, status, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
   const { scope, access = null, loopbackRole = "writer", identity = null, isHot = isHotRoute } = options;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
-  const unsent = new UnsentAnswers();
-  // `hostOf` checks the Host header instead of Node, whose error response would have no `code`.
+  const unsent = new UnsentResponses();
+  // `parseHost` checks the Host header instead of Node, whose error response would have no `code`.
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 
@@ -120,15 +120,15 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const handle = (
     incoming: Incoming,
     outgoing: Outgoing,
-    to: Pick<Router, "answer"> = router,
+    to: Pick<Router, "dispatch"> = router,
     onAdmitted?: () => void,
   ): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
-    outgoing.on("close", () => limiters[listeners.kindOf(socket)].wasAnswered(socket));
+    outgoing.on("close", () => limiters[listeners.kindOf(socket)].markUsed(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
-    void answerRequest(incoming, outgoing, shared, to, onAdmitted);
+    void handleRequest(incoming, outgoing, shared, to, onAdmitted);
   };
   server.on("request", (incoming, outgoing) => {
     runInOrder(incoming, outgoing, () => handle(incoming, outgoing));
@@ -137,20 +137,20 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   server.on("checkContinue", (incoming, outgoing) => {
     runInOrder(incoming, outgoing, () => {
       const length = Number(incoming.headers["content-length"] ?? 0);
-      const isWelcome = length <= limits.bodyBytesMax || takesLongBody(incoming);
-      handle(incoming, outgoing, router, () => isWelcome && outgoing.writeContinue());
+      const isAccepted = length <= limits.bodyBytesMax || takesLongBody(incoming);
+      handle(incoming, outgoing, router, () => isAccepted && outgoing.writeContinue());
     });
   });
   server.on("checkExpectation", (incoming, outgoing) => {
-    runInOrder(incoming, outgoing, () => handle(incoming, outgoing, { answer: refuseExpectation }));
+    runInOrder(incoming, outgoing, () => handle(incoming, outgoing, { dispatch: refuseExpectation }));
   });
   server.on("clientError", (error: NodeJS.ErrnoException, socket) => {
-    const running = unsent.answerOn(socket);
+    const running = unsent.responseOn(socket);
     const isLong = running instanceof ServerResponse && takesLongBody(running.req);
     if (error.code === "ERR_HTTP_REQUEST_TIMEOUT" && isLong) return;
-    refuseGarbage(error, socket, running);
+    refuseMalformed(error, socket, running);
   });
-  server.on("connect", (_incoming, socket) => refuseTunnel(socket, unsent.answerOn(socket)));
+  server.on("connect", (_incoming, socket) => refuseTunnel(socket, unsent.responseOn(socket)));
 
   scope.defer(async () => {
     watches.stop();
@@ -160,7 +160,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
       server.closeAllConnections();
       fastPath.close("all");
-      listeners.cut();
+      listeners.closeConnections();
     });
     fastPath.close("idle");
     await Promise.all([new Promise((resolve) => server.close(resolve)), listeners.close()]);

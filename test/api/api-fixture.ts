@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import type { Test } from "tap";
-import type { ReadingPace } from "../../agent/api/http/unsent-answers.ts";
+import type { ReadingPace } from "../../agent/api/http/unsent-responses.ts";
 import type { Observer } from "../../agent/api/observer.ts";
 import type { ApiLimits } from "../../agent/api/routes/route-context.ts";
 import { type ApiTimeouts, startApiServer } from "../../agent/api/start-api-server.ts";

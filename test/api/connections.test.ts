@@ -232,7 +232,7 @@ t.test("ConnectionLimiter closes the connection that has been idle longest", (t)
   let busy = [one];
   const limiter = new ConnectionLimiter(3, () => busy);
   for (const socket of [one, two, three]) limiter.accept(socket);
-  limiter.wasAnswered(two);
+  limiter.markUsed(two);
   limiter.accept(four);
   const states = (): readonly boolean[] => [one, two, three, four].map(({ destroyed }) => destroyed);
   t.strictSame(states(), [false, false, true, false]);

@@ -134,5 +134,5 @@ t.test("Router denies a method that has no role", async (t) => {
   const incoming = Object.assign(new IncomingMessage(new Socket()), { method: "GET" });
   const target = parseRequestTarget("/new");
   const request = { incoming, outgoing: new ServerResponse(incoming), target, listener: "loopback" } as const;
-  t.match(await router.answer(request, () => undefined), { status: 405 });
+  t.match(await router.dispatch(request, () => undefined), { status: 405 });
 });

@@ -50,7 +50,7 @@ const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
  * Returns the host that the request is addressed to (RFC 9112 3.2), or undefined if it names none, which HTTP/1.0 allows. Throws
  * `bad-request` if the host is invalid or appears more than once.
  */
-export function hostOf({ incoming, target }: ApiRequest): string | undefined {
+export function parseHost({ incoming, target }: ApiRequest): string | undefined {
   if (!("body" in incoming)) {
     const { host = [] } = incoming.headersDistinct;
     if (host.length > 1) throw new TrivetError("bad-request", "The request has more than one Host header.");

@@ -172,7 +172,7 @@ function notOperator(): TrivetError {
 /** The parts of a request that show where it comes from. */
 interface RequestOrigin {
   readonly listener: ListenerKind;
-  /** See `hostOf`. */
+  /** See `parseHost`. */
   readonly host?: string | undefined;
   readonly path: string;
   readonly headers: Pick<IncomingHttpHeaders, "origin" | "sec-fetch-dest" | "sec-fetch-site">;
@@ -197,7 +197,7 @@ export function createRequestGuard(
   const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
   return ({ listener, host, path, headers }) => {
     // Only HTTP/1.0 may omit Host, and no browser uses it.
-    if (listener === "loopback" && host !== undefined && !hosts.has(nameOf(host))) {
+    if (listener === "loopback" && host !== undefined && !hosts.has(hostName(host))) {
       const names = [...hosts].join(", ");
       throw new TrivetError(
         "foreign-host",
@@ -216,7 +216,7 @@ export function createRequestGuard(
 }
 
 /** The name in a Host header (RFC 9110 7.2), without port and brackets. */
-function nameOf(host: string): string {
+function hostName(host: string): string {
   return host
     .toLowerCase()
     .replace(/:\d*$/, "")

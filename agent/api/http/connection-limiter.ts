@@ -2,7 +2,7 @@ import { type IncomingMessage, ServerResponse, STATUS_CODES } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { Outgoing } from "./api-request.ts";
-import { describeError, type ErrorResponse } from "./error-response.ts";
+import { describeError, type ErrorResponse } from "./api-response.ts";
 
 /**
  * Limits the number of connections. At the limit it closes the connection that has been idle longest, so that one client's keep-alive
@@ -34,7 +34,7 @@ export class ConnectionLimiter {
   }
 
   /** Marks the connection as the most recently used. */
-  wasAnswered(socket: Socket): void {
+  markUsed(socket: Socket): void {
     if (this.#connections.delete(socket)) this.#connections.add(socket);
   }
 }
@@ -45,7 +45,7 @@ export const HEADER_BYTES_MAX = 16 * 1024;
  * Ends a connection after a parser error: invalid HTTP, a timeout or oversized headers. `running` is the response in progress on the
  * connection, if any. The client must not mistake the error response for `running` or for a part of it.
  */
-export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
+export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
   if (error.code === "ECONNRESET" || !socket.writable || running?.headersSent) {
     socket.destroy();
     return;
@@ -55,7 +55,7 @@ export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, runn
     running.setHeader("connection", "close");
     return;
   }
-  sayLast(socket, garbageResponse(error.code));
+  endWithResponse(socket, describeParserError(error.code));
 }
 
 /** Rejects a CONNECT request. Node has detached the socket by now, and no longer sends the `running` response or enforces timeouts. */
@@ -66,16 +66,16 @@ export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
     return;
   }
   socket.once("finish", () => socket.destroy());
-  sayLast(socket, describeError("bad-request", "CONNECT is not supported: this API is not a proxy."));
+  endWithResponse(socket, describeError("bad-request", "CONNECT is not supported: this API is not a proxy."));
 }
 
-function sayLast(socket: Duplex, { status, headers, body }: ErrorResponse): void {
+function endWithResponse(socket: Duplex, { status, headers, body }: ErrorResponse): void {
   const lines = Object.entries(headers).map(([name, value]) => `${name}: ${value}\r\n`);
   const head = `HTTP/1.1 ${status} ${STATUS_CODES[status]}\r\n${lines.join("")}`;
   socket.end(`${head}content-length: ${Buffer.byteLength(body)}\r\nconnection: close\r\n\r\n${body}`);
 }
 
-function garbageResponse(code: string | undefined): ErrorResponse {
+function describeParserError(code: string | undefined): ErrorResponse {
   switch (code) {
     case "HPE_HEADER_OVERFLOW":
       return describeError(

@@ -54,23 +54,23 @@ export class ExtraListeners {
     tls.on("tlsClientError", (_error, socket) => socket.destroy());
     // A plain TCP server accepts the connections, so that a rejected client costs no TLS handshake.
     const server = createServer({ noDelay: true }, (tcpSocket) => {
-      if (this.#keep(tcpSocket)) tls.emit("connection", tcpSocket);
+      if (this.#track(tcpSocket)) tls.emit("connection", tcpSocket);
     });
 
-    let shown: string | null = null;
-    const show = async (): Promise<void> => {
+    let loaded: string | null = null;
+    const load = async (): Promise<void> => {
       const pair = await certificate();
       const next = pair.cert + pair.key;
-      if (next === shown) return;
+      if (next === loaded) return;
       // Node would treat an empty file as no certificate, and every handshake would fail.
       if (pair.cert === "" || pair.key === "") throw new Error("the certificate or key file is empty");
       tls.setSecureContext(pair);
-      shown = next;
+      loaded = next;
     };
     const reload = async (): Promise<void> => {
-      await show().catch((error: unknown) => {
+      await load().catch((error: unknown) => {
         // The certificate file may have been replaced before the key file, or vice versa.
-        const [level, message] = shown === null ? NO_CERTIFICATE : STALE_CERTIFICATE;
+        const [level, message] = loaded === null ? NO_CERTIFICATE : STALE_CERTIFICATE;
         this.#context.logger.log(level, message, { reason: messageOf(error) });
       });
     };
@@ -89,7 +89,7 @@ export class ExtraListeners {
   }
 
   /** Closes all network connections, including those still in the TLS handshake, which the HTTP server does not know about. */
-  cut(): void {
+  closeConnections(): void {
     for (const tcpSocket of this.#tcpSockets) tcpSocket.destroy();
   }
 
@@ -104,7 +104,7 @@ export class ExtraListeners {
   }
 
   /** Tracks the connection, or closes it and returns false if its address already has too many. */
-  #keep(tcpSocket: Socket): boolean {
+  #track(tcpSocket: Socket): boolean {
     const { remoteAddress } = tcpSocket;
     const others = [...this.#tcpSockets].filter((other) => other.remoteAddress === remoteAddress);
     if (others.length >= CONNECTIONS_MAX_EACH) {

@@ -4,7 +4,7 @@ import type { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { FastRequest, Outgoing } from "./api-request.ts";
-import { refuseGarbage } from "./connection-limiter.ts";
+import { refuseMalformed } from "./connection-limiter.ts";
 
 /**
  * The HTTP fast path bypasses `node:http`, whose streams cost more than all the rest of a write. Every connection starts here and stays as
@@ -111,7 +111,7 @@ class FastConnection {
     end: (): void => {
       this.#cancelHandOver();
       if (this.#running !== null || this.isIdle) this.socket.end();
-      else refuseGarbage(new Error("The request is incomplete."), this.socket);
+      else refuseMalformed(new Error("The request is incomplete."), this.socket);
     },
     close: (): void => {
       this.#cancelHandOver();
@@ -128,12 +128,12 @@ class FastConnection {
     else {
       this.#cancelHandOver();
       this.#unread = NOTHING;
-      this.#running = new FastResponse(this.socket, this.#fastPath, (isLast) => this.#answered(isLast));
+      this.#running = new FastResponse(this.socket, this.#fastPath, (isLast) => this.#onSent(isLast));
       onRequest(request, this.#running);
     }
   }
 
-  #answered(isLast: boolean): void {
+  #onSent(isLast: boolean): void {
     const response = this.#running;
     // Leaving `#running` set prevents further reads from a closing connection.
     if (isLast) this.socket.destroySoon();
@@ -228,7 +228,7 @@ class FastResponse extends EventEmitter implements Outgoing {
   }
 
   writeHead(status: number, headers: OutgoingHttpHeaders): void {
-    invariant("content-length" in headers, "a hot route answers with a known length");
+    invariant("content-length" in headers, "a hot route responds with a known length");
     let head = `HTTP/1.1 ${status} ${STATUS_CODES[status]}\r\n`;
     for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
     this.#head = `${head}${this.#isLast ? "connection: close\r\n" : this.#fastPath.usualFields}\r\n`;

@@ -1,10 +1,10 @@
 import type { Role } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "./api-request.ts";
-import { type Answer, describeError } from "./error-response.ts";
+import { type ApiResponse, describeError } from "./api-response.ts";
 
 /** Throws unless the caller has the `needed` role. */
 export type Admit = (needed: Role) => void;
-export type Handler = (request: ApiRequest, admit: Admit) => Answer | Promise<Answer>;
+export type Handler = (request: ApiRequest, admit: Admit) => ApiResponse | Promise<ApiResponse>;
 
 /** The role that each HTTP method requires. Methods that are not listed are not allowed. */
 type MethodRoles = Readonly<Partial<Record<string, Role>>>;
@@ -27,7 +27,7 @@ export class Router {
     this.paths.add(path.replace(/\/:.*/, ""));
   }
 
-  answer(request: ApiRequest, admit: Admit): Answer | Promise<Answer> {
+  dispatch(request: ApiRequest, admit: Admit): ApiResponse | Promise<ApiResponse> {
     const { segments, path } = request.target;
     const { method = "" } = request.incoming;
     const route = this.#routes.find((candidate) => matches(candidate.segments, segments));
@@ -51,7 +51,7 @@ export class Router {
 }
 
 /** Rejects a request whose Expect header is not 100-continue (RFC 9110 10.1.1). */
-export function refuseExpectation({ incoming }: ApiRequest): Answer {
+export function refuseExpectation({ incoming }: ApiRequest): ApiResponse {
   const expected = JSON.stringify(incoming.headers.expect);
   return describeError(
     "expectation-failed",

@@ -35,7 +35,7 @@ export interface AgentFigures {
 }
 
 /** Renders the metrics in Prometheus' text format. They contain no secrets, and client input never becomes a label. */
-export function metricsOf(figures: AgentFigures): string {
+export function formatMetrics(figures: AgentFigures): string {
   const text = new MetricsText();
   describeCluster(text, figures);
   describeRaft(text, figures);
@@ -54,7 +54,7 @@ function describeCluster(text: MetricsText, { status, score }: AgentFigures): vo
   text.gauge(
     "trivet_ready",
     "1 if this node is ready to serve database requests.",
-    Number(readinessOf(status).isReady),
+    Number(checkReadiness(status).isReady),
   );
   text.gauge("trivet_node_conditions", "Number of active problems on this node.", node.conditions.length);
   text.gauge("trivet_cluster_voters", "Number of voters in the cluster.", cluster.voters);
@@ -225,15 +225,15 @@ interface Readiness {
  * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
  * `behind` is the reason why the node could not catch up, null if it did, or undefined if the client did not ask for that check.
  */
-export function readinessOf(
+export function checkReadiness(
   { unready: { leader, store } }: Pick<AgentStatus, "unready">,
   behind?: string | null,
 ): Readiness {
-  const lines = ["[+]node ok", lineOf("leader", leader), lineOf("store", store)];
-  if (behind !== undefined) lines.push(lineOf("sync", behind));
+  const lines = ["[+]node ok", formatCheck("leader", leader), formatCheck("store", store)];
+  if (behind !== undefined) lines.push(formatCheck("sync", behind));
   return { isReady: leader === null && store === null && !behind, lines };
 }
 
-function lineOf(what: string, obstacle: string | null): string {
+function formatCheck(what: string, obstacle: string | null): string {
   return obstacle === null ? `[+]${what} ok` : `[-]${what} ${obstacle}`;
 }

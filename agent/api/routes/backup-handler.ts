@@ -3,12 +3,12 @@ import { createGzip } from "node:zlib";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { BackupRequest } from "../../replica/sql-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
-import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
+import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 /** The maximum number of concurrent downloads. Each uses disk space until the client has read it or is disconnected for being slow. */
-const SENT_MAX = 4;
+const DOWNLOADS_MAX = 4;
 
 const PIECE_BYTES = 256 * 1024;
 
@@ -29,8 +29,8 @@ export interface KeySpaceAccess {
 /** Serves backups of the user's data. Only one backup is created at a time. */
 export class BackupHandler {
   readonly #api: RouteContext;
-  #isMaking = false;
-  #sent = 0;
+  #isCreating = false;
+  #downloads = 0;
 
   constructor(api: RouteContext) {
     this.#api = api;
@@ -46,7 +46,7 @@ export class BackupHandler {
    * `fmt=raw` streams `app.db` unchanged, which needs no free space on this node: `trivet backup` turns it into a backup on its own disk.
    * It is restricted to administrators because the file contains deleted rows and the stored responses of sessions.
    */
-  async make({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<Answer> {
+  async download({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<ApiResponse> {
     const parameters = new QueryString(target.query);
     parameters.refuse("tables", "a backup always includes all tables");
     // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
@@ -60,31 +60,31 @@ export class BackupHandler {
       level: parameters.flag("noleader") ? "none" : "linearizable",
       timeoutMs: parseTimeoutMs(parameters, this.#api.limits, "queryTimeoutMs"),
     } as const;
-    const isPacked = parameters.flag("compress");
-    if (this.#isMaking || this.#sent >= SENT_MAX) throw busy();
-    this.#isMaking = true;
+    const isGzipped = parameters.flag("compress");
+    if (this.#isCreating || this.#downloads >= DOWNLOADS_MAX) throw busy();
+    this.#isCreating = true;
     try {
       // The socket is idle while the backup is created, which can take long and has its own deadline.
       incoming.socket.setTimeout(0);
-      const { content, size } = await (fmt === "raw" ? this.#openRaw(request) : this.#makeFile(request));
+      const { content, size } = await (fmt === "raw" ? this.#openRaw(request) : this.#createFile(request));
       const headers = {
         ...JSON_HEADERS,
-        "content-type": isPacked ? "application/gzip" : TYPES[request.format],
-        ...(isPacked ? {} : { "content-length": String(size) }),
+        "content-type": isGzipped ? "application/gzip" : TYPES[request.format],
+        ...(isGzipped ? {} : { "content-length": String(size) }),
         ...(!hasKeys && keySpace.isInUse() && { "trivet-left-out": "etcd" }),
       };
-      this.#sent += 1;
+      this.#downloads += 1;
       content.once("close", () => {
-        this.#sent -= 1;
+        this.#downloads -= 1;
       });
-      const body = this.#send(isPacked ? pack(content) : content, outgoing);
-      return { status: 200, headers, body, madeBytes: size };
+      const body = this.#send(isGzipped ? gzip(content) : content, outgoing);
+      return { status: 200, headers, body, generatedBytes: size };
     } finally {
-      this.#isMaking = false;
+      this.#isCreating = false;
     }
   }
 
-  async #makeFile(request: BackupRequest): Promise<Download> {
+  async #createFile(request: BackupRequest): Promise<Download> {
     const path = await this.#api.scratch.nextPath();
     await this.#api.database.backUp(path, request);
     const file = await this.#api.scratch.take(path);
@@ -131,7 +131,7 @@ function isAdmitted({ admit }: KeySpaceAccess): boolean {
   }
 }
 
-function pack(content: Readable): Readable {
+function gzip(content: Readable): Readable {
   // An error destroys both streams and is thrown to the reader of the result.
   return pipeline(content, createGzip(), () => undefined);
 }

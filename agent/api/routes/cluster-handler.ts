@@ -2,7 +2,7 @@ import { HISTORIES, type History, type Recovered } from "../../membership/lifecy
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import { type Answer, json } from "../http/error-response.ts";
+import { type ApiResponse, json } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import { type ApiLimits, parseTimeoutMs } from "./route-context.ts";
 
@@ -48,13 +48,13 @@ export async function leave(
   control: ClusterControl,
   limits: ApiLimits,
   { target }: ApiRequest,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   await control.leave(parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMsMax"));
   return json({ left: true });
 }
 
 /** `POST /cluster/recover`. If the history has forked, `?keep=own` or `?keep=others` selects the side to keep. */
-export async function recover(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+export async function recover(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
   const parameters = new QueryString(target.query);
   const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
   const { clusterId, backup } = await control.recover(kept);
@@ -62,13 +62,13 @@ export async function recover(control: ClusterControl, { target }: ApiRequest): 
 }
 
 /** `POST /cluster/lead` */
-export async function lead(control: ClusterControl): Promise<Answer> {
+export async function lead(control: ClusterControl): Promise<ApiResponse> {
   await control.lead();
   return json({ leads: true });
 }
 
 /** `POST /cluster/remove?node=`. Add `&force` to remove a node that is still reachable. */
-export async function remove(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+export async function remove(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
   const parameters = new QueryString(target.query);
   const wanted = parameters.text("node");
   if (!wanted)
@@ -81,7 +81,10 @@ export async function remove(control: ClusterControl, { target }: ApiRequest): P
 }
 
 /** `GET /cluster/access`, `POST /cluster/access?name=&role=` */
-export async function accessTokens(access: AccessTokens, { incoming, target }: ApiRequest): Promise<Answer> {
+export async function accessTokens(
+  access: AccessTokens,
+  { incoming, target }: ApiRequest,
+): Promise<ApiResponse> {
   if (incoming.method !== "POST")
     return json({ tokens: (await access.list()).map(({ name, role }) => ({ name, role })) });
   const parameters = new QueryString(target.query);
@@ -91,7 +94,7 @@ export async function accessTokens(access: AccessTokens, { incoming, target }: A
 }
 
 /** `DELETE /cluster/access/NAME` */
-export async function revokeAccessToken(access: AccessTokens, { target }: ApiRequest): Promise<Answer> {
+export async function revokeAccessToken(access: AccessTokens, { target }: ApiRequest): Promise<ApiResponse> {
   const name = target.segments.at(-1) ?? "";
   await access.revoke(name);
   return json({ revoked: name });
@@ -102,12 +105,15 @@ const TTL_MS_MAX = 30 * 24 * HOUR_MS;
 const USES_MAX = 1_000;
 
 /** `POST /cluster/key/rotate` */
-export async function rotateKey(control: ClusterControl): Promise<Answer> {
+export async function rotateKey(control: ClusterControl): Promise<ApiResponse> {
   return json({ replacing: await requireKeys(control).rotate() });
 }
 
 /** `GET /cluster/tokens`, `POST /cluster/tokens?uses=&ttl=` */
-export async function joinTokens(control: ClusterControl, { incoming, target }: ApiRequest): Promise<Answer> {
+export async function joinTokens(
+  control: ClusterControl,
+  { incoming, target }: ApiRequest,
+): Promise<ApiResponse> {
   const keys = requireKeys(control);
   if (incoming.method !== "POST") {
     const tokens = await keys.listTokens();
@@ -122,7 +128,7 @@ export async function joinTokens(control: ClusterControl, { incoming, target }: 
 }
 
 /** `DELETE /cluster/tokens/ID` */
-export async function revokeJoinToken(control: ClusterControl, { target }: ApiRequest): Promise<Answer> {
+export async function revokeJoinToken(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
   return json({ revoked: await requireKeys(control).revokeToken(target.segments.at(-1) ?? "") });
 }
 

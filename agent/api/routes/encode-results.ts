@@ -83,20 +83,20 @@ function encodeResult(result: StatementResult, format: ResultFormat, map: MapLis
       return format.associative ? { ...changed, rows: null } : changed;
     }
     case "rows": {
-      const cellsOf = (row: readonly SqlValue[]): readonly JsonValue[] =>
+      const encodeRow = (row: readonly SqlValue[]): readonly JsonValue[] =>
         row.map((value) => encodeValue(value, format));
       if (!format.associative) {
         return {
           columns: result.columns,
           types: result.types,
-          values: result.values.length > 0 ? map(result.values, cellsOf) : undefined,
+          values: result.values.length > 0 ? map(result.values, encodeRow) : undefined,
         };
       }
       const byColumn = (cells: readonly JsonValue[]): JsonValue =>
         Object.fromEntries(result.columns.map((column, index) => [column, cells[index] ?? null]));
       return {
         types: byColumn(result.types),
-        rows: map(result.values, (row) => byColumn(cellsOf(row))),
+        rows: map(result.values, (row) => byColumn(encodeRow(row))),
       };
     }
     case "session":

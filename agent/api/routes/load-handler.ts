@@ -6,7 +6,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import { type Answer, json, jsonText } from "../http/error-response.ts";
+import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { KeySpaceAccess } from "./backup-handler.ts";
 import { encodeResults } from "./encode-results.ts";
@@ -40,7 +40,11 @@ export class LoadHandler {
   /**
    * `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response includes a `Loaded` as `loaded`.
    */
-  async load({ incoming, target }: ApiRequest, kind: LoadKind, keySpace: KeySpaceAccess): Promise<Answer> {
+  async load(
+    { incoming, target }: ApiRequest,
+    kind: LoadKind,
+    keySpace: KeySpaceAccess,
+  ): Promise<ApiResponse> {
     const parameters = new QueryString(target.query);
     const { database, scratch, limits, clock } = this.#api;
     const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMsMax");
@@ -85,7 +89,7 @@ export class LoadHandler {
     const { socket } = incoming;
     const bytesBefore = socket.bytesRead;
     try {
-      for await (const piece of await unpack(incoming)) {
+      for await (const piece of await gunzip(incoming)) {
         const mustHaveMs = pace.graceMs + ((socket.bytesRead - bytesBefore) * 1_000) / pace.bytesPerSecondMin;
         if (clock.nowMs() - startMs > mustHaveMs) throw tooSlow();
         yield piece;
@@ -105,7 +109,7 @@ export class LoadHandler {
 }
 
 /** Returns the body, decompressed if it is gzipped. Stopping early leaves the connection open, so the client still gets a response. */
-async function unpack(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Array>> {
+async function gunzip(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Array>> {
   const sent = (): AsyncIterable<Uint8Array> => incoming.iterator({ destroyOnReturn: false });
   for await (const piece of sent()) {
     incoming.unshift(piece);

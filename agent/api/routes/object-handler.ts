@@ -11,7 +11,7 @@ import type {
   StoredObject,
 } from "../../store/data/objects.ts";
 import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from "../http/api-request.ts";
-import { type Answer, JSON_HEADERS, jsonText } from "../http/error-response.ts";
+import { type ApiResponse, JSON_HEADERS, jsonText } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
 import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
@@ -24,7 +24,7 @@ export async function getObject(
   api: RouteContext,
   { target }: ApiRequest,
   parameters: QueryString,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   const key = parseObjectKey(target);
   const { object } = await read(api, parameters, (options) => api.objects.get(key, options));
   if (object === null) {
@@ -48,7 +48,7 @@ export async function listObjects(
   api: RouteContext,
   { target }: ApiRequest,
   parameters: QueryString,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   const { kind, namespace } = parseObjectPath(target);
   if (kind === undefined)
     throw new TrivetError(
@@ -79,7 +79,7 @@ export async function listObjects(
 export function writeObject(
   { objects, limits, budget, clock }: RouteContext,
   { incoming, target }: ApiRequest,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   const parameters = new QueryString(target.query);
   const key = parseObjectKey(target);
   if (isOwnKind(key.kind)) throw ownKind(key.kind);

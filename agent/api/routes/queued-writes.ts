@@ -12,7 +12,7 @@ const BYTES_MAX = 16 * 1024 * 1024;
 const BATCH_STATEMENTS = 1_024;
 const BATCH_BYTES = 256 * 1024;
 
-const TRY_MS = 10_000;
+const ATTEMPT_MS = 10_000;
 const RETRY_MS = 250;
 
 interface QueuedWritesOptions extends Pick<Context, "clock" | "logger"> {
@@ -115,8 +115,8 @@ export class QueuedWrites {
     for (const write of this.#waiting) {
       statements += write.statements.length;
       bytes += write.bytes;
-      const isMuch = statements > BATCH_STATEMENTS || bytes > BATCH_BYTES;
-      if (count > 0 && (isMuch || write.isAlone)) break;
+      const isTooLarge = statements > BATCH_STATEMENTS || bytes > BATCH_BYTES;
+      if (count > 0 && (isTooLarge || write.isAlone)) break;
       count += 1;
       if (write.isAlone) break;
     }
@@ -145,9 +145,9 @@ export class QueuedWrites {
 
   async #write(statements: readonly SqlStatement[], transaction: boolean): Promise<void> {
     const { sql, clock } = this.#options;
-    let isDoubtful = false;
+    let mayBeApplied = false;
     for (;;) {
-      const timeoutMs = Math.max(1, Math.min(TRY_MS, this.#endsMs - clock.nowMs()));
+      const timeoutMs = Math.max(1, Math.min(ATTEMPT_MS, this.#endsMs - clock.nowMs()));
       try {
         this.#session ??= { id: await sql.openSession({ timeoutMs }), sequence: 0 };
         const { id, sequence } = this.#session;
@@ -159,14 +159,14 @@ export class QueuedWrites {
       } catch (error) {
         const code = isTrivetError(error) ? error.code : "internal";
         const { outcome, retry } = errorTraits(code);
-        const isExpired = code === "session-expired" && !isDoubtful;
+        const isExpired = code === "session-expired" && !mayBeApplied;
         if ((retry === undefined && !isExpired) || this.#isEnding()) {
           // The next batch must not be mistaken for a retry of this one.
           this.#session = null;
-          throw isDoubtful ? notKnown(error) : error;
+          throw mayBeApplied ? outcomeUnknown(error) : error;
         }
         if (isExpired) this.#session = null;
-        isDoubtful ||= this.#session !== null && outcome === "unknown";
+        mayBeApplied ||= this.#session !== null && outcome === "unknown";
         await new Promise<void>((resolve) => clock.setTimer(RETRY_MS, resolve));
       }
     }
@@ -176,16 +176,16 @@ export class QueuedWrites {
     const failures = results.filter((result) => result.kind === "error");
     const [first] = failures;
     if (first === undefined) return;
-    const found = { statements: failures.length, code: first.code };
+    const fields = { statements: failures.length, code: first.code };
     const message = transaction
       ? "A queued transaction failed and was rolled back."
       : "Some queued statements failed.";
-    this.#options.logger.log("warn", message, found);
+    this.#options.logger.log("warn", message, fields);
   }
 }
 
 /** The error of a later attempt says nothing about the earlier attempts. */
-function notKnown(cause: unknown): TrivetError {
+function outcomeUnknown(cause: unknown): TrivetError {
   const message = `The queued writes may or may not have been applied: ${messageOf(cause)}`;
   return new TrivetError("outcome-unknown", message, { cause });
 }

@@ -6,7 +6,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { QueryString } from "../http/query-string.ts";
-import type { ReadingPace, UnsentAnswers } from "../http/unsent-answers.ts";
+import type { ReadingPace, UnsentResponses } from "../http/unsent-responses.ts";
 import type { QueuedWrites } from "./queued-writes.ts";
 
 /** The services and the shared limits that the handlers of the data routes use. */
@@ -18,7 +18,7 @@ export interface RouteContext extends Pick<Context, "clock" | "logger"> {
   readonly queue: QueuedWrites;
   readonly limits: ApiLimits;
   readonly budget: Budget;
-  readonly unsent: UnsentAnswers;
+  readonly unsent: UnsentResponses;
   /** The minimum rate of both downloads and uploads. */
   readonly pace: ReadingPace;
 }
@@ -46,15 +46,15 @@ export function parseTimeoutMs(
 /** How long after a request's deadline the API gives up on a service that has not responded. */
 const GRACE_MS = 1_000;
 
-/** Settles like `answer`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
-export function withDeadline<T>(clock: Clock, timeoutMs: number, answer: Promise<T>): Promise<T> {
+/** Settles like `response`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
+export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
     const timer = clock.setTimer(timeoutMs + GRACE_MS, () => {
       const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
       reject(new TrivetError("timeout", message));
     });
-    answer.then(resolve, reject);
+    response.then(resolve, reject);
     const end = (): void => timer.cancel();
-    answer.then(end, end);
+    response.then(end, end);
   });
 }

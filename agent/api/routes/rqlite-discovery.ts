@@ -1,8 +1,8 @@
 import { type AgentStatus, apiAlong, type MemberStatus } from "../../membership/view/agent-status.ts";
 import { describeHealth } from "../../membership/view/health.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type ApiRequest, hostOf } from "../http/api-request.ts";
-import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
+import { type ApiRequest, parseHost } from "../http/api-request.ts";
+import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 
 /** A node as rqlite's clients expect it for discovery. It is built from local knowledge, without contacting other nodes. */
@@ -21,7 +21,7 @@ interface RqliteNode {
 }
 
 /** Serves `/nodes`: the voters by id, or as a list with `ver=2`. `nonvoters` adds the learners. */
-export function nodesOf(status: AgentStatus, request: ApiRequest): object {
+export function listNodes(status: AgentStatus, request: ApiRequest): object {
   const parameters = new QueryString(request.target.query);
   const hasAll = parameters.flag("nonvoters");
   const members = status.members.filter(({ role }) => hasAll || role !== "learner");
@@ -31,7 +31,7 @@ export function nodesOf(status: AgentStatus, request: ApiRequest): object {
 }
 
 /** `/leader`. Throws `no-leader`. */
-export function leaderOf(status: AgentStatus, request: ApiRequest): RqliteNode {
+export function findLeader(status: AgentStatus, request: ApiRequest): RqliteNode {
   const leader = status.members.find(({ nodeId }) => nodeId === status.raft.leader?.nodeId);
   if (leader === undefined)
     throw new TrivetError("no-leader", `There is no leader. Status: ${describeHealth(status.cluster)}`);
@@ -39,7 +39,7 @@ export function leaderOf(status: AgentStatus, request: ApiRequest): RqliteNode {
 }
 
 /** Returns the fields of `/status` that exist for compatibility with rqlite. */
-export function rqliteStatusOf({ version, node, raft, members, unready }: AgentStatus): object {
+export function rqliteStatus({ version, node, raft, members, unready }: AgentStatus): object {
   const { leader, role } = raft;
   const nodes = members.map((member) => {
     const suffrage = member.role === "learner" ? "Nonvoter" : "Voter";
@@ -77,7 +77,7 @@ function toNode(member: MemberStatus, request: ApiRequest, status: AgentStatus):
  * Redirects a request with the `redirect` parameter to the leader. Returns null if this node should serve the request itself, because it is
  * the leader or knows no leader address that the client can reach.
  */
-export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): Answer | null {
+export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): ApiResponse | null {
   const { target, listener } = request;
   // A client on the Unix socket needs no token here, but might need one at the leader.
   if (listener === "socket" || !target.query.includes("redirect")) return null;
@@ -94,5 +94,9 @@ export function redirectToLeader(request: ApiRequest, status: () => AgentStatus)
 
 /** Returns the API URL at which the sender of `request` can reach `member`. See `apiAlong`. */
 export function apiFor(member: MemberStatus, request: ApiRequest, status: AgentStatus): string | null {
-  return apiAlong(member, { isNetwork: request.listener === "network", host: hostOf(request) ?? "" }, status);
+  return apiAlong(
+    member,
+    { isNetwork: request.listener === "network", host: parseHost(request) ?? "" },
+    status,
+  );
 }

@@ -4,7 +4,7 @@ import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
 import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
-import { type Answer, json, jsonText } from "../http/error-response.ts";
+import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import { type TextPieces, writeJson } from "../http/write-json.ts";
 import { encodeResults } from "./encode-results.ts";
@@ -18,7 +18,7 @@ export async function execute(
   api: RouteContext,
   { incoming, target }: ApiRequest,
   mayRead = false,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   const parameters = sqlParameters(target.query);
   if (parameters.flag("queue") && !mayRead) return enqueue(api, incoming, parameters);
   const transaction = isTransaction(parameters);
@@ -38,7 +38,7 @@ export async function execute(
 export function openSession(
   { sql, limits, budget, clock }: RouteContext,
   { target }: ApiRequest,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   const timeoutMs = parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMs");
   return budget.run(async () =>
     json({ session: await withDeadline(clock, timeoutMs, sql.openSession({ timeoutMs })) }),
@@ -46,7 +46,7 @@ export function openSession(
 }
 
 /** `POST /db/query`, `GET /db/query?q=` */
-export async function query(api: RouteContext, { incoming, target }: ApiRequest): Promise<Answer> {
+export async function query(api: RouteContext, { incoming, target }: ApiRequest): Promise<ApiResponse> {
   const parameters = sqlParameters(target.query);
   const level = parseLevel(parameters);
   const text = await runAndEncode(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
@@ -104,7 +104,7 @@ function disconnectSignal(client: Socket): AbortSignal {
 }
 
 /** Queues a write. With `wait`, responds once it has been executed or dropped. An empty request with `wait` flushes the queue. */
-function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<Answer> {
+function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<ApiResponse> {
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "requestTimeoutMs");
   parameters.refuse("session", "sessions cannot be combined with the queue parameter");
   const mustWait = parameters.flag("wait");

@@ -3,7 +3,7 @@ import { LruCache } from "../../platform/lru-cache.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
-import { type Answer, errorResponse, JSON_HEADERS } from "../http/error-response.ts";
+import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
 import { writeJson } from "../http/write-json.ts";
 import { objectToJson, parseObjectPath } from "./object-handler.ts";
@@ -37,7 +37,7 @@ export class WatchHandler {
     this.#api = api;
   }
 
-  async watch({ incoming, outgoing, target }: ApiRequest, parameters: QueryString): Promise<Answer> {
+  async watch({ incoming, outgoing, target }: ApiRequest, parameters: QueryString): Promise<ApiResponse> {
     if (incoming.method === "HEAD")
       throw new TrivetError("bad-parameter", "A watch requires the GET method.");
     const filter = parseObjectPath(target);

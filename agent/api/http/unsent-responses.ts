@@ -13,7 +13,7 @@ const READ_BYTES_MAX = BYTES_MAX / 2;
 const SMALL_BYTES = 64 * 1024;
 
 /** Tracks the responses in progress and the memory that they hold until their clients read them. */
-export class UnsentAnswers {
+export class UnsentResponses {
   readonly #running = new Set<Outgoing>();
   /** The responses that could not be sent at once, each with the chunks not yet written to its socket. */
   readonly #held = new Map<Outgoing, TextPieces | null>();
@@ -38,7 +38,7 @@ export class UnsentAnswers {
   }
 
   /** Returns the response in progress on this socket. */
-  answerOn(socket: Duplex): Outgoing | undefined {
+  responseOn(socket: Duplex): Outgoing | undefined {
     for (const outgoing of this.#running) if (outgoing.socket === socket) return outgoing;
     return undefined;
   }

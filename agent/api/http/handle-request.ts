@@ -2,12 +2,18 @@ import type { IncomingMessage } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { CLUSTER_HEADER, hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
+import {
+  CLUSTER_HEADER,
+  type Incoming,
+  type Outgoing,
+  parseHost,
+  parseRequestTarget,
+} from "./api-request.ts";
+import { type ApiResponse, errorResponse } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
-import { type Answer, errorResponse } from "./error-response.ts";
 import type { ExtraListeners } from "./extra-listeners.ts";
 import type { Router } from "./router.ts";
-import { limitReading, type ReadingPace, type UnsentAnswers } from "./unsent-answers.ts";
+import { limitReading, type ReadingPace, type UnsentResponses } from "./unsent-responses.ts";
 import { TextPieces } from "./write-json.ts";
 
 interface Parts extends SendingParts {
@@ -24,40 +30,42 @@ interface Parts extends SendingParts {
  * Handles one request and sends the response. Never rejects: an error becomes an error response. `onAdmitted` is called once the request
  * is authorized, before its body is read.
  */
-export async function answerRequest(
+export async function handleRequest(
   incoming: Incoming,
   outgoing: Outgoing,
   parts: Parts,
-  router: Pick<Router, "answer">,
+  router: Pick<Router, "dispatch">,
   onAdmitted?: () => void,
 ): Promise<void> {
   if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
   const isShared = parts.origins.has(origin);
   const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
-  const answer = isPreflight ? PREFLIGHT : await findAnswer(incoming, outgoing, parts, router, onAdmitted);
-  await sendAnswer(outgoing, isShared ? shareWith(origin, answer) : answer, parts);
+  const response = isPreflight
+    ? PREFLIGHT
+    : await findResponse(incoming, outgoing, parts, router, onAdmitted);
+  await sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }
 
-async function findAnswer(
+async function findResponse(
   incoming: Incoming,
   outgoing: Outgoing,
   { listeners, guard, authorizer, clusterId, logger }: Parts,
-  router: Pick<Router, "answer">,
+  router: Pick<Router, "dispatch">,
   onAdmitted?: () => void,
-): Promise<Answer> {
+): Promise<ApiResponse> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
     const listener = listeners.kindOf(incoming.socket);
     const request = { incoming, outgoing, target, listener };
-    guard({ listener, host: hostOf(request), path: target.path, headers: incoming.headers });
-    const meant = incoming.headers[CLUSTER_HEADER];
-    if (meant !== undefined && meant !== clusterId())
+    guard({ listener, host: parseHost(request), path: target.path, headers: incoming.headers });
+    const expected = incoming.headers[CLUSTER_HEADER];
+    if (expected !== undefined && expected !== clusterId())
       throw new TrivetError(
         "other-cluster",
         "This address now belongs to a different cluster. Nothing was changed.",
       );
-    return await router.answer(request, (needed) => {
+    return await router.dispatch(request, (needed) => {
       authorizer.admit(request, needed);
       onAdmitted?.();
     });
@@ -78,15 +86,15 @@ function discardRest(incoming: IncomingMessage, clock: Clock): void {
 }
 
 interface SendingParts {
-  readonly unsent: UnsentAnswers;
+  readonly unsent: UnsentResponses;
   readonly clock: Clock;
   readonly pace: ReadingPace;
 }
 
 /** Sends a response, respecting backpressure. Resolves when the socket has accepted all of it or the client has disconnected. */
-async function sendAnswer(
+async function sendResponse(
   outgoing: Outgoing,
-  { status, headers, body, madeBytes }: Answer,
+  { status, headers, body, generatedBytes }: ApiResponse,
   parts: SendingParts,
 ): Promise<void> {
   // If the client has already disconnected, no "close" event would clean up what the code below sets up.
@@ -111,8 +119,8 @@ async function sendAnswer(
     }
   } else {
     parts.unsent.hold(outgoing, null);
-    // A watch has no `madeBytes`, and its client may read as slowly as it likes.
-    if (madeBytes !== undefined) limitReading(outgoing, madeBytes, parts);
+    // A watch has no `generatedBytes`, and its client may read as slowly as it likes.
+    if (generatedBytes !== undefined) limitReading(outgoing, generatedBytes, parts);
     outgoing.writeHead(status, headers);
     for await (const piece of whole) await write(outgoing, piece);
   }
@@ -137,7 +145,7 @@ async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
  */
 
 /** The response to a preflight request, which browsers send without credentials. */
-const PREFLIGHT: Answer = {
+const PREFLIGHT: ApiResponse = {
   status: 200,
   headers: {
     "access-control-allow-methods": "GET, POST, PUT, DELETE",
@@ -148,7 +156,7 @@ const PREFLIGHT: Answer = {
 };
 
 /** Lets the page at `origin` read the response, including headers such as ETag. */
-function shareWith(origin: string, answer: Answer): Answer {
+function shareWith(origin: string, response: ApiResponse): ApiResponse {
   const shared = { "access-control-allow-origin": origin, "access-control-expose-headers": "*" };
-  return { ...answer, headers: { ...answer.headers, ...shared, vary: "origin" } };
+  return { ...response, headers: { ...response.headers, ...shared, vary: "origin" } };
 }

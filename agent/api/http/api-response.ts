@@ -18,7 +18,7 @@ export function errorResponse(error: unknown, logger: Logger): ErrorResponse {
     ? describeError(error.code, error.message)
     : describeError("internal", "Internal error. See the agent's log for details.");
   if (response.status === 500)
-    logger.log("error", "Internal error while handling a request.", { error, stack: stackOf(error) });
+    logger.log("error", "Internal error while handling a request.", { error, stack: formatStack(error) });
   return response;
 }
 
@@ -38,11 +38,11 @@ export function describeError(code: ErrorCode, message: string): ErrorResponse {
 }
 
 /** A successful response with a body of JSON text. */
-export function jsonText(body: Answer["body"]): Answer {
+export function jsonText(body: ApiResponse["body"]): ApiResponse {
   return { status: 200, headers: JSON_HEADERS, body };
 }
 
-export function json(value: unknown, indent = 0): Answer {
+export function json(value: unknown, indent = 0): ApiResponse {
   return jsonText(`${JSON.stringify(value, null, indent)}\n`);
 }
 
@@ -52,13 +52,13 @@ export const JSON_HEADERS = {
   "x-content-type-options": "nosniff",
 } as const;
 
-function stackOf(error: unknown): string {
+function formatStack(error: unknown): string {
   return error instanceof Error ? (error.stack ?? error.message) : String(error);
 }
 
-export interface Answer extends Omit<ErrorResponse, "body"> {
+export interface ApiResponse extends Omit<ErrorResponse, "body"> {
   /** The whole body, its finished chunks, or chunks that are generated while they are sent. */
   readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
   /** The approximate size of a generated body. It is set if the client has a time limit for reading it. */
-  readonly madeBytes?: number;
+  readonly generatedBytes?: number;
 }
