@@ -1,16 +1,12 @@
 import { VERSION } from "../platform/version.ts";
 import { type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "./command.ts";
-import { accessCommand } from "./commands/access.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
-import { authorityCommand } from "./commands/authority.ts";
-import { backupCommand } from "./commands/backup.ts";
 import { configCommand } from "./commands/config.ts";
 import { firmwareCommand } from "./commands/firmware.ts";
 import { fleetCommand } from "./commands/fleet.ts";
-import { importCommand } from "./commands/import.ts";
 import { installerCommand } from "./commands/installer.ts";
-import { keyCommand } from "./commands/key.ts";
+import { authorityCommand, keyCommand } from "./commands/keys.ts";
 import {
   imageCommand,
   kubeconfigCommand,
@@ -18,13 +14,11 @@ import {
   kubernetesHostCommand,
 } from "./commands/kubernetes.ts";
 import { leaveCommand, nodesCommand, removeCommand, transferCommand } from "./commands/nodes.ts";
-import { recoverCommand } from "./commands/recover.ts";
-import { restoreCommand } from "./commands/restore.ts";
+import { backupCommand, recoverCommand, restoreCommand } from "./commands/recovery.ts";
 import { scoreCommand } from "./commands/score.ts";
-import { sqlCommand } from "./commands/sql.ts";
+import { importCommand, sqlCommand, timeZoneCommand } from "./commands/sql.ts";
 import { statusCommand } from "./commands/status.ts";
-import { timeZoneCommand } from "./commands/time-zone.ts";
-import { tokenCommand } from "./commands/token.ts";
+import { accessCommand, tokenCommand } from "./commands/tokens.ts";
 import { devCommand } from "./dev/dev.ts";
 import { doctorCommand } from "./doctor/doctor.ts";
 import { completionCommand } from "./help-text.ts";

@@ -1,16 +1,19 @@
-import { createReadStream, createWriteStream } from "node:fs";
-import { rename, rm, stat } from "node:fs/promises";
+import { createReadStream, createWriteStream, rmSync } from "node:fs";
+import { mkdtemp, realpath, rename, rm, stat } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { dirname, join } from "node:path";
 import { pipeline as pipe, type Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
+import { systemClock } from "../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
+import { writeBackup } from "../store/backup/write-backup.ts";
+import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
 import { firstApi, parseResponse, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import type { CommandIo } from "./command.ts";
-import type { Downloaded } from "./local-backup.ts";
 import { Progress, StallSignal } from "./progress.ts";
-import { removeAtEnd } from "./remove-at-end.ts";
 
 /** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
 const PASSING = [502, 503, 504];
@@ -46,7 +49,6 @@ export function fetchBackup(
       path,
     ).catch(async (error: unknown) => {
       if (!isTrivetError(error, "no-backup-space")) throw error;
-      const { makeBackupHere } = await import("./local-backup.ts");
       return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup, io));
     });
     if (hasKeys && lacksKeys) io.stderr.write(KEYS_LEFT_OUT);
@@ -164,4 +166,68 @@ async function sendTo(
     stall.end();
     progress.end();
   }
+}
+
+interface Downloaded {
+  readonly bytes: number;
+  /** True if the cluster has etcd keys that the file does not include. */
+  readonly lacksKeys: boolean;
+}
+
+/**
+ * Builds a backup locally, for an agent that has no disk space to build it. Downloads the raw database and converts it in a
+ * temporary directory, next to `path` if that is safe. `download` saves the `/db/backup` response for a query string, and `save`
+ * writes the finished backup.
+ */
+async function makeBackupHere(
+  download: (query: string, path: string) => Promise<Downloaded>,
+  { isSql, hasKeys }: { readonly isSql: boolean; readonly hasKeys?: boolean },
+  path: string,
+  save: (backup: Readable) => Promise<void>,
+): Promise<Downloaded> {
+  const beside = await realpath(dirname(path));
+  const parent = path !== "-" && (await isOursAlone(beside)) ? beside : tmpdir();
+  const directory = await mkdtemp(join(parent, ".trivet-"));
+  const keep = removeAtEnd(directory);
+  try {
+    const [sqlPath, made] = [join(directory, "app.db"), join(directory, "backup")];
+    const raw = await download("fmt=raw", sqlPath);
+    const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
+    if (keysPath !== null) await download("only=etcd", keysPath);
+    const format = isSql ? "sql" : "database";
+    await writeBackup({ sqlPath, keysPath, path: made, format, bytes: raw.bytes, leaveBytes: 0 }, (job) =>
+      runFileThread(storeWorkerUrl(), systemClock, job),
+    );
+    const { size: bytes } = await stat(made);
+    await rm(sqlPath);
+    await save(createReadStream(made));
+    return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
+  } finally {
+    keep();
+    await rm(directory, { recursive: true, force: true });
+  }
+}
+
+/** False if another user, such as the agent's, could replace a file in this directory with a symlink, which SQLite would follow. */
+async function isOursAlone(directory: string): Promise<boolean> {
+  const { uid, mode } = await stat(directory);
+  const isShared = (mode & 0o022) !== 0 && (mode & 0o1000) === 0;
+  if (isShared || (uid !== 0 && uid !== process.geteuid?.())) return false;
+  return dirname(directory) === directory || isOursAlone(dirname(directory));
+}
+
+/** The signals for Ctrl-C, `kill` and a closed terminal. */
+const ENDS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
+
+/** Deletes `path` recursively if a signal terminates the process. Returns a function that cancels this. */
+export function removeAtEnd(path: string): () => void {
+  const onEnd = (signal: NodeJS.Signals): void => {
+    rmSync(path, { recursive: true, force: true });
+    // Raise the signal again. The handler has been removed, so it now terminates the process.
+    process.kill(process.pid, signal);
+  };
+  for (const signal of ENDS) process.once(signal, onEnd);
+  return () => {
+    for (const signal of ENDS) process.off(signal, onEnd);
+  };
 }

@@ -403,3 +403,16 @@ function nameFrom(hostname: string): string {
   const plain = hostname.replace(/[^A-Za-z0-9._-]/g, "-").replace(/^[^A-Za-z0-9]+/, "");
   return plain.slice(0, 63) || "node";
 }
+
+/** The parts of a fleet's documents that a setting can come from, as they are shown to people. */
+export const ORIGINS = ["fleet", "fleet rule", "site", "site rule"] as const;
+export type Origin = (typeof ORIGINS)[number];
+
+/**
+ * The `kubernetes` setting, with `auto` resolved for this box.
+ *
+ * - `on`, `vote`, `off`: as configured. With `vote` and `off`, programs from an earlier `on` may still need to be stopped.
+ * - `small`: the box was meant to run Kubernetes, but has too little memory and only votes.
+ * - `absent`: Kubernetes was not requested.
+ */
+export type KubernetesMode = "on" | "vote" | "small" | "off" | "absent";

@@ -1,13 +1,10 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import { Attention } from "./attention.tsx";
-import { Boxes } from "./boxes.tsx";
+import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
-import { OwnScore } from "./own-score.tsx";
 import { SqlBox } from "./sql-box.tsx";
-import type { Overview } from "./use-overview.ts";
-import { useOverview } from "./use-overview.ts";
+import { type Overview, useOverview } from "./use-overview.ts";
 
 /** Below this many writes per second, the cluster counts as idle. */
 const LOAD_MIN = 5;
@@ -129,3 +126,30 @@ function Events({ overview: { status, events } }: { readonly overview: Overview 
 }
 
 render(<Dashboard />, document.body);
+
+/** Lists the problems from all parts of the agent, one per line. Hidden if there are none. */
+function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
+  const { status, nodes, failover, kubernetes, fleet } = overview;
+  // `cluster.problems` lists unreachable voters but not other unreachable nodes.
+  const missing = nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
+  const problems = new Set([
+    ...status.cluster.problems,
+    ...missing.map(({ name, id }) => `${name || id.slice(0, 8)} is unreachable.`),
+    ...(failover?.problems ?? []),
+    ...(kubernetes?.problems ?? []),
+    ...(fleet?.notes ?? []).map(
+      ({ what, node, is, why }) => `Fleet: ${what} ${is}${node === undefined ? "" : ` on ${node}`}: ${why}`,
+    ),
+  ]);
+  if (problems.size === 0) return null;
+  return (
+    <section class="wide attention" aria-labelledby="attention">
+      <h2 id="attention">Needs attention</h2>
+      <ul>
+        {[...problems].map((problem) => (
+          <li key={problem}>{problem}</li>
+        ))}
+      </ul>
+    </section>
+  );
+}

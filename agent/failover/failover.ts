@@ -1,7 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Bus } from "../bus/bus.ts";
-import type { KubernetesMode } from "../config/kubernetes-mode.ts";
-import type { Settings } from "../config/settings.ts";
+import type { KubernetesMode, Settings } from "../config/settings.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Context } from "../platform/async/context.ts";

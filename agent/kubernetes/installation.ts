@@ -1,7 +1,6 @@
 import { existsSync } from "node:fs";
 import { freemem } from "node:os";
-import type { KubernetesMode } from "../config/kubernetes-mode.ts";
-import type { Settings } from "../config/settings.ts";
+import type { KubernetesMode, Settings } from "../config/settings.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
 

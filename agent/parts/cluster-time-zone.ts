@@ -1,4 +1,4 @@
-import { ORIGINS } from "../config/origins.ts";
+import { ORIGINS } from "../config/settings.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Logger } from "../platform/logger.ts";

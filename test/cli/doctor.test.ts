@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { redact } from "../../agent/cli/doctor/doctor.ts";
 import {
   judgeDisk,
   judgeDownLink,
@@ -6,7 +7,6 @@ import {
   judgeMulticast,
   judgeProbes,
 } from "../../agent/cli/doctor/judge.ts";
-import { redact } from "../../agent/cli/doctor/report.ts";
 
 // Faults that a test cannot cause. test/network/doctor.test.ts has the real ones.
 

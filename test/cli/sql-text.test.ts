@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
-import { completeNames } from "../../agent/cli/sql/complete-names.ts";
+import { completeNames } from "../../agent/cli/sql/sql-prompt.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../agent/cli/sql/sql-text.ts";
 import { drawTable, printable } from "../../agent/cli/text-table.ts";
 

@@ -12,7 +12,7 @@ import {
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
-import { DEADLINE, rollOut, SOAK, undo } from "../fleet/roll-out.ts";
+import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
 import { type Io, read } from "../fleet/with-broker.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";

@@ -26,7 +26,7 @@ import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type Command, type CommandGroup, EXIT_CODE, UsageError } from "../command.ts";
-import { DAYS_FLAG, endOf } from "./authority.ts";
+import { DAYS_FLAG, endOf } from "./keys.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",

@@ -1,15 +1,18 @@
 import { once } from "node:events";
 import { UNIT_MS } from "../../config/duration.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { API_FLAG, type ApiAddress } from "../api-flags.ts";
+import { offsetAt } from "../../store/data/time-zone.ts";
+import { API_FLAG, type ApiAddress, apisOf } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
+import { type Command, type CommandIo, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
+import { Progress } from "../progress.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
-import { SqlClient } from "../sql/sql-client.ts";
+import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
 import { formatAnswer, SQL_MODES, type SqlAnswer, type SqlMode } from "../sql/sql-mode.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
 import type { SqlRequest } from "../sql/sql-script.ts";
+import { printable } from "../text-table.ts";
 import { fetchBackup } from "../whole-database.ts";
 
 const LEVELS: readonly string[] = ["none", "weak", "linearizable", "strong"];
@@ -111,7 +114,7 @@ function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode, { stdout }: 
 /** Streams a result of any size as CSV. A table is not possible, because it needs the column widths in advance. */
 async function printAll(sql: string, apis: readonly ApiAddress[], io: CommandIo): Promise<void> {
   // Imported lazily, because most commands do not need SQLite.
-  const { querySnapshot } = await import("../sql/query-snapshot.ts");
+  const { querySnapshot } = await import("../sql/local-sqlite.ts");
   let titles = 0;
   for await (const answer of querySnapshot(sql, apis, io)) {
     const lines = formatAnswer(answer, "csv").slice(titles);
@@ -133,3 +136,51 @@ function levelOf(text: string | undefined): string | undefined {
   if (text === undefined || LEVELS.includes(text)) return text;
   throw new UsageError(`--level: found ${JSON.stringify(text)}, but it must be one of ${LEVELS.join(", ")}`);
 }
+
+const IMPORT_TIMEOUT_MS = 60_000;
+
+export const importCommand: Command = {
+  name: "import",
+  summary: "load a CSV file into a table",
+  operands: "FILE TABLE",
+  operandsMax: 2,
+  flags: [JSON_FLAG, API_FLAG],
+  examples: [
+    {
+      line: "trivet import sales.csv sale",
+      does: "reads the column names from the first line; creates the table with TEXT columns if needed",
+    },
+  ],
+  async run(given, io) {
+    const [path = "", table = ""] = given.operands;
+    const client = new SqlClient({
+      apis: await clusterApisOf(given, io),
+      level: undefined,
+      timeoutMs: IMPORT_TIMEOUT_MS,
+    });
+    const progress = new Progress(io.stderr, "read");
+    // Imported lazily, because no other command needs the CSV parser.
+    const { importRows } = await import("../sql/import-rows.ts");
+    const onRead = (bytes: number): void => progress.add(bytes);
+    const rows = await importRows({ path, table, client, onRead }).finally(() => progress.end());
+    printAnswer(given, io, { table, rows }, `${table}: ${rows} rows imported`);
+    return EXIT_CODE.done;
+  },
+};
+
+export const timeZoneCommand: Command = {
+  name: "time-zone",
+  summary: "show the time zone for 'localtime' in SQL (change it with the time-zone setting)",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, API_FLAG],
+  examples: [],
+  async run(given, io) {
+    const zone = await fetchTimeZone(apisOf(given, io.env));
+    const local = new Date(Date.now() + 1_000 * offsetAt(zone, Date.now() / 1_000));
+    const now = local.toISOString().slice(0, 19).replace("T", " ");
+    const { name, tzdata } = zone;
+    printAnswer(given, io, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
+    return EXIT_CODE.done;
+  },
+};

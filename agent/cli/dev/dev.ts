@@ -4,7 +4,7 @@ import { basename, dirname, join, relative, resolve } from "node:path";
 import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
-import { newClusterKey } from "../commands/key.ts";
+import { newClusterKey } from "../commands/keys.ts";
 import { drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
 import { DevBoxes } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";

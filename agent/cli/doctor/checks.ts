@@ -1,10 +1,17 @@
+import { lookup } from "node:dns/promises";
+import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { lstat, readdir, realpath } from "node:fs/promises";
-import { release } from "node:os";
+import { connect } from "node:net";
+import { networkInterfaces, release } from "node:os";
 import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../config/config-error.ts";
 import { SETTINGS, type Settings } from "../../config/settings.ts";
+import { decodeMessage, QUERY } from "../../discovery/announcement.ts";
 import { KnownBrokers } from "../../discovery/known-brokers.ts";
+import { LinkSockets } from "../../discovery/link-sockets.ts";
+import { servedNetworks } from "../../discovery/served-networks.ts";
 import { requireMemoryCgroup } from "../../kubernetes/host/host.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
 import { IDENTITY_FILE, parseIdentity } from "../../membership/data/identity.ts";
@@ -22,8 +29,7 @@ import { KEYS_FILE, readStoredKeys } from "../../security/keys/cluster-keys.ts";
 import { readAuthorities } from "../agent-settings.ts";
 import type { Box } from "./box.ts";
 import * as judge from "./judge.ts";
-import { type Finding, ok, problem, problemsOr, skipped } from "./judge.ts";
-import { checkMulticast, hostIn, probeBroker } from "./network.ts";
+import { type Finding, judgeMulticast, ok, type Probes, problem, problemsOr, skipped } from "./judge.ts";
 
 export type NamedFinding = { readonly check: string } & Finding;
 
@@ -169,4 +175,70 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
     if (down === undefined) return findings;
     return [...findings.filter(({ result }) => result !== "ok"), judge.judgeDownLink(down)];
   });
+}
+
+/**
+ * TCP hides packet loss, except during the handshake: Linux resends a lost SYN or SYN-ACK only after one second (RFC 6298 2.1).
+ * So each probe opens a connection to a broker's port, and counts as lost if that takes almost a second. This needs neither root
+ * nor a key.
+ */
+const PROBE_TIMEOUT_MS = 900;
+const PROBES = 40;
+/** A broker limits the rate of connections from each address, and this box's agent shares that limit. */
+const PROBE_INTERVAL_MS = 50;
+
+const hostIn = (url: string): string => new URL(url).hostname.replace(/^\[|\]$/g, "");
+
+/** Takes two to three seconds. `url` is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
+async function probeBroker(url: string): Promise<Probes> {
+  const roundTripsMs: number[] = [];
+  let error: string | null = null;
+  const onError = (cause: unknown): void => {
+    if (systemErrorCode(cause) !== "ABORT_ERR") error = systemErrorCode(cause) ?? String(cause);
+  };
+  const probe = async (host: string, nth: number): Promise<void> => {
+    await delay(nth * PROBE_INTERVAL_MS);
+    const sinceMs = performance.now();
+    const socket = connect({ host, port: Number(new URL(url).port) });
+    await once(socket, "connect", { signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) })
+      .then(() => roundTripsMs.push(performance.now() - sinceMs), onError)
+      .finally(() => socket.destroy());
+  };
+  await lookup(hostIn(url)).then(
+    ({ address }) => Promise.all(Array.from({ length: PROBES }, (_, nth) => probe(address, nth))),
+    onError,
+  );
+  return { url, sent: PROBES, roundTripsMs, error };
+}
+
+/** The query is repeated, because an agent responds at most once a second and a response may be lost. */
+const QUESTIONS = 4;
+const QUESTION_INTERVAL_MS = 1_000;
+
+/** Sends the same mDNS query as an agent, but announces nothing. `hosts` lists the boxes whose agents are known to be up. */
+async function checkMulticast(
+  { discovery, mqtt, cluster }: Settings,
+  hosts: readonly string[],
+  logger: Logger,
+): Promise<Finding[]> {
+  if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
+  const links = servedNetworks(mqtt.host, networkInterfaces());
+  // An answer from this box says nothing about the network.
+  const isNeighbour = (host: string): boolean =>
+    links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);
+  const expected = [...new Set(hosts)].filter(isNeighbour);
+  const heard = new Set<string>();
+  const sockets = new LinkSockets(logger, (bytes) => {
+    const message = decodeMessage(bytes);
+    if (message?.kind === "answer" && message.cluster === cluster && isNeighbour(message.address))
+      heard.add(message.address);
+  });
+  if (!(await sockets.use(links))) return [skipped(`Cannot open a multicast socket for ${mqtt.host}.`)];
+  for (let nth = 0; nth < QUESTIONS; nth += 1) {
+    await sockets.send(() => QUERY);
+    await delay(QUESTION_INTERVAL_MS);
+    if (heard.size > 0 && expected.every((host) => heard.has(host))) break;
+  }
+  sockets.close();
+  return judgeMulticast(expected, heard);
 }

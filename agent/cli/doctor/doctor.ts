@@ -1,9 +1,16 @@
+import { execFile } from "node:child_process";
+import { machine, release, type } from "node:os";
+import { promisify } from "node:util";
+import { LiveSettings } from "../../parts/live-settings.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { VERSION } from "../../platform/version.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { printable } from "../text-table.ts";
-import { readBox } from "./box.ts";
-import { runChecks } from "./checks.ts";
-import { writeReport } from "./report.ts";
+import { type Box, readBox, toError } from "./box.ts";
+import { type NamedFinding, runChecks } from "./checks.ts";
 
 export const doctorCommand: Command = {
   name: "doctor",
@@ -50,3 +57,71 @@ export const doctorCommand: Command = {
     return problems > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   },
 };
+
+/**
+ * Two measures keep secrets out of a report. First, it never uses key files, the environment, the text of the settings file,
+ * fleet documents or the databases. Second, every string passes through `redact`, because an error may quote its input.
+ */
+
+const LOG_LINES = 1_000;
+const LOG_TIMEOUT_MS = 10_000;
+const LOG_BYTES_MAX = 16 * 1024 * 1024;
+
+/** Writes one JSON file that only its owner can read. The log comes from `logFile`, or else from the journal. */
+async function writeReport(
+  path: string,
+  { config, status, score, runningSettings }: Box,
+  findings: readonly NamedFinding[],
+  logFile: string | undefined,
+): Promise<void> {
+  const report = {
+    time: new Date().toISOString(),
+    versions: { trivet: VERSION, node: process.version, system: `${type()} ${release()} ${machine()}` },
+    findings,
+    // Omit the fleet's notes. They quote the output of applications, which may contain decrypted secrets.
+    status:
+      status instanceof Error ? status : { ...status, fleet: status.fleet && { state: status.fleet.state } },
+    score,
+    settings: config instanceof Error ? config : new LiveSettings(config, config.withRemote).describe(),
+    runningSettings,
+    log: await readLog(logFile).catch(toError),
+  };
+  const clean = (_: string, value: unknown): unknown => {
+    if (value instanceof Error) return { skipped: value.message };
+    return typeof value === "string" ? redact(value) : value;
+  };
+  await replaceFileAt(path, `${JSON.stringify(report, clean, 2)}\n`, 0o600).catch((cause: unknown) => {
+    const message = `Cannot write the report to ${path} (${systemErrorCode(cause)}). Choose another file.`;
+    throw new TrivetError("command-failed", message, { cause });
+  });
+}
+
+async function readLog(file: string | undefined): Promise<readonly string[]> {
+  const [program, ...args] =
+    file === undefined
+      ? (["journalctl", "--unit=trivet", `--lines=${LOG_LINES}`, "--output=short-iso", "--quiet"] as const)
+      : (["tail", "-n", `${LOG_LINES}`, "--", file] as const);
+  const options = { timeout: LOG_TIMEOUT_MS, maxBuffer: LOG_BYTES_MAX };
+  const { stdout } = await promisify(execFile)(program, args, options);
+  if (stdout === "")
+    throw new Error("The log is empty or not readable. Run this as root, or use --log-file.");
+  return stdout.trimEnd().split("\n");
+}
+
+const REDACTED = "[redacted]";
+
+/** Removes possible secrets from a message: logins in URLs, keys, tokens, and quoted input such as SQL values. */
+export function redact(text: string): string {
+  return (
+    text
+      .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
+      // Keys and tokens have at least 256 bits, in hex, base64url or base64. Node ids are shorter and are kept.
+      .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
+      // A log field such as `reason="..."` holds a message rather than input, so only quotes nested in it are redacted.
+      .replace(/(=?)"((?:\\.|[^"\\])*)"?/g, (_, equals: string, inner: string) =>
+        equals ? `="${inner.replace(/\\".*\\"|\\".*/, REDACTED)}"` : REDACTED,
+      )
+      // Redact single-quoted SQL strings, but keep the paths that Node quotes in the same way.
+      .replace(/(?<![\w/.'])'(?!\/).*'/g, REDACTED)
+  );
+}

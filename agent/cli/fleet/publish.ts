@@ -1,6 +1,19 @@
 import { isUtf8 } from "node:buffer";
 import { buffer } from "node:stream/consumers";
+import { isDeepStrictEqual } from "node:util";
+import {
+  CORE_SCHEMA,
+  dump,
+  EVENT_ID,
+  getScalarValue,
+  load,
+  mergeTag,
+  parseEvents,
+  SCALAR_STYLE,
+} from "js-yaml";
 import { didYouMean } from "../../config/config-error.ts";
+import { connectToBroker } from "../../fleet/broker-stream.ts";
+import { desiredBroker } from "../../fleet/document/desired-state.ts";
 import {
   checkDocument,
   type FleetDocument,
@@ -12,15 +25,13 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
-import { followAuthorities } from "./broker-authorities.ts";
-import { formatYaml, isYamlOf, parseYaml } from "./document-yaml.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
-import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
+import { type Fleet, knownFleet, trustOperator, writeFleet } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
 import { prepareRollout } from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
-import { type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
+import { connectionOptionsOf, type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** The version assumed for a file that has no `version` field. */
 const UNPUBLISHED = 1;
@@ -209,4 +220,73 @@ function documentIn(path: string, text: string): FleetDocument {
   if (notes.length > 0)
     throw new TrivetError("document-refused", `${path}: ${notes.join("; ")}. Nothing was published.`);
   return content;
+}
+
+/**
+ * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them.
+ * Like a site, it first tests them with a connection. Resolves with a message for the operator, or "".
+ */
+async function followAuthorities(document: FleetDocument, given: ParsedArguments): Promise<string> {
+  const fleet = knownFleet();
+  const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
+  if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
+  try {
+    (await connectToBroker({ broker: url, authorities, ...connectionOptionsOf(given) })).destroy();
+  } catch (error) {
+    return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
+  }
+  await writeFleet({ ...fleet, authorities });
+  return "\nSaved the broker's new CA certificates in fleet.json.";
+}
+
+/** YAML 1.2, and the merge key `<<` of YAML 1.1. */
+const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
+const FAULTS_SHOWN = 20;
+
+/**
+ * Parses an operator's YAML. A plain scalar may be a number, boolean or null only if JSON spells it the same way. Otherwise
+ * values such as 00421, 1.10 or +4912345 would be changed silently. Throws an `Error` that lists the lines to correct.
+ */
+function parseYaml(text: string): unknown {
+  const value = load(text, { schema: SCHEMA });
+  const faults: string[] = [];
+  // An empty scalar has no position, so the position of its key is used.
+  let at = 0;
+  for (const event of parseEvents(text, {})) {
+    if (event.type !== EVENT_ID.SCALAR) continue;
+    at = Math.max(at, event.valueStart);
+    const tag = text.slice(event.tagStart, event.tagEnd);
+    if (tag === "" ? event.style !== SCALAR_STYLE.PLAIN : tag === "!!str") continue;
+    const fault =
+      tag === ""
+        ? faultOf(getScalarValue(text, event))
+        : `the YAML tag ${tag} is not allowed. Remove it, or quote the value`;
+    if (fault !== null) faults.push(`line ${text.slice(0, at).split("\n").length}: ${fault}`);
+  }
+  if (faults.length > 0) throw new Error(faults.slice(0, FAULTS_SHOWN).join("\n"));
+  return value;
+}
+
+function faultOf(source: string): string | null {
+  if (source === "")
+    return "missing value (# starts a comment). Quote the value, or write null to remove the key";
+  const { value, tag } = SCHEMA.resolveImplicitScalarTag(source);
+  const json = JSON.stringify(value);
+  if (typeof value === "string" || tag === mergeTag || json === source) return null;
+  return `${source} would be read as ${json}. Quote it, or write ${json}`;
+}
+
+/** True if `parseYaml` reads `text` as `value`. */
+function isYamlOf(value: unknown, text: string): boolean {
+  try {
+    return isDeepStrictEqual(parseYaml(text), value);
+  } catch {
+    return false;
+  }
+}
+
+/** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
+function formatYaml(value: unknown): string {
+  const text = dump(value);
+  return isYamlOf(value, text) ? text : `${JSON.stringify(value, null, 2)}\n`;
 }

@@ -4,7 +4,7 @@ import { checkStatement } from "../../store/sql/sql-check.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { type CommandIo, UsageError } from "../command.ts";
-import type { ScriptDatabase } from "./script-database.ts";
+import type { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 
@@ -146,7 +146,7 @@ export class ScriptRunner {
     const { io, apis, printRows } = this.#options;
     if (this.#database === null) {
       // Imported lazily, because most scripts do not need a local SQLite.
-      const { ScriptDatabase } = await import("./script-database.ts");
+      const { ScriptDatabase } = await import("./local-sqlite.ts");
       this.#database = await ScriptDatabase.create(apis, io);
     }
     for (const [nth, sql] of statements.entries()) {

@@ -1,6 +1,7 @@
 import { parseJson } from "../../api/http/parse-json.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import {
   type ApiResponse,
@@ -141,4 +142,15 @@ function failureOf(
 
 function isResults(body: unknown): body is { readonly results: readonly SqlAnswer[] } {
   return typeof body === "object" && body !== null && "results" in body && Array.isArray(body.results);
+}
+
+const TIME_ZONE_MS = 15_000;
+
+/** Rejects with the errors of `requestApi`, or with the agent's error. */
+export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZone> {
+  const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
+  const answer = await requestApi(apis, { path, timeoutMs: TIME_ZONE_MS, repetition: "harmless" });
+  if (answer.status === 404) return UTC;
+  if (answer.status !== 200) throw errorFromResponse(answer);
+  return TIME_ZONE.decode(Buffer.from(answer.text));
 }

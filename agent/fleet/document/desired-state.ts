@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import type { Origin } from "../../config/origins.ts";
+import type { Origin } from "../../config/settings.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type FleetDocument,

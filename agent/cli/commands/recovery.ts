@@ -1,0 +1,202 @@
+import { open, rm, stat } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { createInterface } from "node:readline/promises";
+import { timeStampOf } from "../../platform/clock.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { Loaded } from "../../replica/sql-service.ts";
+import { callAgent, parseResponse, requestApi } from "../api-client.ts";
+import { API_FLAG, type ApiAddress, apisOf, ONE_API_FLAG } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
+import {
+  type Command,
+  type CommandIo,
+  EXIT_CODE,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  printAnswer,
+  UsageError,
+} from "../command.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
+import { fetchBackup, sendDatabase } from "../whole-database.ts";
+
+const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
+
+export const backupCommand: Command = {
+  name: "backup",
+  summary: "back up all data to a SQLite database file",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [
+    { name: "sql", doc: "write SQL statements instead of a database file" },
+    { name: "noleader", doc: "back up this node's replica, even without a quorum" },
+    JSON_FLAG,
+    DATA_FLAG,
+    API_FLAG,
+  ],
+  examples: [
+    { line: "trivet backup shop.db", does: "overwrites shop.db only after the backup is complete" },
+    {
+      line: "trivet backup --sql - | gzip > shop.sql.gz",
+      does: "writes an SQL dump to standard output (-) and compresses it",
+    },
+  ],
+  async run(given, io) {
+    const path = given.operand;
+    const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
+    const apis = wanted.isOwn ? apisOf(given, io.env) : await clusterApisOf(given, io);
+    const bytes = await fetchBackup(apisForAdmin(given, io.env, apis), wanted, path, io);
+    if (path !== "-") printAnswer(given, io, { path, bytes }, `${path}: ${bytes} bytes`);
+    return EXIT_CODE.done;
+  },
+};
+
+export const restoreCommand: Command = {
+  name: "restore",
+  summary: "atomically replace all cluster data with a database file",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [
+    YES_FLAG,
+    {
+      name: "only",
+      placeholder: "PART",
+      doc: "restore only one part: sql (the tables) or etcd (the keys)",
+    },
+    { name: "no-backup", doc: "skip the backup of the current data, which is normally saved next to FILE" },
+    JSON_FLAG,
+    DATA_FLAG,
+    API_FLAG,
+  ],
+  examples: [
+    { line: "trivet restore shop.db", does: "restores a backup, or any other SQLite database" },
+    { line: "trivet sql < shop.sql", does: "loads an SQL dump instead, adding to the existing data" },
+  ],
+  async run(given, io) {
+    const path = given.operand;
+    const only = given.text("only");
+    if (only !== undefined && only !== "sql" && only !== "etcd")
+      throw new UsageError("--only must be sql or etcd");
+    await requireFile(path).catch((error: unknown) => {
+      throw new UsageError(`cannot read ${path}: ${messageOf(error)}`);
+    });
+    // The WAL file holds the newest writes, which the restore would silently omit.
+    const log = await stat(`${path}-wal`).catch(() => null);
+    if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
+    const apis = apisForAdmin(given, io.env, await clusterApisOf(given, io));
+    await confirmCluster(
+      `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`,
+      apis,
+      given,
+      io,
+    );
+    const replaced = join(dirname(path), `replaced-${timeStampOf(Date.now())}.db`);
+    const isKept = !given.has("no-backup");
+    if (isKept) await fetchBackup(apis, { isSql: false, isOwn: false, hasKeys: true }, replaced, io);
+    const sent = { purpose: "replace", path, only } as const;
+    const loaded = await sendDatabase(apis, sent, io).catch(async (error: unknown) => {
+      const isUndone = isTrivetError(error) && error.code !== "outcome-unknown";
+      if (isKept && isUndone) await rm(replaced, { force: true });
+      throw error;
+    });
+    const way = isKept ? `\nThe previous data is saved in ${replaced}.` : "";
+    const answer = { ...loaded, ...(isKept && { replaced }) };
+    printAnswer(given, io, answer, `Restored ${path}: ${describe(loaded)}.${way}`);
+    return EXIT_CODE.done;
+  },
+};
+
+function describe({ rows, keys }: Partial<Loaded>): string {
+  if (rows === null) return `${keys} etcd keys. The SQL tables are unchanged`;
+  if (keys === null) return `${rows} rows. The etcd keys are unchanged`;
+  return keys === undefined ? `${rows} rows` : `${rows} rows and ${keys} etcd keys`;
+}
+
+/** Checks the file before the upload starts, because any later error leaves the outcome unknown. */
+async function requireFile(path: string): Promise<void> {
+  const file = await open(path);
+  try {
+    if (!(await file.stat()).isFile()) throw new Error("not a regular file");
+  } finally {
+    await file.close();
+  }
+}
+
+function unfinished(path: string): string {
+  return `${path} is incomplete: its newest data is in ${path}-wal.\nStop the program that uses it, run \`sqlite3 ${path} "PRAGMA wal_checkpoint(TRUNCATE)"\`, then retry.`;
+}
+
+/** The confirmation warning for each value of `--keep`. */
+const WARNINGS: Readonly<Record<string, string>> = {
+  "": "The cluster will be rebuilt from this node's data, without the lost voters. Writes stored only on those voters will be lost.",
+  own: "The cluster will be rebuilt from this node's data. Writes stored only on other nodes will be quarantined there.",
+  others:
+    "This node's data will be replaced with the other nodes' data. Writes stored only on this node will be moved to its quarantine/ directory.",
+};
+
+export const recoverCommand: Command = {
+  name: "recover",
+  summary: "recover from a lost quorum by removing the lost voters",
+  operands: "",
+  operandsMax: 0,
+  flags: [
+    {
+      name: "keep",
+      placeholder: "HISTORY",
+      doc: "which data to keep if the nodes have diverged: own (this node's) or others",
+    },
+    YES_FLAG,
+    JSON_FLAG,
+    DATA_FLAG,
+    ONE_API_FLAG,
+  ],
+  examples: [
+    {
+      line: "trivet recover",
+      does: "rebuilds the cluster from this node's data; fails if another node has newer data",
+    },
+  ],
+  async run(given, io) {
+    const apis = apisForAdmin(given, io.env);
+    if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");
+    const kept = given.text("keep");
+    await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given, io);
+    const query = kept === undefined ? "" : `?keep=${encodeURIComponent(kept)}`;
+    const answer = await callAgent(apis, `/cluster/recover${query}`);
+    const { recovered } = answer as { readonly recovered?: { readonly backup?: unknown } };
+    printAnswer(
+      given,
+      io,
+      answer,
+      kept === "others"
+        ? `This node is rejoining as a new member, with the other nodes' data. Its old data is quarantined in ${String(recovered?.backup)}.`
+        : `Recovered the cluster from this node. Its previous data is backed up in ${String(recovered?.backup)}.\nNodes that come back rejoin automatically as new members, and their old data is quarantined.`,
+    );
+    return EXIT_CODE.done;
+  },
+};
+
+const STATUS_TIMEOUT_MS = 3_000;
+
+/** On a terminal, shows the warning `what` and asks the user to type the cluster name. Rejects with `command-failed` on a mismatch. */
+async function confirmCluster(
+  what: string,
+  apis: readonly ApiAddress[],
+  given: ParsedArguments,
+  { stdin, stdout }: CommandIo,
+): Promise<void> {
+  if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
+  const request = { path: "/status", timeoutMs: STATUS_TIMEOUT_MS, repetition: "harmless" } as const;
+  const { cluster } = parseResponse(await requestApi(apis, request)) as {
+    readonly cluster?: { readonly name?: string };
+  };
+  const name = cluster?.name ?? "";
+  const prompt = createInterface({ input: stdin, output: stdout });
+  try {
+    const typed = await prompt.question(`${what}\nType the cluster name (${name}) to continue: `);
+    if (typed.trim() !== name)
+      throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
+  } finally {
+    prompt.close();
+  }
+}
