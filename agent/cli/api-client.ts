@@ -5,6 +5,7 @@ import { text } from "node:stream/consumers";
 import { CLUSTER_HEADER } from "../api/http/api-request.ts";
 import { parseErrorCode } from "../platform/errors.ts";
 import { USER_HEADER } from "../platform/logger.ts";
+import { parseJsonObject } from "../platform/text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
 
@@ -77,6 +78,11 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
   );
 }
 
+/** Sends a GET request. Rejects with `unreachable`. */
+export function getApi(apis: readonly ApiAddress[], path: string, timeoutMs = 3_000): Promise<ApiResponse> {
+  return requestApi(apis, { path, timeoutMs, repetition: "harmless" });
+}
+
 function interrupted({ repetition }: ApiRequest): TrivetError {
   const rest = repetition === "harmless" ? "" : " The request may or may not have been applied.";
   return new TrivetError("interrupted", `Interrupted while waiting for the response.${rest}`);
@@ -93,7 +99,10 @@ function answerLost({ url }: ApiAddress, reason: string, cause?: unknown): Trive
 async function requestOne(api: ApiAddress, request: ApiRequest, signal: AbortSignal): Promise<ApiResponse> {
   const { path, body, method = body === undefined ? "GET" : "POST" } = request;
   const headers = { ...(body !== undefined && { "content-type": "application/json" }) };
-  const incoming = await sendRequest(api, { method, path, headers, body: body ?? "", signal });
+  return readResponse(api, await sendRequest(api, { method, path, headers, body: body ?? "", signal }));
+}
+
+export async function readResponse(api: ApiAddress, incoming: IncomingMessage): Promise<ApiResponse> {
   return { api: api.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
 }
 
@@ -181,7 +190,7 @@ export function beginningAt(url: string, apis: readonly ApiAddress[]): readonly 
 
 /** Whether the agent responds to `/status` in time. An error response counts too. */
 export function isResponding(api: ApiAddress, timeoutMs: number): Promise<boolean> {
-  return requestApi([api], { path: "/status", timeoutMs, repetition: "harmless" }).then(
+  return getApi([api], "/status", timeoutMs).then(
     () => true,
     () => false,
   );
@@ -213,35 +222,20 @@ export function refusalOf(answer: ApiResponse, passing = NOT_DONE): TrivetError 
   return passing.includes(answer.status) ? new TrivetError("ask-next", error.message) : error;
 }
 
-type Answer = Readonly<Record<string, unknown>>;
-
 /** Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. */
-export function parseResponse(found: ApiResponse): Answer {
-  const answer = found.status === 200 ? parse(found.text) : null;
+export function parseResponse(found: ApiResponse): Readonly<Record<string, unknown>> {
+  const answer = found.status === 200 ? parseJsonObject(found.text) : null;
   if (answer === null) throw errorFromResponse(found);
   return answer;
 }
 
 /** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */
 export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text">): TrivetError {
-  const { code, error } = parse(text) ?? {};
+  const { code, error } = parseJsonObject(text) ?? {};
   // Drop the mention of the query string, because the user passed flags.
   if (typeof code === "string" && typeof error === "string")
     return new TrivetError(parseErrorCode(code), error.replace("Invalid query string: ", ""));
-  return new TrivetError(
-    "not-trivet",
-    `Unexpected response from ${api}. Is it an older Trivet agent, or another program?`,
-  );
-}
-
-function parse(text: string): Answer | null {
-  try {
-    const answer: unknown = JSON.parse(text);
-    return typeof answer === "object" && answer !== null ? { ...answer } : null;
-  } catch (error) {
-    if (error instanceof SyntaxError) return null;
-    throw error;
-  }
+  return new TrivetError("not-trivet", `Unexpected response from ${api}. Is it another program?`);
 }
 
 /** Longer than the agent's own timeouts. */

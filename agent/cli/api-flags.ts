@@ -107,6 +107,10 @@ export interface ApiAddress {
   readonly authorities: string | null;
 }
 
+export function anonymousApi(url: string): ApiAddress {
+  return { url, token: null, authorities: null };
+}
+
 const UNIX = "unix:";
 
 /** Returns the normalized URL, or undefined if `text` is not a valid API address. */

@@ -1,8 +1,7 @@
 import { type AgentStatus, localApisOf } from "../membership/view/agent-status.ts";
-import { requestApi } from "./api-client.ts";
 import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
 import type { CommandIo, ParsedArguments } from "./command.ts";
-import { parseStatus } from "./format-status.ts";
+import { fetchStatus } from "./format-status.ts";
 import { printable } from "./text-table.ts";
 
 /** `trivet dev` gives its nodes the ports after the default one. */
@@ -25,7 +24,7 @@ export async function clusterApisOf(
   const [usual] = apis;
   // Never send an access token to a port that the user did not choose.
   if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given, env).length > 0) return apis;
-  const status = await statusAt(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
+  const status = await fetchStatus(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
     const which = other && printable(`${other.node.name} of cluster ${other.cluster.name}`);
     if (which) stderr.write(`trivet: ${DEFAULT_API} is not responding; using ${which}\n`);
@@ -38,7 +37,7 @@ export async function clusterApisOf(
 }
 
 async function findNeighbour(url: string): Promise<AgentStatus> {
-  const status = await statusAt(url, NEXT_TIMEOUT_MS);
+  const status = await fetchStatus(url, NEXT_TIMEOUT_MS);
   if (localApisOf(status).includes(DEFAULT_API) || isUsualDev(status)) return status;
   throw new Error(`${url} belongs to another cluster`);
 }
@@ -52,9 +51,4 @@ function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   return (
     cluster.name === "dev" && !isKnown && node.api === node.name.replace("node-", "http://127.0.0.1:400")
   );
-}
-
-async function statusAt(url: string, timeoutMs: number): Promise<AgentStatus> {
-  const request = { path: "/status", timeoutMs, repetition: "harmless" } as const;
-  return parseStatus(await requestApi([{ url, token: null, authorities: null }], request));
 }

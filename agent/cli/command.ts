@@ -18,14 +18,14 @@ export interface CommandGroup {
 export interface Command
   extends Omit<CommandGroup, "subcommands">,
     Partial<Pick<CommandGroup, "subcommands">> {
-  /** The operands as shown in the help, such as `FILE [TABLE]`. Operands without brackets are required. */
-  readonly operands: string;
-  /** `untouched` passes all arguments, including flags, on to another program. */
-  readonly operandsMax: number | "untouched";
-  readonly flags: readonly FlagSpec[];
-  readonly examples: readonly { readonly line: string; readonly does: string }[];
-  /** Resolves with the exit code. If it rejects, `exitCodeOf` maps the error to an exit code. */
-  run(given: ParsedArguments, io: CommandIo): Promise<number>;
+  /** The operands as shown in the help, such as `FILE [TABLE]`. Those without brackets are required, and `FILE...` may be repeated. */
+  readonly operands?: string;
+  /** True if all arguments, including flags, are passed on to another program. */
+  readonly isPassThrough?: true;
+  readonly flags?: readonly FlagSpec[];
+  readonly examples?: readonly { readonly line: string; readonly does: string }[];
+  /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
+  run(given: ParsedArguments, io: CommandIo): Promise<number> | Promise<void>;
 }
 
 export interface FlagSpec {
@@ -67,7 +67,7 @@ export interface Invocation {
 
 const HELP: FlagSpec = { name: "help", doc: "show this help" };
 
-export function withCompanions(flags: readonly FlagSpec[]): readonly FlagSpec[] {
+export function withCompanions(flags: readonly FlagSpec[] = []): readonly FlagSpec[] {
   return flags.flatMap((flag) => [flag, ...(flag.companions ?? [])]);
 }
 
@@ -99,11 +99,15 @@ export function assertKnownCommand({ command, path, rest: [word] }: Invocation):
 
 /** Parses the arguments after `path`, the command's full name. Throws a `UsageError` if any is invalid or missing. */
 export function parseArguments(
-  command: Pick<Command, "flags" | "operands" | "operandsMax">,
+  {
+    flags = [],
+    operands: synopsis = "",
+    isPassThrough,
+  }: Pick<Command, "flags" | "operands" | "isPassThrough">,
   argv: readonly string[],
   path: string,
 ): ParsedArguments {
-  if (command.operandsMax === "untouched") {
+  if (isPassThrough) {
     const isHelp = argv.join() === "--help";
     return {
       has: (name) => isHelp && name === HELP.name,
@@ -113,7 +117,7 @@ export function parseArguments(
       operand: argv[0] ?? "",
     };
   }
-  const specs = new Map([...withCompanions(command.flags), HELP].map((spec) => [spec.name, spec]));
+  const specs = new Map([...withCompanions(flags), HELP].map((spec) => [spec.name, spec]));
   const { tokens } = parseArgs({
     args: [...argv],
     options: Object.fromEntries([...specs.values()].map((spec) => [spec.name, optionOf(spec)])),
@@ -138,11 +142,12 @@ export function parseArguments(
     values.set(spec.name, [...(values.get(spec.name) ?? []), flagValue(spec, token)]);
   }
   if (!values.has(HELP.name)) {
-    if (operands.length > command.operandsMax)
-      throw new UsageError(`${path}: unexpected argument ${JSON.stringify(operands[command.operandsMax])}`);
+    const names = synopsis.split(" ").filter(Boolean);
+    if (operands.length > names.length && !synopsis.endsWith("..."))
+      throw new UsageError(`${path}: unexpected argument ${JSON.stringify(operands[names.length])}`);
     const missing = [
-      ...command.operands.split(" ").filter((name, nth) => /^\w/.test(name) && !operands[nth]),
-      ...command.flags.filter(({ name, isRequired }) => isRequired && !values.has(name)).map(formatFlag),
+      ...names.filter((name, nth) => /^\w/.test(name) && !operands[nth]),
+      ...flags.filter(({ name, isRequired }) => isRequired && !values.has(name)).map(formatFlag),
     ];
     if (missing.length > 0) throw new UsageError(`${path} needs ${missing.join(" ")}`);
   }
@@ -186,6 +191,19 @@ function flagValue(
     );
   }
   return token.value;
+}
+
+/** Returns the flag's value, or undefined if it was not given. Throws a `UsageError` unless the value is one of `words`. */
+export function parseChoice<const Word extends string>(
+  given: ParsedArguments,
+  name: string,
+  words: readonly Word[],
+): Word | undefined {
+  const text = given.text(name);
+  const word = words.find((each) => each === text);
+  if (word === text) return word;
+  const allowed = `${words.slice(0, -1).join(", ")} or ${words.at(-1)}`;
+  throw new UsageError(`--${name}: found ${JSON.stringify(text)}, but it must be ${allowed}`);
 }
 
 /** The command line is invalid. */

@@ -1,5 +1,5 @@
 import { VERSION } from "../platform/version.ts";
-import { type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "./command.ts";
+import { type CommandGroup, JSON_FLAG, printAnswer } from "./command.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
 import { configCommand } from "./commands/config.ts";
@@ -55,13 +55,9 @@ const MOST: CommandGroup["subcommands"] = [
   {
     name: "version",
     summary: "print the version",
-    operands: "",
-    operandsMax: 0,
     flags: [JSON_FLAG],
-    examples: [],
     run: async (given, io) => {
       printAnswer(given, io, { version: VERSION }, `trivet ${VERSION}`);
-      return EXIT_CODE.done;
     },
   },
 ];

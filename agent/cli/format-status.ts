@@ -3,10 +3,9 @@ import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import { type AgentStatus, apiAlong, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
-import { type ApiResponse, errorFromResponse, parseResponse } from "./api-client.ts";
-import { drawTable, printable, type TextColumn } from "./text-table.ts";
-
-const left = (title: string): TextColumn => ({ title, align: "left" });
+import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "./api-client.ts";
+import { anonymousApi } from "./api-flags.ts";
+import { drawTable, printable } from "./text-table.ts";
 
 /** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
 export type StatusResponse = AgentStatus & {
@@ -33,7 +32,7 @@ export function formatStatus(status: StatusResponse): string[] {
     ...cluster.placement.map((why, nth) => `${nth === 0 ? "members " : "        "} ${printable(why)}`),
     "",
     ...drawTable(
-      ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"].map(left),
+      ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"],
       members.map((member) => [
         printable(member.name || member.nodeId),
         member.role,
@@ -46,7 +45,7 @@ export function formatStatus(status: StatusResponse): string[] {
     ...(failover.length > 0 ? [...failover.map(printable), ""] : []),
     ...kubernetesLines(status.kubernetes ?? null),
     ...drawTable(
-      [left("LINK"), left("STATE")],
+      ["LINK", "STATE"],
       links.map(({ url, up, reason }) => [printable(url), up ? "up" : `down: ${printable(reason)}`]),
     ),
   ];
@@ -60,7 +59,7 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
   return [
     `Kubernetes: ${printable(report.health)}`,
     ...drawTable(
-      ["NODE", "STATE", "ADDRESS", "PODS", "RUNS"].map(left),
+      ["NODE", "STATE", "ADDRESS", "PODS", "RUNS"],
       report.boxes.map((box) =>
         [box.name, stateOf(box), box.address, `${box.pods}`, programsOf(box) || "-"].map(printable),
       ),
@@ -128,6 +127,11 @@ export function parseStatus(answer: ApiResponse): AgentStatus {
   const value: unknown = parseResponse(answer);
   if (isAgentStatus(value)) return value;
   throw errorFromResponse(answer);
+}
+
+/** Rejects with the errors of `getApi` and `parseStatus`. */
+export async function fetchStatus(url: string, timeoutMs: number): Promise<AgentStatus> {
+  return parseStatus(await getApi([anonymousApi(url)], "/status", timeoutMs));
 }
 
 /** Checks only enough to distinguish an agent from another program. The details are trusted. */

@@ -1,5 +1,5 @@
 import { VERSION } from "../platform/version.ts";
-import { type Command, type CommandGroup, EXIT_CODE, formatFlag, withCompanions } from "./command.ts";
+import { type Command, type CommandGroup, formatFlag, withCompanions } from "./command.ts";
 
 const WIDTH = 100;
 
@@ -42,7 +42,7 @@ export function commandHelpText(command: Command | CommandGroup, path: string): 
 }
 
 /** Returns a synopsis such as `ARTIFACT --key FILE [FLAGS]`. */
-function synopsisOf({ flags, operands }: Command): string {
+function synopsisOf({ flags = [], operands }: Command): string {
   const required = flags.filter(({ isRequired }) => isRequired).map(formatFlag);
   return [operands, ...required, flags.length > required.length ? "[FLAGS]" : ""].filter(Boolean).join(" ");
 }
@@ -61,7 +61,7 @@ function columns(rows: readonly (readonly [string, string])[]): string[] {
   });
 }
 
-function wrap(text: string, width: number): string[] {
+export function wrap(text: string, width: number): string[] {
   const lines = [""];
   for (const word of text.split(" ")) {
     const last = lines.at(-1) ?? "";
@@ -77,13 +77,9 @@ export function completionCommand(others: CommandGroup["subcommands"]): CommandG
   const shell = (name: string, preamble: string): Command => ({
     name,
     summary: `print the completion script for ${name}`,
-    operands: "",
-    operandsMax: 0,
-    flags: [],
     examples: [{ line: `eval "$(trivet completion ${name})"`, does: `add this line to ~/.${name}rc` }],
     async run(_, { stdout }) {
       stdout.write(`${preamble}${scriptFor([...others, completion])}`);
-      return EXIT_CODE.done;
     },
   });
   const completion: CommandGroup = {

@@ -1,20 +1,22 @@
-export interface TextColumn {
-  readonly title: string;
-  readonly align: "left" | "right";
+/** A title alone is aligned to the left. */
+export type TextColumn = string | { readonly title: string; readonly align: "left" | "right" };
+
+export function alignedRight(title: string): TextColumn {
+  return { title, align: "right" };
 }
 
 /** Returns the lines of a table: titles, a separator and the rows. Cells must already be escaped with `printable`. */
 export function drawTable(columns: readonly TextColumn[], rows: readonly (readonly string[])[]): string[] {
-  const titles = columns.map(({ title }) => title);
+  const titles = columns.map((column) => (typeof column === "string" ? column : column.title));
   const widths = columns.map((_, index) => {
     return [titles, ...rows].reduce((width, row) => Math.max(width, widthOf(row[index] ?? "")), 0);
   });
   const drawRow = (row: readonly string[]): string =>
     columns
-      .map(({ align }, index) => {
+      .map((column, index) => {
         const cell = row[index] ?? "";
         const space = " ".repeat((widths[index] ?? 0) - widthOf(cell));
-        return align === "right" ? space + cell : cell + space;
+        return typeof column !== "string" && column.align === "right" ? space + cell : cell + space;
       })
       .join("  ")
       .trimEnd();

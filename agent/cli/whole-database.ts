@@ -3,17 +3,16 @@ import { mkdtemp, realpath, rename, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { pipeline as pipe, type Readable } from "node:stream";
-import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { systemClock } from "../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
 import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
-import { firstApi, parseResponse, refusalOf, sendRequest } from "./api-client.ts";
+import { firstApi, parseResponse, readResponse, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import type { CommandIo } from "./command.ts";
-import { Progress, StallSignal } from "./progress.ts";
+import { Progress, StallSignal, uploadFile } from "./transfer.ts";
 
 /** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
 const PASSING = [502, 503, 504];
@@ -69,8 +68,7 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
   });
   try {
     const incoming = await sendRequest(api, { method: "GET", path: query, headers: {}, body: "", signal });
-    const { statusCode: status = 0 } = incoming;
-    if (status !== 200) throw refusalOf({ api: api.url, status, text: await text(incoming) }, PASSING);
+    if (incoming.statusCode !== 200) throw refusalOf(await readResponse(api, incoming), PASSING);
     // An error destroys both streams and is thrown by `saveAs`.
     await saveAs(
       path,
@@ -94,7 +92,7 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
 async function saveAs(path: string, content: Readable, io: CommandIo): Promise<void> {
   if (path === "-") return pipeline(content, io.stdout, { end: false });
   const partial = `${path}.part`;
-  const keep = removeAtEnd(partial);
+  const cancelRemoval = removeAtEnd(partial);
   try {
     // Root may be writing into the agent's backup directory. An exclusive create follows no link that was planted there.
     await rm(partial, { force: true });
@@ -104,7 +102,7 @@ async function saveAs(path: string, content: Readable, io: CommandIo): Promise<v
     await rm(partial, { force: true });
     throw error;
   } finally {
-    keep();
+    cancelRemoval();
   }
 }
 
@@ -119,53 +117,25 @@ const IN_DOUBT: Readonly<Record<Purpose, string>> = {
 /** Uploads an SQLite file, which is loaded atomically. The result has no `keys` field if etcd keys are not involved. */
 export async function sendDatabase(
   apis: readonly ApiAddress[],
-  sent: SentDatabase,
-  io: CommandIo,
+  { purpose, path, only }: Pick<LoadRequest, "only"> & { readonly purpose: Purpose; readonly path: string },
+  { stderr }: CommandIo,
 ): Promise<Partial<Loaded>> {
-  const { size } = await stat(sent.path);
-  return firstApi(apis, (api) => sendTo(api, sent, size, io.stderr));
-}
-
-interface SentDatabase extends Pick<LoadRequest, "only"> {
-  readonly purpose: Purpose;
-  readonly path: string;
-}
-
-async function sendTo(
-  api: ApiAddress,
-  { purpose, path, only }: SentDatabase,
-  size: number,
-  stderr: CommandIo["stderr"],
-): Promise<Partial<Loaded>> {
+  const { size } = await stat(path);
   const target = `${PATHS[purpose]}${only === undefined ? "" : `?only=${only}`}`;
-  const stall = new StallSignal(api);
-  const { signal } = stall;
-  const progress = new Progress(stderr, "sent");
-  try {
-    const count = stall.watch((bytes) => progress.add(bytes));
-    // An error destroys both streams, which fails the request.
-    const body = pipe(createReadStream(path), count, (error) => {
-      if (!error) progress.show("upload complete; the nodes are loading the data");
+  const upload = { target, path, size, whenSent: "upload complete; the nodes are loading the data" };
+  return firstApi(apis, async (api) => {
+    const answer = await uploadFile(api, upload, stderr).catch((error: unknown) => {
+      if (error instanceof TrivetError) throw error;
+      const message = `Outcome unknown: no result from ${api.url} (${messageOf(error)}).\n${IN_DOUBT[purpose]}`;
+      throw new TrivetError("outcome-unknown", message);
     });
-    const headers = { "content-type": "application/octet-stream", "content-length": String(size) };
-    const incoming = await sendRequest(api, { method: "POST", path: target, headers, body, signal });
-    const answer = { api: api.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
     if (answer.status !== 200) throw refusalOf(answer);
     const { results, loaded } = parseResponse(answer) as {
       readonly loaded?: Loaded;
       readonly results?: readonly { readonly rows_affected?: number }[];
     };
     return loaded ?? { rows: results?.[0]?.rows_affected ?? 0 };
-  } catch (error) {
-    if (error instanceof TrivetError) throw error;
-    throw new TrivetError(
-      "outcome-unknown",
-      `Outcome unknown: no result from ${api.url} (${messageOf(signal.aborted ? signal.reason : error)}).\n${IN_DOUBT[purpose]}`,
-    );
-  } finally {
-    stall.end();
-    progress.end();
-  }
+  });
 }
 
 interface Downloaded {
@@ -187,8 +157,7 @@ async function makeBackupHere(
 ): Promise<Downloaded> {
   const beside = await realpath(dirname(path));
   const parent = path !== "-" && (await isOursAlone(beside)) ? beside : tmpdir();
-  const directory = await mkdtemp(join(parent, ".trivet-"));
-  const keep = removeAtEnd(directory);
+  const { directory, remove } = await createTemporaryDirectory(join(parent, ".trivet-"));
   try {
     const [sqlPath, made] = [join(directory, "app.db"), join(directory, "backup")];
     const raw = await download("fmt=raw", sqlPath);
@@ -203,8 +172,7 @@ async function makeBackupHere(
     await save(createReadStream(made));
     return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
   } finally {
-    keep();
-    await rm(directory, { recursive: true, force: true });
+    await remove();
   }
 }
 
@@ -216,11 +184,29 @@ async function isOursAlone(directory: string): Promise<boolean> {
   return dirname(directory) === directory || isOursAlone(dirname(directory));
 }
 
+export interface TemporaryDirectory {
+  readonly directory: string;
+  readonly remove: () => Promise<void>;
+}
+
+/** The directory is also removed if a signal terminates the process. */
+export async function createTemporaryDirectory(
+  prefix = join(tmpdir(), "trivet-"),
+): Promise<TemporaryDirectory> {
+  const directory = await mkdtemp(prefix);
+  const cancel = removeAtEnd(directory);
+  const remove = (): Promise<void> => {
+    cancel();
+    return rm(directory, { recursive: true, force: true });
+  };
+  return { directory, remove };
+}
+
 /** The signals for Ctrl-C, `kill` and a closed terminal. */
 const ENDS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
 /** Deletes `path` recursively if a signal terminates the process. Returns a function that cancels this. */
-export function removeAtEnd(path: string): () => void {
+function removeAtEnd(path: string): () => void {
   const onEnd = (signal: NodeJS.Signals): void => {
     rmSync(path, { recursive: true, force: true });
     // Raise the signal again. The handler has been removed, so it now terminates the process.

@@ -130,7 +130,7 @@ t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
     [["status", "--api", "127.0.0.1:4001"], /it must be a URL such as http/],
     [["status", "--api", "http://127.0.0.1:4001/db"], /it must be a URL/],
     [["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"], /only the new leader's address/],
-    [["sql", "--level", "best", "SELECT 1"], /one of none, weak/],
+    [["sql", "--level", "best", "SELECT 1"], /must be none, weak, linearizable or strong/],
     [["sql", "--timeout", "0", "SELECT 1"], /duration from 1ms to 10m.*\ntrivet: try trivet sql --help\n$/],
     [["sql", "SELECT", "1"], /"1"/],
     [["sql", " .tables"], /\.tables only works at the interactive prompt/],

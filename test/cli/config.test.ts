@@ -35,11 +35,7 @@ t.test("a leftover join token from another cluster adds no brokers", async (t) =
   const token = formatJoinToken({ cluster: "shop", key: newTokenKey(), members: [], brokers });
   const peersIn = async (cluster: string): Promise<readonly string[]> => {
     const argv = ["--data", data, "--token", token, "--cluster", cluster];
-    const given = parseArguments(
-      { flags: SETTING_FLAGS, operands: "", operandsMax: 0 },
-      argv,
-      "trivet agent",
-    );
+    const given = parseArguments({ flags: SETTING_FLAGS }, argv, "trivet agent");
     return (await agentSettings(given, {})).settings.peers.map(({ url }) => url);
   };
   t.strictSame(await peersIn("shop"), brokers);

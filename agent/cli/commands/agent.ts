@@ -10,8 +10,6 @@ import { type Command, type CommandIo, EXIT_CODE } from "../command.ts";
 export const agentCommand: Command = {
   name: "agent",
   summary: "run this box's agent",
-  operands: "",
-  operandsMax: 0,
   flags: SETTING_FLAGS,
   examples: [
     { line: "trivet agent --data /var/lib/trivet --name shop-1", does: "runs a single-node cluster" },
@@ -75,7 +73,6 @@ export const agentCommand: Command = {
     const live = new LiveSettings({ settings, sources }, withRemote);
     const known = { settings, live, ...files, token: ownToken };
     await runAgent({ ...known, manager, logger, nodeNames, signal });
-    return EXIT_CODE.done;
   },
 };
 

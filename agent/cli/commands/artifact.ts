@@ -1,5 +1,5 @@
 import { generateKeyPairSync } from "node:crypto";
-import { createReadStream, readFileSync } from "node:fs";
+import { createReadStream } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import {
   type Artifact,
@@ -8,28 +8,22 @@ import {
   openArtifact,
   writeArtifact,
 } from "../../fleet/artifact.ts";
-import { parseSigningKey, parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
+import { parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
 import {
   type Command,
   type CommandGroup,
   type CommandIo,
-  EXIT_CODE,
   JSON_FLAG,
   type ParsedArguments,
   printAnswer,
-  UsageError,
 } from "../command.ts";
-
-/** Enough for the maximum number of files in an artifact. */
-const OPERANDS_MAX = 66;
+import { operatorKey, read } from "../fleet/with-broker.ts";
 
 const keygen: Command = {
   name: "keygen",
   summary: "create a key pair for signing artifacts",
   operands: "KEY",
-  operandsMax: 1,
   flags: [JSON_FLAG],
   examples: [
     {
@@ -42,7 +36,6 @@ const keygen: Command = {
     const keyId = await makeKey(path);
     const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem to /etc/trivet/artifact-keys on the boxes.`;
     printAnswer(given, io, { keyId }, text);
-    return EXIT_CODE.done;
   },
 };
 
@@ -50,7 +43,6 @@ const build: Command = {
   name: "build",
   summary: "pack files into an artifact",
   operands: "ARTIFACT FILE...",
-  operandsMax: OPERANDS_MAX,
   flags: [
     { name: "name", placeholder: "NAME", isRequired: true, doc: "the name of the software" },
     { name: "version", placeholder: "VERSION", isRequired: true, doc: "the version of the software" },
@@ -82,7 +74,6 @@ const sign: Command = {
   name: "sign",
   summary: "add a signature to an artifact",
   operands: "ARTIFACT",
-  operandsMax: 1,
   flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the private key" }, JSON_FLAG],
   examples: [
     {
@@ -100,7 +91,6 @@ const verify: Command = {
   name: "verify",
   summary: "check an artifact's signature and checksums",
   operands: "ARTIFACT",
-  operandsMax: 1,
   flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the public key" }, JSON_FLAG],
   examples: [
     {
@@ -124,9 +114,7 @@ const inspect: Command = {
   name: "inspect",
   summary: "list an artifact's files and signatures without verifying them",
   operands: "ARTIFACT",
-  operandsMax: 1,
   flags: [JSON_FLAG],
-  examples: [],
   run: printManifest,
 };
 
@@ -136,7 +124,7 @@ export const artifactCommand: CommandGroup = {
   subcommands: [keygen, build, sign, verify, inspect],
 };
 
-async function printManifest(given: ParsedArguments, io: CommandIo): Promise<number> {
+async function printManifest(given: ParsedArguments, io: CommandIo): Promise<void> {
   const { manifest, signatures } = await open(given.operand);
   const signedBy = signatures.map(({ keyId }) => keyId);
   const lines = [
@@ -145,7 +133,6 @@ async function printManifest(given: ParsedArguments, io: CommandIo): Promise<num
     `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
   ];
   printAnswer(given, io, { ...manifest, signedBy }, lines.join("\n"));
-  return EXIT_CODE.done;
 }
 
 function open(path: string): Promise<OpenArtifact> {
@@ -153,8 +140,7 @@ function open(path: string): Promise<OpenArtifact> {
 }
 
 function signed<T extends Artifact>(artifact: T, given: ParsedArguments): T {
-  const path = given.text("key") ?? "";
-  const signature = signWith(parseSigningKey(read(path), path), "artifact", artifact.manifestBytes);
+  const signature = signWith(operatorKey(given), "artifact", artifact.manifestBytes);
   const others = artifact.signatures.filter(({ keyId }) => keyId !== signature.keyId);
   return { ...artifact, signatures: [...others, signature] };
 }
@@ -165,12 +151,4 @@ export async function makeKey(path: string): Promise<string> {
   await writeFile(path, privateKey.export({ type: "pkcs8", format: "pem" }), { flag: "wx", mode: 0o600 });
   await writeFile(`${path}.pem`, publicKey.export({ type: "spki", format: "pem" }));
   return nodeIdOfKey(publicKeyOf(publicKey));
-}
-
-function read(path: string): string {
-  try {
-    return readFileSync(path, "utf8");
-  } catch (error) {
-    throw new UsageError(`Cannot read the key: ${messageOf(error)}`);
-  }
 }

@@ -2,20 +2,18 @@ import { SETTINGS, type Setting, variableOf } from "../../config/settings.ts";
 import type { SettingShown } from "../../parts/live-settings.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
-import { requestApi } from "../api-client.ts";
+import { getApi } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printAnswer } from "../command.ts";
+import { wrap } from "../help-text.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 const WIDTH = 100;
-const ANSWER_TIMEOUT_MS = 3_000;
 
 const check: Command = {
   name: "check",
   summary: "validate settings without starting an agent",
-  operands: "",
-  operandsMax: 0,
   flags: SETTING_FLAGS,
   examples: [
     {
@@ -28,35 +26,26 @@ const check: Command = {
     for (const fault of faults) throw fault;
     if (settings.peerCa !== null) readAuthorities(settings.peerCa);
     io.stdout.write("The settings are valid.\n");
-    return EXIT_CODE.done;
   },
 };
 
 const example: Command = {
   name: "example",
   summary: "print a configuration file with every setting and its default",
-  operands: "",
-  operandsMax: 0,
-  flags: [],
   examples: [
     { line: "trivet config example > trivet.yaml", does: "writes a file for trivet agent --config" },
   ],
   async run(_, { stdout }) {
     stdout.write(exampleFile());
-    return EXIT_CODE.done;
   },
 };
 
 const show: Command = {
   name: "show",
   summary: "print the settings of the running agent",
-  operands: "",
-  operandsMax: 0,
   flags: [{ name: "origin", doc: "also show where each value comes from" }, JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [],
   async run(given, io) {
-    const request = { path: "/settings", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-    const { text, status } = await requestApi(apisForAdmin(given, io.env), request);
+    const { text, status } = await getApi(apisForAdmin(given, io.env), "/settings");
     if (status !== 200)
       throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
@@ -66,10 +55,8 @@ const show: Command = {
       printable(formatDefault(value)) || "-",
       source,
     ]);
-    const columns = titles.map((title) => ({ title, align: "left" }) as const);
     const cells = rows.map((row) => row.slice(0, titles.length));
-    printAnswer(given, io, settings, drawTable(columns, cells).join("\n"));
-    return EXIT_CODE.done;
+    printAnswer(given, io, settings, drawTable(titles, cells).join("\n"));
   },
 };
 
@@ -92,19 +79,10 @@ function exampleFile(): string {
 function describe({ name, fileKey = name, kind, doc, defaultOf }: Setting<unknown>): readonly string[] {
   const text = `${sentence(doc)} ${sentence(kind.allowed)}`;
   const value = name === "name" ? "shop-1" : (kind.format ?? formatDefault)(defaultOf({ hostname: "" }));
-  return [...wrapped(`${text} (${variableOf(name)})`), `#${fileKey}:${value === "" ? "" : ` ${value}`}`];
+  const comment = wrap(`${text} (${variableOf(name)})`, WIDTH - 2).map((line) => `# ${line}`);
+  return [...comment, `#${fileKey}:${value === "" ? "" : ` ${value}`}`];
 }
 
 function sentence(text: string): string {
   return `${text.slice(0, 1).toUpperCase()}${text.slice(1)}.`;
-}
-
-function wrapped(text: string): readonly string[] {
-  const lines = ["#"];
-  for (const word of text.split(" ")) {
-    const last = lines.at(-1) ?? "";
-    if (last.length + 1 + word.length <= WIDTH) lines[lines.length - 1] = `${last} ${word}`;
-    else lines.push(`# ${word}`);
-  }
-  return lines;
 }

@@ -1,18 +1,9 @@
-import { createReadStream } from "node:fs";
 import { stat } from "node:fs/promises";
-import { pipeline } from "node:stream";
-import { text } from "node:stream/consumers";
 import { isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import {
-  type ApiResponse,
-  errorFromResponse,
-  parseResponse,
-  requestApi,
-  sendRequest,
-} from "../api-client.ts";
-import type { ApiAddress } from "../api-flags.ts";
+import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
+import { type ApiAddress, anonymousApi } from "../api-flags.ts";
 import {
   type Command,
   type CommandGroup,
@@ -24,7 +15,7 @@ import {
   printAnswer,
   UsageError,
 } from "../command.ts";
-import { Progress, StallSignal } from "../progress.ts";
+import { uploadFile } from "../transfer.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
 const ANSWER_MS = 10_000;
@@ -45,7 +36,6 @@ const install: Command = {
   name: "install",
   summary: "install a signed artifact on this box",
   operands: "ARTIFACT",
-  operandsMax: 1,
   flags: [SOCKET_FLAG, JSON_FLAG],
   examples: [
     {
@@ -65,14 +55,10 @@ const install: Command = {
 const status: Command = {
   name: "status",
   summary: "show the state of the latest installation, even after a reboot",
-  operands: "",
-  operandsMax: 0,
   flags: [SOCKET_FLAG, JSON_FLAG],
-  examples: [],
   async run(given, io) {
     const transaction = await fetchTransaction(installerOf(given));
     printAnswer(given, io, transaction, describe(transaction));
-    return EXIT_CODE.done;
   },
 };
 
@@ -83,28 +69,19 @@ export const firmwareCommand: CommandGroup = {
 };
 
 function installerOf(given: ParsedArguments): ApiAddress {
-  return { url: `unix:${given.text("socket") ?? SOCKET}`, token: null, authorities: null };
+  return anonymousApi(`unix:${given.text("socket") ?? SOCKET}`);
 }
 
 async function send(installer: ApiAddress, path: string, stderr: CommandIo["stderr"]): Promise<Transaction> {
   const { size } = await stat(path).catch((error: unknown) => {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
   });
-  const stall = new StallSignal(installer, STALL_MS);
-  const progress = new Progress(stderr, "sent");
   try {
-    const count = stall.watch((bytes) => progress.add(bytes));
-    const body = pipeline(createReadStream(path), count, () => undefined);
-    const request = { method: "POST", path: "/artifact", body, signal: stall.signal } as const;
-    const headers = { "content-length": String(size) };
-    const incoming = await sendRequest(installer, { ...request, headers });
-    const answer = { api: installer.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
-    return transactionIn(answer);
+    return transactionIn(
+      await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }, stderr),
+    );
   } catch (error) {
     throw isTrivetError(error, "not-connected") ? unreachable(installer, error) : error;
-  } finally {
-    stall.end();
-    progress.end();
   }
 }
 
@@ -135,10 +112,7 @@ async function follow(
 
 async function fetchTransaction(installer: ApiAddress): Promise<Transaction> {
   try {
-    const answer = await requestApi([installer], {
-      ...{ path: "/transaction", timeoutMs: ANSWER_MS, repetition: "harmless" },
-    });
-    return transactionIn(answer);
+    return transactionIn(await getApi([installer], "/transaction", ANSWER_MS));
   } catch (error) {
     throw isTrivetError(error, "unreachable") ? unreachable(installer, error) : error;
   }

@@ -3,6 +3,7 @@ import { API_FLAG } from "../api-flags.ts";
 import {
   type Command,
   type CommandGroup,
+  type CommandIo,
   EXIT_CODE,
   type FlagSpec,
   JSON_FLAG,
@@ -14,7 +15,7 @@ import { exclusively } from "../fleet/fleet-file.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
-import { type Io, read } from "../fleet/with-broker.ts";
+import { read } from "../fleet/with-broker.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { printable } from "../text-table.ts";
 import { makeKey } from "./artifact.ts";
@@ -72,7 +73,6 @@ const keygenCommand: Command = {
   name: "keygen",
   summary: "create the key that signs a fleet's documents",
   operands: "KEY",
-  operandsMax: 1,
   flags: [JSON_FLAG],
   examples: [
     {
@@ -83,7 +83,6 @@ const keygenCommand: Command = {
   async run(given, io) {
     const keyId = await makeKey(given.operand);
     printAnswer(given, io, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -91,7 +90,6 @@ const enrolCommand: Command = {
   name: "enrol",
   summary: "add sites to fleet.json, and write a credentials file (SITE.site) for each",
   operands: "SITE...",
-  operandsMax: Number.POSITIVE_INFINITY,
   flags: [
     {
       name: "fleet",
@@ -123,7 +121,6 @@ const joinCommand: Command = {
   name: "join",
   summary: "make this cluster a site of a fleet; run it on one of the site's boxes",
   operands: "FILE",
-  operandsMax: 1,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [
     {
@@ -137,10 +134,7 @@ const joinCommand: Command = {
 const showCommand: Command = {
   name: "show",
   summary: "show this site's fleet status; run it on one of the site's boxes",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, API_FLAG],
-  examples: [],
   run: showOwn,
 };
 
@@ -148,7 +142,6 @@ const statusCommand: Command = {
   name: "status",
   summary: "show the health of all sites, or the details of one",
   operands: "[SITE]",
-  operandsMax: 1,
   flags: [
     { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
     ...BROKER_FLAGS,
@@ -168,7 +161,6 @@ const getCommand: Command = {
   name: "get",
   summary: "print the published document of the fleet, or of one site",
   operands: "[SITE]",
-  operandsMax: 1,
   flags: [...BROKER_FLAGS, JSON_FLAG],
   examples: [{ line: "trivet fleet get > fleet.yaml", does: "saves the current document for editing" }],
   run: (given, io) => get(given.operand, given, io),
@@ -178,7 +170,6 @@ const planCommand: Command = {
   name: "plan",
   summary: "show what publishing a document would change",
   operands: "FILE",
-  operandsMax: 1,
   flags: [...BROKER_FLAGS, JSON_FLAG],
   examples: [
     {
@@ -193,7 +184,6 @@ const publishCommand: Command = {
   name: "publish",
   summary: "validate, sign and publish a document",
   operands: "FILE",
-  operandsMax: 1,
   flags: [
     KEY,
     {
@@ -219,7 +209,6 @@ const prepareCommand: Command = {
   name: "prepare",
   summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
   operands: "FILE",
-  operandsMax: 1,
   flags: [
     KEY,
     { name: "pilots", placeholder: "SITES", doc: "the sites that get the document first (comma-separated)" },
@@ -245,7 +234,6 @@ const rolloutCommand: Command = {
   name: "rollout",
   summary: "publish a prepared rollout step by step, and roll back if sites fail",
   operands: "FILE",
-  operandsMax: 1,
   flags: [
     SOAK,
     {
@@ -271,7 +259,6 @@ const undoCommand: Command = {
   name: "undo",
   summary: "roll back a running or finished rollout",
   operands: "[FILE]",
-  operandsMax: 1,
   flags: [
     { ...DEADLINE, doc: "how long to wait for the sites to report (default and maximum 30s)" },
     SKIP,
@@ -291,7 +278,6 @@ const sealCommand: Command = {
   name: "seal",
   summary: "encrypt a secret from standard input so that only one site can read it",
   operands: "SITE",
-  operandsMax: 1,
   flags: [JSON_FLAG],
   examples: [{ line: "trivet fleet seal 0421 <pin.txt", does: "prints a value to put into a document" }],
   run: (given, io) => seal(given.operand, given, io),
@@ -301,7 +287,6 @@ const rekeyCommand: Command = {
   name: "rekey",
   summary: "replace a site's key and broker password, for example after a theft",
   operands: "SITE",
-  operandsMax: 1,
   flags: [...SITE_FLAGS, JSON_FLAG],
   examples: [
     {
@@ -332,7 +317,7 @@ export const fleetCommand: CommandGroup = {
   ],
 };
 
-async function join(path: string, given: ParsedArguments, io: Io): Promise<number> {
+async function join(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
   const answer = await callAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(path));
   const { fault } = answer;
   const text =

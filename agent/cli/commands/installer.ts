@@ -15,14 +15,7 @@ import { listenOnPath } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
 import { passedFd } from "../../platform/service-manager.ts";
-import {
-  type Command,
-  type CommandIo,
-  EXIT_CODE,
-  type FlagSpec,
-  type ParsedArguments,
-  UsageError,
-} from "../command.ts";
+import { type Command, type CommandIo, type FlagSpec, type ParsedArguments, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 
 /** Must match the descriptor name in `systemd/trivet-firmware.socket`. */
@@ -71,8 +64,6 @@ const FLAGS = {
 export const installerCommand: Command = {
   name: "installer",
   summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
-  operands: "",
-  operandsMax: 0,
   flags: Object.values(FLAGS),
   examples: [{ line: "trivet firmware install app-12.tvt", does: "sends an artifact to the installer" }],
   async run(given, io) {
@@ -104,7 +95,10 @@ export const installerCommand: Command = {
       onFailed: (error) => failed.abort(error),
     });
     const server = createInstallerServer({
-      ...{ installer, systemFiles: SYSTEM_FILES, random, logger },
+      installer,
+      systemFiles: SYSTEM_FILES,
+      random,
+      logger,
       trustedKeys: given.text("keys") ?? "/etc/trivet/artifact-keys",
     });
     const isPassed = await listen(server, given, io.env);
@@ -117,7 +111,6 @@ export const installerCommand: Command = {
     while (installer.isRunning && !failed.signal.aborted) await pauseAtMost(clock, STOP_MS, failed.signal);
     failed.signal.throwIfAborted();
     await lock.release();
-    return EXIT_CODE.done;
   },
 };
 

@@ -8,51 +8,35 @@ import { Authority } from "../../tls/authority.ts";
 import { CLUSTER_KEY_BYTES, keptClusterName, readClusterKey } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import {
-  type Command,
-  EXIT_CODE,
-  JSON_FLAG,
-  type ParsedArguments,
-  printAnswer,
-  UsageError,
-} from "../command.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG, dataOf, keyInUse, keysIn } from "../operator-keys.ts";
 
 const show: Command = {
   name: "show",
   summary: "print the cluster key that this node uses",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG],
   examples: [{ line: "(umask 077; trivet key show > trivet.key)", does: "saves the key for a new box" }],
   async run(given, io) {
     const key = Buffer.from(keyInUse(given, io.env).secret).toString("hex");
     printAnswer(given, io, { key }, key);
-    return EXIT_CODE.done;
   },
 };
 
 const rotate: Command = {
   name: "rotate",
   summary: "replace the cluster key while the cluster keeps running",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [],
   async run(given, io) {
     const answer = await callAgent(apisForAdmin(given, io.env), "/cluster/key/rotate");
     const text = `Rotating cluster key ${answer["replacing"]}. Run \`trivet status\` to see when it is done.`;
     printAnswer(given, io, answer, text);
-    return EXIT_CODE.done;
   },
 };
 
 export const keyCommand: Command = {
   name: "key",
   summary: "generate a cluster key, or show or rotate the current one",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG],
   subcommands: [show, rotate],
   examples: [
@@ -64,7 +48,6 @@ export const keyCommand: Command = {
   async run(given, io) {
     const key = newClusterKey();
     printAnswer(given, io, { key }, key);
-    return EXIT_CODE.done;
   },
 };
 
@@ -92,8 +75,6 @@ export function endOf(given: ParsedArguments): number {
 export const authorityCommand: Command = {
   name: "authority",
   summary: "print the cluster's CA certificate, or issue a client certificate",
-  operands: "",
-  operandsMax: 0,
   flags: [
     {
       name: "client",
@@ -134,7 +115,6 @@ export const authorityCommand: Command = {
       const authority = new Authority(fileKey ?? keyInUse(given, env).secret, cluster, "client authority");
       stdout.write(certifyClient(authority, client, endOf(given)));
     }
-    return EXIT_CODE.done;
   },
 };
 

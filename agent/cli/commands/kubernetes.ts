@@ -25,15 +25,14 @@ import { listenOnPath } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type Command, type CommandGroup, EXIT_CODE, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
 import { DAYS_FLAG, endOf } from "./keys.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",
   summary: "run kubectl against this box's API server (needs root)",
   operands: "[ARGUMENTS]",
-  operandsMax: "untouched",
-  flags: [],
+  isPassThrough: true,
   examples: [
     { line: "trivet kubectl get nodes", does: "runs as the cluster admin, unless KUBECONFIG is set" },
   ],
@@ -55,8 +54,6 @@ export const kubectlCommand: Command = {
 export const kubeconfigCommand: Command = {
   name: "kubeconfig",
   summary: "print a kubeconfig with a new client certificate (run as root on a box)",
-  operands: "",
-  operandsMax: 0,
   flags: [
     { name: "user", placeholder: "NAME", doc: "Kubernetes user name (default admin)" },
     {
@@ -78,11 +75,9 @@ export const kubeconfigCommand: Command = {
   ],
   async run(given, { stdout }) {
     const user = given.text("user") ?? "admin";
-    const role = given.text("role") ?? (given.has("user") ? "view" : "admin");
+    const role = parseChoice(given, "role", Object.keys(ROLES)) ?? (given.has("user") ? "view" : "admin");
     if (!/^[\w.@-]{1,60}$/.test(user))
       throw new UsageError(`--user: found ${JSON.stringify(user)}, but it must be a name such as "ana"`);
-    if (!Object.hasOwn(ROLES, role))
-      throw new UsageError(`--role: found ${JSON.stringify(role)}, but it must be view, edit or admin`);
     const untilMs = endOf(given);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
@@ -93,7 +88,6 @@ export const kubeconfigCommand: Command = {
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map([...site, ...apiServersOf(spec)]);
     stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
-    return EXIT_CODE.done;
   },
 };
 
@@ -101,8 +95,6 @@ const importImages: Command = {
   name: "import",
   summary: "import container images from an archive into this box (needs root)",
   operands: "FILE",
-  operandsMax: 1,
-  flags: [],
   examples: [
     {
       line: "trivet image import till.tar",
@@ -127,7 +119,6 @@ const importImages: Command = {
       throw new TrivetError("bad-image", `${file} was not imported: ${messageOf(cause)}`, { cause });
     }
     stdout.write(`Imported ${name} on this box.\n`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -145,8 +136,6 @@ const IDLE_MS = 20_000;
 export const kubernetesHostCommand: Command = {
   name: "kubernetes-host",
   summary: "run the agent's root helper for Kubernetes (started by systemd)",
-  operands: "",
-  operandsMax: 0,
   flags: [
     {
       name: "standalone",
@@ -169,7 +158,7 @@ export const kubernetesHostCommand: Command = {
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
     const isStandalone = given.has("standalone");
     const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
-    if (given.has("stop")) return stopKubernetes(host).then(() => EXIT_CODE.done);
+    if (given.has("stop")) return stopKubernetes(host);
     const { server, isBusy } = createHostServer(host);
     const fd = passedFd(env, process.pid, FD_NAME);
     if (isStandalone) await listenOnPath(server, HOST_SOCKET);
@@ -178,7 +167,6 @@ export const kubernetesHostCommand: Command = {
     const connections = promisify(server.getConnections.bind(server));
     do await pauseAtMost(clock, IDLE_MS, stop.signal);
     while (!stop.signal.aborted && (isStandalone || isBusy() || (await connections()) > 0));
-    return EXIT_CODE.done;
   },
 };
 

@@ -1,26 +1,25 @@
 import { type NodeSummary, partOf } from "../../membership/view/node-summaries.ts";
 import { describeBytes } from "../../placement/score.ts";
-import { callAgent, parseResponse, requestApi } from "../api-client.ts";
+import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { drawTable, printable } from "../text-table.ts";
-
-const ANSWER_TIMEOUT_MS = 3_000;
+import { alignedRight, drawTable, printable } from "../text-table.ts";
 
 const COLUMNS = [
-  ...["NAME", "ROLE", "ADDRESS", "DOMAIN", "VERSION", "ID"].map(
-    (title) => ({ title, align: "left" }) as const,
-  ),
-  ...["SCORE", "LAG", "FREE"].map((title) => ({ title, align: "right" }) as const),
-] as const;
+  "NAME",
+  "ROLE",
+  "ADDRESS",
+  "DOMAIN",
+  "VERSION",
+  "ID",
+  ...["SCORE", "LAG", "FREE"].map(alignedRight),
+];
 
 export const nodesCommand: Command = {
   name: "nodes",
   summary: "list all nodes in the cluster, including spares",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, API_FLAG],
   examples: [
     {
@@ -29,8 +28,7 @@ export const nodesCommand: Command = {
     },
   ],
   async run(given, io) {
-    const request = { path: "/overview", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-    const answer = parseResponse(await requestApi(await clusterApisOf(given, io), request));
+    const answer = parseResponse(await getApi(await clusterApisOf(given, io), "/overview"));
     const nodes = (answer["nodes"] ?? []) as readonly NodeSummary[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
@@ -39,15 +37,12 @@ export const nodesCommand: Command = {
       return [...cells.map(printable), String(node.score ?? "-"), String(node.behind ?? "-"), free];
     });
     printAnswer(given, io, nodes, drawTable(COLUMNS, rows).join("\n"));
-    return EXIT_CODE.done;
   },
 };
 
 export const transferCommand: Command = {
   name: "transfer",
   summary: "transfer leadership to this node",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: [
     {
@@ -60,15 +55,12 @@ export const transferCommand: Command = {
     if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
     const answer = await callAgent(apis, "/cluster/lead");
     printAnswer(given, io, answer, "This node is now the leader.");
-    return EXIT_CODE.done;
   },
 };
 
 export const leaveCommand: Command = {
   name: "leave",
   summary: "leave the cluster: hand over this node's data, then stop its agent",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: [{ line: "trivet leave", does: "removes the local node from its cluster" }],
   async run(given, io) {
@@ -81,7 +73,6 @@ export const leaveCommand: Command = {
       answer,
       "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.",
     );
-    return EXIT_CODE.done;
   },
 };
 
@@ -94,7 +85,6 @@ export const removeCommand: Command = {
   name: "remove",
   summary: "remove a permanently lost node from the cluster",
   operands: "NODE",
-  operandsMax: 1,
   flags: [
     {
       name: "force",
@@ -117,6 +107,5 @@ export const removeCommand: Command = {
       answer,
       `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`,
     );
-    return EXIT_CODE.done;
   },
 };

@@ -4,16 +4,16 @@ import { createInterface } from "node:readline/promises";
 import { timeStampOf } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
-import { callAgent, parseResponse, requestApi } from "../api-client.ts";
+import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, apisOf, ONE_API_FLAG } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import {
   type Command,
   type CommandIo,
-  EXIT_CODE,
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  parseChoice,
   printAnswer,
   UsageError,
 } from "../command.ts";
@@ -26,7 +26,6 @@ export const backupCommand: Command = {
   name: "backup",
   summary: "back up all data to a SQLite database file",
   operands: "FILE",
-  operandsMax: 1,
   flags: [
     { name: "sql", doc: "write SQL statements instead of a database file" },
     { name: "noleader", doc: "back up this node's replica, even without a quorum" },
@@ -47,7 +46,6 @@ export const backupCommand: Command = {
     const apis = wanted.isOwn ? apisOf(given, io.env) : await clusterApisOf(given, io);
     const bytes = await fetchBackup(apisForAdmin(given, io.env, apis), wanted, path, io);
     if (path !== "-") printAnswer(given, io, { path, bytes }, `${path}: ${bytes} bytes`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -55,7 +53,6 @@ export const restoreCommand: Command = {
   name: "restore",
   summary: "atomically replace all cluster data with a database file",
   operands: "FILE",
-  operandsMax: 1,
   flags: [
     YES_FLAG,
     {
@@ -74,9 +71,7 @@ export const restoreCommand: Command = {
   ],
   async run(given, io) {
     const path = given.operand;
-    const only = given.text("only");
-    if (only !== undefined && only !== "sql" && only !== "etcd")
-      throw new UsageError("--only must be sql or etcd");
+    const only = parseChoice(given, "only", ["sql", "etcd"]);
     await requireFile(path).catch((error: unknown) => {
       throw new UsageError(`cannot read ${path}: ${messageOf(error)}`);
     });
@@ -102,7 +97,6 @@ export const restoreCommand: Command = {
     const way = isKept ? `\nThe previous data is saved in ${replaced}.` : "";
     const answer = { ...loaded, ...(isKept && { replaced }) };
     printAnswer(given, io, answer, `Restored ${path}: ${describe(loaded)}.${way}`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -137,8 +131,6 @@ const WARNINGS: Readonly<Record<string, string>> = {
 export const recoverCommand: Command = {
   name: "recover",
   summary: "recover from a lost quorum by removing the lost voters",
-  operands: "",
-  operandsMax: 0,
   flags: [
     {
       name: "keep",
@@ -172,11 +164,8 @@ export const recoverCommand: Command = {
         ? `This node is rejoining as a new member, with the other nodes' data. Its old data is quarantined in ${String(recovered?.backup)}.`
         : `Recovered the cluster from this node. Its previous data is backed up in ${String(recovered?.backup)}.\nNodes that come back rejoin automatically as new members, and their old data is quarantined.`,
     );
-    return EXIT_CODE.done;
   },
 };
-
-const STATUS_TIMEOUT_MS = 3_000;
 
 /** On a terminal, shows the warning `what` and asks the user to type the cluster name. Rejects with `command-failed` on a mismatch. */
 async function confirmCluster(
@@ -186,8 +175,7 @@ async function confirmCluster(
   { stdin, stdout }: CommandIo,
 ): Promise<void> {
   if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
-  const request = { path: "/status", timeoutMs: STATUS_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { cluster } = parseResponse(await requestApi(apis, request)) as {
+  const { cluster } = parseResponse(await getApi(apis, "/status")) as {
     readonly cluster?: { readonly name?: string };
   };
   const name = cluster?.name ?? "";

@@ -1,27 +1,21 @@
 import type { AgentScore } from "../../membership/view/agent-status.ts";
-import { type ApiResponse, errorFromResponse, parseResponse, requestApi } from "../api-client.ts";
+import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, apisOf } from "../api-flags.ts";
-import { type Command, EXIT_CODE, JSON_FLAG } from "../command.ts";
-import { drawTable, printable, type TextColumn } from "../text-table.ts";
-
-const ANSWER_TIMEOUT_MS = 3_000;
+import { type Command, JSON_FLAG } from "../command.ts";
+import { alignedRight, drawTable, printable, type TextColumn } from "../text-table.ts";
 
 export const scoreCommand: Command = {
   name: "score",
   summary: "show how suitable this box is for storing data, and how to improve it",
-  operands: "",
-  operandsMax: 0,
   flags: [API_FLAG, JSON_FLAG],
   examples: [
     { line: "trivet score", does: "shows the local box's score" },
     { line: "trivet score --json | jq .score", does: "prints only the number" },
   ],
   async run(given, { stdout, env }) {
-    const request = { path: "/score", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-    const answer = await requestApi(apisOf(given, env), request);
+    const answer = await getApi(apisOf(given, env), "/score");
     const lines = formatScore(parseScore(answer));
     stdout.write(`${given.has("json") ? answer.text.trimEnd() : lines.join("\n")}\n`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -40,11 +34,11 @@ function isAgentScore(value: unknown): value is AgentScore {
 }
 
 const COLUMNS: readonly TextColumn[] = [
-  { title: "METRIC", align: "left" },
-  { title: "VALUE", align: "left" },
-  { title: "RATING", align: "right" },
-  { title: "POINTS", align: "right" },
-  { title: "WORST .. BEST", align: "left" },
+  "METRIC",
+  "VALUE",
+  alignedRight("RATING"),
+  alignedRight("POINTS"),
+  "WORST .. BEST",
 ];
 
 /** Gains below this many points are not shown. */

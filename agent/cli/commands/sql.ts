@@ -1,21 +1,21 @@
 import { once } from "node:events";
 import { UNIT_MS } from "../../config/duration.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { READ_LEVELS } from "../../replica/sql-service.ts";
 import { offsetAt } from "../../store/data/time-zone.ts";
 import { API_FLAG, type ApiAddress, apisOf } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, type CommandIo, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, type CommandIo, JSON_FLAG, parseChoice, printAnswer } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { Progress } from "../progress.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
 import { formatAnswer, SQL_MODES, type SqlAnswer, type SqlMode } from "../sql/sql-mode.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
 import type { SqlRequest } from "../sql/sql-script.ts";
 import { printable } from "../text-table.ts";
+import { Progress } from "../transfer.ts";
 import { fetchBackup } from "../whole-database.ts";
 
-const LEVELS: readonly string[] = ["none", "weak", "linearizable", "strong"];
 const TIMEOUT = durationFlag({
   name: "timeout",
   doc: "timeout for each statement",
@@ -27,12 +27,15 @@ export const sqlCommand: Command = {
   name: "sql",
   summary: "run SQL on the cluster, from the command line, standard input or a prompt",
   operands: "[STATEMENT]",
-  operandsMax: 1,
   flags: [
     API_FLAG,
     { name: "mode", placeholder: SQL_MODES.join("|"), doc: "output format (default table)" },
     { name: "json", doc: "print the API's JSON response to each statement; overrides --mode" },
-    { name: "level", placeholder: LEVELS.join("|"), doc: "read consistency level (default linearizable)" },
+    {
+      name: "level",
+      placeholder: READ_LEVELS.join("|"),
+      doc: "read consistency level (default linearizable)",
+    },
     TIMEOUT,
   ],
   examples: [
@@ -50,10 +53,10 @@ export const sqlCommand: Command = {
   ],
   async run(given, io) {
     const apis = await clusterApisOf(given, io);
-    const mode = modeOf(given.text("mode"));
+    const mode = parseChoice(given, "mode", SQL_MODES) ?? "table";
     const client = new SqlClient({
       apis,
-      level: levelOf(given.text("level")),
+      level: parseChoice(given, "level", READ_LEVELS),
       timeoutMs: TIMEOUT.readMs(given),
     });
     const run = async (request: SqlRequest, inMode = mode, signal?: AbortSignal): Promise<void> => {
@@ -74,8 +77,9 @@ export const sqlCommand: Command = {
 
     const [operand] = given.operands;
     if (operand === undefined && io.stdin.isTTY) {
-      await new SqlPrompt({
-        ...{ io, mode },
+      return new SqlPrompt({
+        io,
+        mode,
         run,
         list: async (sql, signal) => {
           const { answers } = await client.run({ statements: [sql], isTransaction: false }, signal);
@@ -83,11 +87,12 @@ export const sqlCommand: Command = {
         },
         dump: async () => void (await fetchBackup(apis, { isSql: true, isOwn: false }, "-", io)),
       }).run();
-      return EXIT_CODE.done;
     }
     const print = (answers: readonly SqlAnswer[]): void => printAnswers(answers, mode, io);
     const script = new ScriptRunner({
-      ...{ io, apis, run },
+      io,
+      apis,
+      run,
       runRows: given.has("json")
         ? null
         : async (statements) => {
@@ -102,7 +107,6 @@ export const sqlCommand: Command = {
       },
     });
     await (operand === undefined ? script.runInput() : script.runText(operand));
-    return EXIT_CODE.done;
   },
 };
 
@@ -124,26 +128,12 @@ async function printAll(sql: string, apis: readonly ApiAddress[], io: CommandIo)
   }
 }
 
-function modeOf(text = "table"): SqlMode {
-  const mode = SQL_MODES.find((each) => each === text);
-  if (mode !== undefined) return mode;
-  throw new UsageError(
-    `--mode: found ${JSON.stringify(text)}, but it must be one of ${SQL_MODES.join(", ")}`,
-  );
-}
-
-function levelOf(text: string | undefined): string | undefined {
-  if (text === undefined || LEVELS.includes(text)) return text;
-  throw new UsageError(`--level: found ${JSON.stringify(text)}, but it must be one of ${LEVELS.join(", ")}`);
-}
-
 const IMPORT_TIMEOUT_MS = 60_000;
 
 export const importCommand: Command = {
   name: "import",
   summary: "load a CSV file into a table",
   operands: "FILE TABLE",
-  operandsMax: 2,
   flags: [JSON_FLAG, API_FLAG],
   examples: [
     {
@@ -155,7 +145,6 @@ export const importCommand: Command = {
     const [path = "", table = ""] = given.operands;
     const client = new SqlClient({
       apis: await clusterApisOf(given, io),
-      level: undefined,
       timeoutMs: IMPORT_TIMEOUT_MS,
     });
     const progress = new Progress(io.stderr, "read");
@@ -164,23 +153,18 @@ export const importCommand: Command = {
     const onRead = (bytes: number): void => progress.add(bytes);
     const rows = await importRows({ path, table, client, onRead }).finally(() => progress.end());
     printAnswer(given, io, { table, rows }, `${table}: ${rows} rows imported`);
-    return EXIT_CODE.done;
   },
 };
 
 export const timeZoneCommand: Command = {
   name: "time-zone",
   summary: "show the time zone for 'localtime' in SQL (change it with the time-zone setting)",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, API_FLAG],
-  examples: [],
   async run(given, io) {
     const zone = await fetchTimeZone(apisOf(given, io.env));
     const local = new Date(Date.now() + 1_000 * offsetAt(zone, Date.now() / 1_000));
     const now = local.toISOString().slice(0, 19).replace("T", " ");
     const { name, tzdata } = zone;
     printAnswer(given, io, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
-    return EXIT_CODE.done;
   },
 };

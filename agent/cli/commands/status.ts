@@ -2,10 +2,10 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { describeHealth } from "../../membership/view/health.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { requestApi } from "../api-client.ts";
+import { getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, UsageError } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, parseChoice } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
@@ -18,8 +18,6 @@ const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", de
 export const statusCommand: Command = {
   name: "status",
   summary: "show the state of the cluster, as one node sees it",
-  operands: "",
-  operandsMax: 0,
   flags: [
     API_FLAG,
     JSON_FLAG,
@@ -44,9 +42,9 @@ export const statusCommand: Command = {
     const { stdout } = io;
     const apis = await clusterApisOf(given, io);
     const isJson = given.has("json");
-    const goal = goalOf(given.text("wait"));
+    const goal = parseChoice(given, "wait", ["leader", "ha", "kubernetes"]);
     const timeoutMs = TIMEOUT.readMs(given);
-    if (goal !== null) await waitFor(goal, apis, timeoutMs);
+    if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
     if (!given.has("watch")) {
       const { text, status } = await firstStatus(apis);
       stdout.write(`${drawn(text, status).join("\n")}\n`);
@@ -68,11 +66,6 @@ export const statusCommand: Command = {
 
 const GOALS = { leader: "a leader", ha: "HA", kubernetes: "Kubernetes" } as const;
 type Goal = keyof typeof GOALS;
-
-function goalOf(text: string | undefined): Goal | null {
-  if (text === undefined || text === "leader" || text === "ha" || text === "kubernetes") return text ?? null;
-  throw new UsageError(`--wait: found ${JSON.stringify(text)}, but it must be leader, ha or kubernetes`);
-}
 
 /** Rejects with `command-failed` on timeout. */
 async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
@@ -119,9 +112,8 @@ function checkCode({ unready, cluster, members, node, kubernetes, failover }: St
 async function firstStatus(
   apis: readonly ApiAddress[],
 ): Promise<{ readonly text: string; readonly status: AgentStatus }> {
-  const request = { path: "/status", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
   const answers = apis.map(async (api) => {
-    const answer = await requestApi([api], request);
+    const answer = await getApi([api], "/status", ANSWER_TIMEOUT_MS);
     return { text: answer.text, status: parseStatus(answer) };
   });
   const settled = await Promise.allSettled(answers);

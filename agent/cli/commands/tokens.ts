@@ -1,7 +1,7 @@
 import { UNIT_MS } from "../../config/duration.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printAnswer } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
@@ -26,8 +26,6 @@ const TTL = durationFlag({
 const create: Command = {
   name: "create",
   summary: "create a join token and print it",
-  operands: "",
-  operandsMax: 0,
   flags: [
     { name: "uses", placeholder: "COUNT", doc: "how many nodes can join with the token (default 1)" },
     TTL,
@@ -42,21 +40,16 @@ const create: Command = {
     const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
     const made = await callAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
     printAnswer(given, io, made, String(made["token"]));
-    return EXIT_CODE.done;
   },
 };
 
 const list: Command = {
   name: "list",
   summary: "list the join tokens",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [],
   async run(given, io) {
     const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/tokens", "GET");
     printAnswer(given, io, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
-    return EXIT_CODE.done;
   },
 };
 
@@ -64,7 +57,6 @@ const revoke: Command = {
   name: "revoke",
   summary: "revoke a join token",
   operands: "ID",
-  operandsMax: 1,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [{ line: "trivet token revoke 1f0c", does: "revokes the token whose id starts with 1f0c" }],
   async run(given, io) {
@@ -72,7 +64,6 @@ const revoke: Command = {
     const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
     const id = String(answer["revoked"]).slice(0, ID_DIGITS);
     printAnswer(given, io, answer, `Revoked the join token ${id}.`);
-    return EXIT_CODE.done;
   },
 };
 
@@ -83,9 +74,8 @@ export const tokenCommand: CommandGroup = {
 };
 
 function drawTokens(tokens: readonly ListedToken[]): readonly string[] {
-  const columns = ["TOKEN", "USED", "EXPIRES"].map((title) => ({ title, align: "left" }) as const);
   return drawTable(
-    columns,
+    ["TOKEN", "USED", "EXPIRES"],
     tokens.map(({ id, uses, usedBy, expiresMs }) => [
       id.slice(0, ID_DIGITS),
       `${usedBy.length} of ${uses}`,
@@ -103,7 +93,6 @@ const createAccess: Command = {
   name: "create",
   summary: "create an access token and print it; it cannot be shown again",
   operands: "NAME",
-  operandsMax: 1,
   flags: [
     {
       name: "role",
@@ -128,23 +117,17 @@ const createAccess: Command = {
     const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
     const made = await callAgent(apisForAdmin(given, io.env), `/cluster/access?${query}`);
     printAnswer(given, io, made, String(made["token"]));
-    return EXIT_CODE.done;
   },
 };
 
 const listAccess: Command = {
   name: "list",
   summary: "list the access tokens and their roles",
-  operands: "",
-  operandsMax: 0,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [],
   async run(given, io) {
     const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/access", "GET");
-    const columns = ["NAME", "ROLE"].map((title) => ({ title, align: "left" }) as const);
     const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
-    printAnswer(given, io, tokens, drawTable(columns, rows).join("\n"));
-    return EXIT_CODE.done;
+    printAnswer(given, io, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
   },
 };
 
@@ -152,14 +135,12 @@ const revokeAccess: Command = {
   name: "revoke",
   summary: "revoke an access token",
   operands: "NAME",
-  operandsMax: 1,
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [{ line: "trivet access revoke till-3", does: "locks out every client that uses this token" }],
   async run(given, io) {
     const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
     const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
     printAnswer(given, io, answer, `Revoked the access token ${answer["revoked"]}.`);
-    return EXIT_CODE.done;
   },
 };
 

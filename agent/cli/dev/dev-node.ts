@@ -1,5 +1,5 @@
 import { type ChildProcess, spawn } from "node:child_process";
-import { closeSync, fstatSync, openSync, renameSync, writeSync } from "node:fs";
+import { appendFileSync, renameSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
@@ -15,7 +15,7 @@ const RESTART_MS_MAX = 10_000;
 const HEALTHY_MS = 10_000;
 const LOG_BYTES_MAX = 1024 * 1024;
 /** Matches output that may explain a failed exit: a CLI error, an error in the log or an uncaught exception. */
-const COMPLAINT = /^(?:trivet: |(?:\S+Z )?error |\w*Error: )/;
+const ERROR_LINE = /^(?:trivet: |(?:\S+Z )?error |\w*Error: )/;
 
 /** One node as `trivet dev` sees it. */
 export interface DevNodeView {
@@ -30,20 +30,28 @@ export interface DevNodeView {
   readonly reason: string;
 }
 
+interface DevNodeOptions {
+  readonly name: string;
+  readonly api: string;
+  /** The program followed by its arguments. */
+  readonly command: readonly string[];
+  readonly env: NodeJS.ProcessEnv;
+  /** The directory for `<name>.log`. */
+  readonly directory: string;
+  readonly onChange: () => void;
+}
+
 /**
  * Supervises one agent process like systemd, restarting it with exponential backoff when it exits. The agent's output goes to a
  * log file, and its state is polled from its API.
  */
 export class DevNode {
-  readonly #command: readonly string[];
-  readonly #env: NodeJS.ProcessEnv;
-  readonly #log: BoundedLogFile;
-  readonly #onChange: () => void;
+  readonly #options: DevNodeOptions;
   #child: ChildProcess | undefined;
   #view: DevNodeView;
   #startedMs = 0;
   #restartMs = RESTART_MS_MIN;
-  #complaint = "";
+  #lastError = "";
   #isStopping = false;
   /** True after `killOrStart` has killed the process. It is then not restarted automatically. */
   #isKilled = false;
@@ -53,21 +61,9 @@ export class DevNode {
   /** Triggers the next poll immediately. */
   #wake: () => void = () => undefined;
 
-  constructor(options: {
-    readonly name: string;
-    readonly api: string;
-    /** The program followed by its arguments. */
-    readonly command: readonly string[];
-    readonly env: NodeJS.ProcessEnv;
-    /** The directory for `<name>.log`. */
-    readonly directory: string;
-    readonly onChange: () => void;
-  }) {
+  constructor(options: DevNodeOptions) {
     const { name, api } = options;
-    this.#command = options.command;
-    this.#env = options.env;
-    this.#log = new BoundedLogFile(join(options.directory, `${name}.log`), LOG_BYTES_MAX);
-    this.#onChange = options.onChange;
+    this.#options = options;
     this.#view = { name, api, state: "new", pid: undefined, status: undefined, reason: "" };
   }
 
@@ -95,14 +91,14 @@ export class DevNode {
   start(): void {
     this.#isKilled = false;
     this.#startedMs = performance.now();
-    this.#complaint = "";
+    this.#lastError = "";
     // The child gets its own process group, so Ctrl-C reaches only this process, which then stops the nodes. The IPC channel lets
     // the agent notice if this process dies first.
-    const [program = "", ...args] = this.#command;
+    const [program = "", ...args] = this.#options.command;
     const child = spawn(program, args, {
       detached: true,
       windowsHide: true,
-      env: this.#env,
+      env: this.#options.env,
       stdio: ["ignore", "pipe", "pipe", "ipc"],
     });
     this.#child = child;
@@ -134,20 +130,19 @@ export class DevNode {
       });
       clearTimeout(killer);
     }
-    this.#log.close();
     this.#change({ state: "stopped", pid: undefined, status: undefined, reason: "" });
   }
 
   #onLine(line: string): void {
-    this.#log.write(`${line}\n`);
-    if (COMPLAINT.test(line)) this.#complaint = line;
+    appendToLog(join(this.#options.directory, `${this.#view.name}.log`), `${line}\n`);
+    if (ERROR_LINE.test(line)) this.#lastError = line;
   }
 
   /** `byItself` is true unless a signal ended the process. An agent that exits by itself before it ever serves would fail again. */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
     if (this.#isStopping) return;
-    const reason = this.#complaint === "" ? how : `${how}: ${this.#complaint}`;
+    const reason = this.#lastError === "" ? how : `${how}: ${this.#lastError}`;
     if (byItself && !this.#hasServed) {
       this.#change({ state: "failed", pid: undefined, status: undefined, reason });
       return;
@@ -188,35 +183,13 @@ export class DevNode {
 
   #change(change: Omit<DevNodeView, "name" | "api">): void {
     this.#view = { ...this.#view, ...change };
-    this.#onChange();
+    this.#options.onChange();
   }
 }
 
-/** A log file that is rotated to `<path>.1` when full, so it uses at most twice `bytesMax` on disk. */
-class BoundedLogFile {
-  readonly #path: string;
-  readonly #bytesMax: number;
-  #file: number;
-  #bytes: number;
-
-  constructor(path: string, bytesMax: number) {
-    this.#path = path;
-    this.#bytesMax = bytesMax;
-    this.#file = openSync(path, "a");
-    this.#bytes = fstatSync(this.#file).size;
-  }
-
-  write(text: string): void {
-    if (this.#bytes + text.length > this.#bytesMax) {
-      closeSync(this.#file);
-      renameSync(this.#path, `${this.#path}.1`);
-      this.#file = openSync(this.#path, "a");
-      this.#bytes = 0;
-    }
-    this.#bytes += writeSync(this.#file, text);
-  }
-
-  close(): void {
-    closeSync(this.#file);
-  }
+/** Rotates a full file to `<path>.1`, so the log uses at most twice `LOG_BYTES_MAX` on disk. */
+function appendToLog(path: string, text: string): void {
+  const size = statSync(path, { throwIfNoEntry: false })?.size;
+  if (size !== undefined && size + text.length > LOG_BYTES_MAX) renameSync(path, `${path}.1`);
+  appendFileSync(path, text);
 }

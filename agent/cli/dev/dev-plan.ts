@@ -1,12 +1,13 @@
 import { createHash } from "node:crypto";
-import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
+import { mkdir, readFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { json, list, object, text, uint, where } from "../../platform/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { requestApi } from "../api-client.ts";
-import { parseStatus } from "../format-status.ts";
+import { fetchStatus } from "../format-status.ts";
 
 /** One node of a local cluster: its name and its ports on 127.0.0.1. */
 export interface DevNodePlan {
@@ -57,20 +58,21 @@ export async function loadDevPlan(directory: string, count: number, site: string
   const wanted = remembered ?? Array.from({ length: count }, (_, index) => freshNode(first + index, index));
   for (const node of remembered ?? []) await refuseIfRunning(node, directory);
 
-  const ports = new PortPicker(wanted.flatMap(({ http, mqtt, etcd }) => [http, mqtt, etcd]));
+  const reserved = new Set(wanted.flatMap(({ http, mqtt, etcd }) => [http, mqtt, etcd]));
   const notices: string[] = [];
   const nodes: DevNodePlan[] = [];
   for (const { name, ...old } of wanted) {
-    const http = await ports.pick(old.http);
-    const mqtt = await ports.pick(old.mqtt);
-    const etcd = await ports.pick(old.etcd);
-    if (http !== old.http) notices.push(`${name}: port ${old.http} is in use; using ${http} for the API`);
-    if (mqtt !== old.mqtt) notices.push(`${name}: port ${old.mqtt} is in use; using ${mqtt} for the broker`);
-    if (etcd !== old.etcd)
-      notices.push(`${name}: port ${old.etcd} is in use; using ${etcd} for the etcd API`);
-    nodes.push({ name, http, mqtt, etcd });
+    const pick = async (usual: number, what: string): Promise<number> => {
+      const port = await pickPort(usual, reserved);
+      if (port !== usual) notices.push(`${name}: port ${usual} is in use; using ${port} for ${what}`);
+      return port;
+    };
+    const http = await pick(old.http, "the API");
+    const mqtt = await pick(old.mqtt, "the broker");
+    nodes.push({ name, http, mqtt, etcd: await pick(old.etcd, "the etcd API") });
   }
-  await writePlan(path, nodes);
+  // Write atomically, because a torn file would orphan the data.
+  await replaceFileAt(path, `${JSON.stringify({ nodes }, null, 2)}\n`);
   return { nodes, notices };
 }
 
@@ -83,7 +85,7 @@ async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefine
   try {
     bytes = await readFile(path);
   } catch (error) {
-    if (error instanceof Error && "code" in error && error.code === "ENOENT") return undefined;
+    if (systemErrorCode(error) === "ENOENT") return undefined;
     throw new TrivetError("command-failed", `Cannot read ${path}: ${String(error)}.`, { cause: error });
   }
   const nodes = PLAN_FILE_BODY.tryDecode(bytes)?.nodes;
@@ -96,33 +98,18 @@ async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefine
   return nodes;
 }
 
-/** Writes atomically, because a torn file would orphan the data. */
-async function writePlan(path: string, nodes: readonly DevNodePlan[]): Promise<void> {
-  const temporary = `${path}.tmp`;
-  await writeFile(temporary, `${JSON.stringify({ nodes }, null, 2)}\n`, { flush: true });
-  await rename(temporary, path);
-}
-
-/** Returns the wanted port if it is free. Otherwise returns the next free port that no other node wants. */
-class PortPicker {
-  readonly #wanted: Set<number>;
-
-  constructor(wanted: readonly number[]) {
-    this.#wanted = new Set(wanted);
+/** Returns `wanted` if it is free. Otherwise returns the next free port that is not in `reserved`, and reserves it. */
+async function pickPort(wanted: number, reserved: Set<number>): Promise<number> {
+  if (await isFree(wanted)) return wanted;
+  for (let port = wanted + 1; port < Math.min(wanted + PORTS_TRIED_MAX, 65_536); port++) {
+    if (reserved.has(port) || !(await isFree(port))) continue;
+    reserved.add(port);
+    return port;
   }
-
-  async pick(wanted: number): Promise<number> {
-    if (await isFree(wanted)) return wanted;
-    for (let port = wanted + 1; port < Math.min(wanted + PORTS_TRIED_MAX, 65_536); port++) {
-      if (this.#wanted.has(port) || !(await isFree(port))) continue;
-      this.#wanted.add(port);
-      return port;
-    }
-    throw new TrivetError(
-      "port-in-use",
-      `No free port on 127.0.0.1: tried ${PORTS_TRIED_MAX} ports starting at ${wanted}.`,
-    );
-  }
+  throw new TrivetError(
+    "port-in-use",
+    `No free port on 127.0.0.1: tried ${PORTS_TRIED_MAX} ports starting at ${wanted}.`,
+  );
 }
 
 function isFree(port: number): Promise<boolean> {
@@ -148,21 +135,16 @@ function offsetOf(site: string): number {
 }
 
 async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<void> {
-  if ((await isFree(node.http)) || !(await isTrivetNode(node))) return;
+  if (await isFree(node.http)) return;
+  const status = await readStatus(`http://127.0.0.1:${node.http}`).catch(() => null);
+  if (status?.node.name !== node.name) return;
   throw new TrivetError(
     "command-failed",
     `${node.name} in ${directory} is already running on port ${node.http}. Stop the other \`trivet dev\`, or use --data DIR.`,
   );
 }
 
-/** Whether the program on this node's HTTP port is an agent with this node's name. */
-async function isTrivetNode({ name, http }: DevNodePlan): Promise<boolean> {
-  const status = await readStatus(`http://127.0.0.1:${http}`).catch(() => null);
-  return status?.node.name === name;
-}
-
 /** Rejects if no agent at this URL responds within half a second. */
-export async function readStatus(url: string): Promise<AgentStatus> {
-  const api = { url, token: null, authorities: null };
-  return parseStatus(await requestApi([api], { path: "/status", timeoutMs: 500, repetition: "harmless" }));
+export function readStatus(url: string): Promise<AgentStatus> {
+  return fetchStatus(url, 500);
 }

@@ -1,11 +1,13 @@
 import { existsSync } from "node:fs";
-import { mkdir, rename, writeFile } from "node:fs/promises";
+import { mkdir } from "node:fs/promises";
 import { basename, dirname, join, relative, resolve } from "node:path";
 import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
+import { DEFAULT_API } from "../api-flags.ts";
+import { type Command, type CommandIo, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
-import { drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
+import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
 import { DevBoxes } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
 import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";
@@ -16,14 +18,10 @@ const DATA_DEFAULT = ".trivet/dev";
 /** Longer than an agent's own graceful stop may take. */
 const STOP_DEADLINE_MS = 8_000;
 const EVENTS_SHOWN = 6;
-/** The API that commands use by default. */
-const API_DEFAULT = "http://127.0.0.1:4001";
 
 export const devCommand: Command = {
   name: "dev",
   summary: "run a local development cluster, one process per node",
-  operands: "",
-  operandsMax: 0,
   flags: [
     { name: "nodes", placeholder: "N", doc: `number of nodes, 1 to ${NODES_MAX} (default ${NODES_DEFAULT})` },
     {
@@ -75,7 +73,7 @@ export const devCommand: Command = {
       `try: ${startedAs()} sql --api ${api} "SELECT sqlite_version()"`,
       hasKubernetes ? `and in half a minute: ${kubectl}` : `or with etcdctl: ${etcdctl}`,
     ].join("\n");
-    const flag = api === API_DEFAULT ? "" : ` --api ${api}`;
+    const flag = api === DEFAULT_API ? "" : ` --api ${api}`;
     const intro = [
       `Dashboard  ${api}`,
       `Try it     ${startedAs()} sql${flag} "SELECT sqlite_version()"`,
@@ -110,7 +108,7 @@ async function superviseNodes(
   }: { readonly directory: string; readonly flags: readonly string[]; readonly boxes: DevBoxes | null },
   io: CommandIo,
   show: ShowNodes,
-): Promise<number> {
+): Promise<void> {
   let end: (failure?: DevNode) => void = () => undefined;
   const ended = new Promise<DevNode | undefined>((resolve) => {
     end = resolve;
@@ -127,7 +125,9 @@ async function superviseNodes(
     const failed = nodes.find(({ view }) => view.state === "failed");
     if (failed) end(failed);
   };
-  const keyFile = await ensureDevKey(directory);
+  const keyFile = join(directory, "cluster.key");
+  // Write atomically, because a partial key would prevent the next start.
+  if (!existsSync(keyFile)) await replaceFileAt(keyFile, `${newClusterKey()}\n`, 0o600);
   for (const plan of plans) {
     await mkdir(join(directory, plan.name), { recursive: true });
     const command = [
@@ -151,7 +151,6 @@ async function superviseNodes(
   const reason = failed?.view.reason;
   await Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS)));
   if (failed) throw new TrivetError("command-failed", `${failed.view.name} cannot start: ${reason}`);
-  return EXIT_CODE.done;
 }
 
 function loopbackFlags(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string): string[] {
@@ -203,12 +202,7 @@ function liveView(intro: readonly string[], { stdout }: CommandIo): ShowNodes {
 
 /** Prints one line per change. Prints `hint` the first time that all nodes agree on a leader. */
 function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo): ShowNodes {
-  stdout.write(
-    intro
-      .filter((line) => line !== "")
-      .map((line) => `${line}\n`)
-      .join(""),
-  );
+  stdout.write(intro.map((line) => `${line}\n`).join(""));
   const shown = new Map<string, string>();
   let isHintShown = false;
   return (nodes) => {
@@ -243,30 +237,19 @@ function nodesOf(text: string | undefined): number {
   );
 }
 
-/** Returns the path of the dev cluster's key, and creates the key if needed. */
-async function ensureDevKey(directory: string): Promise<string> {
-  const path = join(directory, "cluster.key");
-  if (existsSync(path)) return path;
-  // Write atomically, because a partial key would prevent the next start.
-  const temporary = `${path}.tmp`;
-  await writeFile(temporary, `${newClusterKey()}\n`, { mode: 0o600, flush: true });
-  await rename(temporary, path);
-  return path;
-}
-
 const COLUMNS: readonly TextColumn[] = [
-  { title: "NODE", align: "left" },
-  { title: "ROLE", align: "left" },
-  { title: "PID", align: "right" },
-  { title: "APPLIED", align: "right" },
-  { title: "API AND DASHBOARD", align: "left" },
+  "NODE",
+  "ROLE",
+  alignedRight("PID"),
+  alignedRight("APPLIED"),
+  "API AND DASHBOARD",
 ];
 
 function drawCluster(nodes: readonly DevNodeView[]): string[] {
-  const troubles = nodes.filter(({ reason }) => reason !== "");
+  const unwell = nodes.filter(({ reason }) => reason !== "");
   return [
     ...drawTable(COLUMNS, nodes.map(drawNode)),
-    ...troubles.map(({ name, reason }) => `${name} ${printable(reason)}`),
+    ...unwell.map(({ name, reason }) => `${name} ${printable(reason)}`),
   ];
 }
 
@@ -326,9 +309,9 @@ function describeNode({ name, state, status, api, pid, reason }: DevNodeView): s
 
 /** Whether all nodes are up and agree on the leader. */
 function isAgreed(nodes: readonly DevNodeView[]): boolean {
-  const leaders = nodes.flatMap(({ state, status }) => [
+  const leaders = nodes.map(({ state, status }) =>
     state === "up" ? status?.raft.leader?.nodeId : undefined,
-  ]);
+  );
   const [leader] = leaders;
   return leader !== undefined && leaders.every((other) => other === leader);
 }

@@ -6,7 +6,8 @@ import { SETTINGS } from "../../config/settings.ts";
 import type { AgentScore } from "../../membership/view/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
-import { type ApiResponse, errorFromResponse, requestApi } from "../api-client.ts";
+import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
+import { anonymousApi } from "../api-flags.ts";
 import type { CommandIo, ParsedArguments } from "../command.ts";
 import { parseStatus, type StatusResponse } from "../format-status.ts";
 import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
@@ -23,8 +24,6 @@ export interface Box {
   readonly runningSettings: unknown;
 }
 
-const ANSWER_TIMEOUT_MS = 3_000;
-
 /** Reads the local agent's settings and queries its API. Never rejects. */
 export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]): Promise<Box> {
   const env = await withServiceEnv(given, shellEnv);
@@ -34,15 +33,13 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
 
   const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
   const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
-  const apis = urls.map((url) => ({ url, token: null, authorities: null }));
+  const apis = urls.map(anonymousApi);
   // Without a valid identity key, send the requests without proof. The "keys" check reports that problem.
   const admin = await Promise.resolve()
     .then(() => apisForAdmin(given, { TRIVET_DATA: dataPath }, apis))
     .catch(() => apis);
   const ask = <T>(path: string, parse: (answer: ApiResponse) => T): Promise<T | Error> =>
-    requestApi(admin, { path, timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" })
-      .then(parse)
-      .catch(toError);
+    getApi(admin, path).then(parse).catch(toError);
   const [status, score, runningSettings] = await Promise.all([
     ask("/status", parseStatus),
     ask("/score", parseJson<AgentScore>),

@@ -15,8 +15,6 @@ import { type NamedFinding, runChecks } from "./checks.ts";
 export const doctorCommand: Command = {
   name: "doctor",
   summary: "check this box and its network, and say what to fix",
-  operands: "",
-  operandsMax: 0,
   flags: [
     { name: "report", placeholder: "FILE", doc: "also write a file for a bug report, without secrets" },
     { name: "log-file", placeholder: "FILE", doc: "the agent's log, for --report (default: the journal)" },

@@ -5,9 +5,9 @@ import { plainName } from "../../config/setting-kind.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
 import { readAuthorities } from "../agent-settings.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type CommandIo, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
-import { brokerIn, connectionOptionsOf, type Io, publicPem, read } from "./with-broker.ts";
+import { brokerIn, connectionOptionsOf, publicPem, read } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
@@ -23,7 +23,7 @@ interface Credentials {
 }
 
 /** Adds the sites to `fleet.json`, and writes `<site>.site` for each. If any input is bad, it throws before writing anything. */
-export async function enrol(given: ParsedArguments, io: Io): Promise<number> {
+export async function enrol(given: ParsedArguments, io: CommandIo): Promise<void> {
   const fleet = readFleet() ?? newFleet(given);
   assertSameFleet(fleet, given);
   assertNewSites(fleet, given.operands);
@@ -49,7 +49,6 @@ export async function enrol(given: ParsedArguments, io: Io): Promise<number> {
   ];
   const answer = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
   printAnswer(given, io, answer, lines.join("\n"));
-  return EXIT_CODE.done;
 }
 
 function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
@@ -68,7 +67,7 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
  * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
  * a stolen box can read everything that the site can.
  */
-export async function rekey(site: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function rekey(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
   const fleet = knownFleet();
   const { flags = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
   const missing = flags.find((flag) => flag !== "password-file" && !given.has(flag));
@@ -94,7 +93,6 @@ export async function rekey(site: string, given: ParsedArguments, io: Io): Promi
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
   printAnswer(given, io, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
-  return EXIT_CODE.done;
 }
 
 /** Creates a key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with them. */

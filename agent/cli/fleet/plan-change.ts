@@ -82,9 +82,7 @@ export function describeChanges(changes: readonly PlannedChange[], sites: number
     groups.set(key, group);
     group.sites.push(site);
   }
-  const columns = ["KEY", "BOXES", "BEFORE", "AFTER", "SITES"].map(
-    (title) => ({ title, align: "left" }) as const,
-  );
+  const columns = ["KEY", "BOXES", "BEFORE", "AFTER", "SITES"];
   const rows = [...groups.values()].slice(0, CHANGES_SHOWN).map((group) => {
     const more = group.sites.length - SITES_SHOWN;
     return [

@@ -24,39 +24,37 @@ import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator, writeFleet } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
 import { prepareRollout } from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
-import { connectionOptionsOf, type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
+import { connectionOptionsOf, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** The version assumed for a file that has no `version` field. */
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
-export async function get(site: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function get(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
   return withBroker(given, io, async (broker) => {
     const content = (await broker.documents([site])).get(site);
     if (content === undefined)
       throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
     printAnswer(given, io, content, formatYaml(content).trimEnd());
-    return EXIT_CODE.done;
   });
 }
 
-export async function plan(path: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function plan(path: string, given: ParsedArguments, io: CommandIo): Promise<void> {
   return withBroker(given, io, async (broker, fleet) => {
     const { changes, shown } = await compare(path, broker, fleet);
     printAnswer(given, io, changes, shown);
-    return EXIT_CODE.done;
   });
 }
 
 /** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
-export async function publish(path: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function publish(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
   return withBroker(given, io, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker, fleet);
     const signers = signersFor(given, fleet, wanted);
@@ -89,7 +87,7 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
 }
 
 /** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
-export async function seal(site: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function seal(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
@@ -100,11 +98,10 @@ export async function seal(site: string, given: ParsedArguments, io: Io): Promis
   if (text === "") throw new UsageError(`No secret on standard input. Run trivet fleet seal ${site} <FILE`);
   const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
   printAnswer(given, io, value, `{ sealed: ${value.sealed} }`);
-  return EXIT_CODE.done;
 }
 
 /** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
-export async function prepare(path: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function prepare(path: string, given: ParsedArguments, io: CommandIo): Promise<void> {
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
     throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
@@ -132,7 +129,6 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
     const steps = rollout.steps.map(({ whom }) => whom).join("; ");
     const done = `Wrote ${file} with these signed steps: ${steps}.\nTo start, run trivet fleet rollout ${file} on any machine.`;
     printAnswer(given, io, { file }, `${shown}\n${done}`);
-    return EXIT_CODE.done;
   });
 }
 

@@ -5,7 +5,7 @@ import { describeTime } from "../../placement/plan/explain.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { knownFleet } from "./fleet-file.ts";
@@ -18,7 +18,7 @@ import {
   sentDocument,
   sitesAt,
 } from "./site-progress.ts";
-import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
+import { read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** Polls are rate-limited, because every site responds to each poll and some are on metered links. */
 const POLL_MS_MIN = 2_000;
@@ -286,7 +286,7 @@ export const DEADLINE = durationFlag({
  * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
  * some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
+export async function rollOut(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
   const run = runOf(path, given, io);
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
@@ -316,7 +316,7 @@ function describeOutcome({ isUndone, sites }: Outcome): string {
 }
 
 /** Reverts a running or finished rollout. If `path` is null, uses the only rollout file in the working directory. */
-export async function undo(path: string | null, given: ParsedArguments, io: Io): Promise<number> {
+export async function undo(path: string | null, given: ParsedArguments, io: CommandIo): Promise<number> {
   const [only, ...others] =
     path === null ? readdirSync(".").filter((name) => name.endsWith(".rollout")) : [path];
   if (only === undefined || others.length > 0)
@@ -333,7 +333,7 @@ export async function undo(path: string | null, given: ParsedArguments, io: Io):
   });
 }
 
-function runOf(path: string, given: ParsedArguments, io: Io): RolloutRun {
+function runOf(path: string, given: ParsedArguments, io: CommandIo): RolloutRun {
   const rollout = parseRollout(read(path));
   if (rollout === null)
     throw new UsageError(`${path} is not a rollout file. Create one with trivet fleet prepare`);

@@ -1,14 +1,13 @@
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
-import { parseResponse, requestApi } from "../api-client.ts";
+import { getApi, parseResponse } from "../api-client.ts";
 import { apisOf } from "../api-flags.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
+import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
 import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
-import { type Io, withBroker } from "./with-broker.ts";
+import { withBroker } from "./with-broker.ts";
 
-const ANSWER_TIMEOUT_MS = 3_000;
 const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
 /** Worst first. A site that does not respond has `no uplink`, unless its last report was `no quorum`. */
@@ -34,7 +33,11 @@ interface SiteStatus extends PolledSite {
 }
 
 /** Shows all sites, or the details of `only`. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
-export async function showSites(only: string | undefined, given: ParsedArguments, io: Io): Promise<number> {
+export async function showSites(
+  only: string | undefined,
+  given: ParsedArguments,
+  io: CommandIo,
+): Promise<number> {
   return withBroker(given, io, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
@@ -119,12 +122,11 @@ function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): read
 }
 
 function tableOf(sites: readonly SiteStatus[]): readonly string[] {
-  const columns = [...COLUMNS, "PROBLEM"].map((title) => ({ title, align: "left" }) as const);
   const rows = sites.map((site) => {
     const [first = "", ...rest] = site.problems;
     return [...cellsOf(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
   });
-  return rows.length > 0 ? [...drawTable(columns, rows), ""] : [];
+  return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
 }
 
 function detailsOf(site: SiteStatus): readonly string[] {
@@ -146,7 +148,7 @@ function summaryOf(sites: readonly SiteStatus[], newest: number | undefined): st
 }
 
 /** Returns a callback that updates a progress line, or undefined if stderr is not a terminal. */
-function progressOn({ stderr }: Io): ((answered: number, online: number) => void) | undefined {
+function progressOn({ stderr }: CommandIo): ((answered: number, online: number) => void) | undefined {
   if (!stderr.isTTY) return undefined;
   return (answered, online) => {
     const isOver = answered === online;
@@ -154,12 +156,10 @@ function progressOn({ stderr }: Io): ((answered: number, online: number) => void
   };
 }
 
-export async function showOwn(given: ParsedArguments, io: Io): Promise<number> {
-  const request = { path: "/fleet", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { report = null } = parseResponse(await requestApi(apisOf(given, io.env), request)) as {
+export async function showOwn(given: ParsedArguments, io: CommandIo): Promise<void> {
+  const { report = null } = parseResponse(await getApi(apisOf(given, io.env), "/fleet")) as {
     readonly report?: FleetReport | null;
   };
   const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
   printAnswer(given, io, report, lines.join("\n"));
-  return EXIT_CODE.done;
 }

@@ -6,17 +6,15 @@ import { parseSigningKey } from "../../fleet/signature.ts";
 import { decodeUtf8 } from "../../platform/text.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { readAuthorities } from "../agent-settings.ts";
-import { type Command, type ParsedArguments, UsageError } from "../command.ts";
+import { type CommandIo, type ParsedArguments, UsageError } from "../command.ts";
 import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
 
-export type Io = Parameters<Command["run"]>[1];
-
-export async function withBroker(
+export async function withBroker<T>(
   given: ParsedArguments,
-  { env }: Io,
-  act: (broker: FleetBroker, fleet: Fleet) => Promise<number>,
-): Promise<number> {
+  { env }: CommandIo,
+  act: (broker: FleetBroker, fleet: Fleet) => Promise<T>,
+): Promise<T> {
   const fleet = knownFleet();
   const url = given.text("broker") ?? (env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = brokerIn(url);

@@ -1,5 +1,3 @@
-import { mkdtemp, rm } from "node:fs/promises";
-import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isDumpStatement } from "../../replica/services/write-plan.ts";
@@ -11,11 +9,17 @@ import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
-import { Progress } from "../progress.ts";
-import { fetchBackup, removeAtEnd, sendDatabase } from "../whole-database.ts";
+import { Progress } from "../transfer.ts";
+import {
+  createTemporaryDirectory,
+  fetchBackup,
+  sendDatabase,
+  type TemporaryDirectory,
+} from "../whole-database.ts";
 import { fetchTimeZone } from "./sql-client.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
 
+const SCRIPT_FILE = "script.db";
 /** Until the upload, the transaction exists only in a local file. */
 const UNTOUCHED = "The transaction was not applied.";
 const OWN_TABLES =
@@ -28,36 +32,31 @@ const OWN_TABLES =
  * The transaction therefore cannot see the cluster's existing tables.
  */
 export class ScriptDatabase {
-  readonly #directory: string;
-  readonly #path: string;
+  readonly #temporary: TemporaryDirectory;
   readonly #connection: SqliteConnection;
   readonly #io: CommandIo;
   readonly #progress: Progress;
-  readonly #keep: () => void;
   #areKeysOff = false;
   #isOpen = true;
 
-  private constructor(directory: string, connection: SqliteConnection, path: string, io: CommandIo) {
-    this.#directory = directory;
-    this.#path = path;
+  private constructor(temporary: TemporaryDirectory, connection: SqliteConnection, io: CommandIo) {
+    this.#temporary = temporary;
     this.#connection = connection;
     this.#io = io;
     this.#progress = new Progress(io.stderr, "read");
-    this.#keep = removeAtEnd(directory);
   }
 
   static async create(apis: readonly ApiAddress[], io: CommandIo): Promise<ScriptDatabase> {
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
-    const directory = await mkdtemp(join(tmpdir(), "trivet-"));
-    const path = join(directory, "script.db");
-    const connection = new SqliteConnection(wasm, path);
+    const temporary = await createTemporaryDirectory();
+    const connection = new SqliteConnection(wasm, join(temporary.directory, SCRIPT_FILE));
     // No journal is needed, because the file is deleted on any failure. Foreign keys are checked when the cluster adds the file.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
       connection.run(`PRAGMA ${pragma}`);
     connection.run("PRAGMA foreign_keys = OFF");
     connection.run("BEGIN");
-    return new ScriptDatabase(directory, connection, path, io);
+    return new ScriptDatabase(temporary, connection, io);
   }
 
   /** Throws a `TrivetError`, after which this database must not be used. */
@@ -77,15 +76,15 @@ export class ScriptDatabase {
   async send(apis: readonly ApiAddress[]): Promise<number> {
     this.#connection.run("COMMIT");
     this.#close();
-    const { rows } = await sendDatabase(apis, { purpose: "add", path: this.#path }, this.#io);
+    const path = join(this.#temporary.directory, SCRIPT_FILE);
+    const { rows } = await sendDatabase(apis, { purpose: "add", path }, this.#io);
     return rows ?? 0;
   }
 
   async remove(): Promise<void> {
     // Windows cannot remove a directory that has an open file.
     this.#close();
-    this.#keep();
-    await rm(this.#directory, { recursive: true, force: true });
+    await this.#temporary.remove();
   }
 
   #close(): void {
@@ -101,7 +100,7 @@ export class ScriptDatabase {
       if (error instanceof SqliteError && error.isEnvironmental)
         throw new TrivetError(
           "no-space",
-          `${this.#directory}: ${messageOf(error)}. ${UNTOUCHED} Set TMPDIR to a directory with more free space.`,
+          `${this.#temporary.directory}: ${messageOf(error)}. ${UNTOUCHED} Set TMPDIR to a directory with more free space.`,
           { cause: error },
         );
       const { code, message } = toErrorResult(error);
@@ -130,8 +129,7 @@ export async function* querySnapshot(
   apis: readonly ApiAddress[],
   io: CommandIo,
 ): AsyncGenerator<SqlAnswer, void> {
-  const directory = await mkdtemp(join(tmpdir(), "trivet-"));
-  const keep = removeAtEnd(directory);
+  const { directory, remove } = await createTemporaryDirectory();
   try {
     const path = join(directory, "copy.db");
     await fetchBackup(apis, { isSql: false, isOwn: false }, path, io);
@@ -145,8 +143,7 @@ export async function* querySnapshot(
       yield answer;
     }
   } finally {
-    keep();
-    await rm(directory, { recursive: true, force: true });
+    await remove();
   }
 }
 

@@ -7,6 +7,7 @@ import {
   type ApiResponse,
   beginningAt,
   errorFromResponse,
+  getApi,
   parseResponse,
   type Repetition,
   requestApi,
@@ -24,7 +25,7 @@ const GRACE_MS = 3_000;
 interface SqlClientOptions {
   readonly apis: readonly ApiAddress[];
   /** The read consistency level. If undefined, the API's default applies. */
-  readonly level: string | undefined;
+  readonly level?: string | undefined;
   readonly timeoutMs: number;
 }
 
@@ -149,7 +150,7 @@ const TIME_ZONE_MS = 15_000;
 /** Rejects with the errors of `requestApi`, or with the agent's error. */
 export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZone> {
   const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
-  const answer = await requestApi(apis, { path, timeoutMs: TIME_ZONE_MS, repetition: "harmless" });
+  const answer = await getApi(apis, path, TIME_ZONE_MS);
   if (answer.status === 404) return UTC;
   if (answer.status !== 200) throw errorFromResponse(answer);
   return TIME_ZONE.decode(Buffer.from(answer.text));

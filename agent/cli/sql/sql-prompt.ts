@@ -91,8 +91,12 @@ export class SqlPrompt {
     this.#historyPath = historyPathOf(io.env);
     this.#history = this.#historyPath === null ? [] : this.#orNote([], readHistory, this.#historyPath);
     this.#terminal = createInterface({
-      ...{ input: io.stdin, output: io.stdout, prompt: PROMPT },
-      ...{ history: [...this.#history], historySize: 1_000, removeHistoryDuplicates: true },
+      input: io.stdin,
+      output: io.stdout,
+      prompt: PROMPT,
+      history: [...this.#history],
+      historySize: LINES_MAX,
+      removeHistoryDuplicates: true,
       completer: (line: string, done: (error: null, result: CompleterResult) => void) =>
         void this.#complete(line).then((result) => done(null, result)),
     });

@@ -202,7 +202,8 @@ export class SqlScript {
     const request = isLong
       ? this.#takePart("last")
       : {
-          ...{ statements, isTransaction: true },
+          statements,
+          isTransaction: true,
           ...(this.#repeated > 0 && { repeated: this.#repeated }),
           ...(isJoined && { isJoined: true as const }),
         };

@@ -1,5 +1,7 @@
-import { Transform } from "node:stream";
-import { isResponding } from "./api-client.ts";
+import { createReadStream } from "node:fs";
+import { pipeline, Transform } from "node:stream";
+import { isTrivetError } from "../platform/trivet-error.ts";
+import { type ApiResponse, isResponding, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 
 const EVERY_MS = 250;
@@ -76,5 +78,43 @@ export class StallSignal {
   end(): void {
     clearTimeout(this.#stall);
     clearInterval(this.#quiet);
+  }
+}
+
+interface Upload {
+  /** Path and query. */
+  readonly target: string;
+  readonly path: string;
+  readonly size: number;
+  readonly stallMs?: number;
+  /** Shown while the response is awaited. */
+  readonly whenSent?: string;
+}
+
+/** Posts a file and shows the progress. Rejects as `sendRequest` does, or with the reason why `StallSignal` has aborted. */
+export async function uploadFile(
+  api: ApiAddress,
+  { target, path, size, stallMs, whenSent }: Upload,
+  stderr: NodeJS.Process["stderr"],
+): Promise<ApiResponse> {
+  const stall = new StallSignal(api, stallMs);
+  const { signal } = stall;
+  const progress = new Progress(stderr, "sent");
+  try {
+    const count = stall.watch((bytes) => progress.add(bytes));
+    // An error destroys both streams, which fails the request.
+    const body = pipeline(createReadStream(path), count, (error) => {
+      if (!error && whenSent) progress.show(whenSent);
+    });
+    const headers = { "content-type": "application/octet-stream", "content-length": String(size) };
+    return await readResponse(
+      api,
+      await sendRequest(api, { method: "POST", path: target, headers, body, signal }),
+    );
+  } catch (error) {
+    throw signal.aborted && !isTrivetError(error) ? signal.reason : error;
+  } finally {
+    stall.end();
+    progress.end();
   }
 }
