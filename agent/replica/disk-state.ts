@@ -148,9 +148,7 @@ export class DiskWatch {
     this.#freeBytes = null;
     if (this.#isUnknown) return;
     this.#isUnknown = true;
-    this.#options.logger.log("warn", "Failed to check free space in the data directory.", {
-      reason: error,
-    });
+    this.#options.logger.log("warn", "Failed to check free space in the data directory.", { reason: error });
   }
 }
 

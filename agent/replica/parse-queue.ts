@@ -3,6 +3,10 @@ import type { Clock } from "../platform/clock.ts";
 /** SQL up to this many characters is checked within a few milliseconds, so it skips the queue. */
 const SHORT_LENGTH_MAX = 64 * 1024;
 
+export function isShortSql(statements: readonly { readonly sql: string }[]): boolean {
+  return statements.reduce((sum, { sql }) => sum + sql.length, 0) <= SHORT_LENGTH_MAX;
+}
+
 /**
  * Limits checks of long SQL to one per event loop iteration. Timers and messages run between checks, so a heartbeat waits for at most one
  * check.
@@ -18,8 +22,7 @@ export class ParseQueue {
 
   /** Resolves when the caller must check `statements`, without further delay. The limit on received requests also bounds this queue. */
   wait(statements: readonly { readonly sql: string }[]): Promise<void> {
-    const length = statements.reduce((sum, { sql }) => sum + sql.length, 0);
-    if (length <= SHORT_LENGTH_MAX) return Promise.resolve();
+    if (isShortSql(statements)) return Promise.resolve();
     const turn = this.#next;
     // A timer lets other due timers run first. A deferred callback could run before them.
     this.#next = turn.then(() => new Promise((resolve) => this.#clock.setTimer(0, resolve)));

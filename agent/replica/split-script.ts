@@ -5,6 +5,7 @@ import { scopedPragmaOf } from "../store/sql/pragma-check.ts";
 import { checkStatement } from "../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, statementsIn } from "../store/sql/sql-shape.ts";
 import { tokenizeSql } from "../store/sql/sql-tokens.ts";
+import { isShortSql } from "./parse-queue.ts";
 
 /** Advice for a valid SQL script that cannot be run directly. */
 export const LOAD_AS_DATABASE =
@@ -57,16 +58,13 @@ export function splitScript(script: string): readonly string[] {
 
 /** Matches the start of most writes, so that they are recognized without parsing. */
 const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
-/** The limit on the total SQL length to check here. Longer SQL must wait in the parse queue (`ParseQueue`). */
-const LENGTH_MAX = 64 * 1024;
 
 /**
  * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Always false for long
- * SQL, which is safe because reads can also go through the log.
+ * SQL, whose check must wait in the `ParseQueue`. That is safe because reads can also go through the log.
  */
 export function areReads(statements: readonly SqlStatement[]): boolean {
-  if (statements.some(({ sql }) => WRITE.test(sql))) return false;
-  if (statements.reduce((sum, { sql }) => sum + sql.length, 0) > LENGTH_MAX) return false;
+  if (statements.some(({ sql }) => WRITE.test(sql)) || !isShortSql(statements)) return false;
   return statements.every(({ sql }) => {
     const check = checkStatement(sql);
     return !check.ok || check.isReadOnly;

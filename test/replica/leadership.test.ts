@@ -127,10 +127,10 @@ async function leadWithoutCopy(trio: Trio, voters: readonly number[]): Promise<{
     if (nth !== 0) return;
     work.turns += 1;
     if (work.turns > TURNS_MAX) throw new Error("It never becomes idle.");
-    trio.leaderships[0]?.progressed();
+    trio.leaderships[0]?.yieldIfFaulty();
   };
   Object.assign(trio.states[0] ?? {}, { fault: "empty" });
-  trio.leaderships[0]?.progressed();
+  trio.leaderships[0]?.yieldIfFaulty();
   await trio.run(1_000);
   return work;
 }

@@ -24,16 +24,17 @@ class Scene {
   readonly changes = new MemberChanges({
     clock: this.clock,
     waiters: this.waiters,
-    isLeader: () => true,
-    confirmLeadership: () => (this.hasQuorum ? Promise.resolve() : new Promise(() => undefined)),
-    configurationIndex: () => 1,
-    propose: () => {
-      this.hasProposed = true;
-      this.#tellProposed();
-      return { kind: "proposed", ...POSITION };
+    applier: this,
+    leadership: { isLeader: true },
+    reads: { confirmLeadership: () => (this.hasQuorum ? Promise.resolve() : new Promise(() => undefined)) },
+    consensus: {
+      raft: { configurationIndex: 1, termAt: (index) => this.terms.get(index) },
+      changeConfiguration: () => {
+        this.hasProposed = true;
+        this.#tellProposed();
+        return { kind: "proposed", ...POSITION };
+      },
     },
-    termAt: (index) => this.terms.get(index),
-    membership: () => this.membership,
   });
   readonly done = this.changes.change(TARGET, 1_000);
 

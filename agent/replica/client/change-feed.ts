@@ -156,7 +156,7 @@ export class ChangeFeed {
       if (from < compactedRevision) return { changes: [], revision, compactedRevision };
       return { changes, revision, compactedRevision: null };
     } catch (error) {
-      if (!isTrivetError(error, "store-busy") && !isTrivetError(error, "query-timeout")) throw error;
+      if (!isTrivetError(error, "store-busy", "query-timeout")) throw error;
       // mark: change-feed: the history is read later, the store is busy
       return null;
     }

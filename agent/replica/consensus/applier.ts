@@ -247,12 +247,6 @@ export class ApplyLag {
  * Returns true if the database lags too far for this member to lead or to serve useful reads. Time spent on the current batch is excluded,
  * because a slow entry is slow on every member. `isStuck` covers an entry that never finishes.
  */
-export function isBehind({
-  lagMs,
-  stalledMs,
-}: {
-  readonly lagMs: number;
-  readonly stalledMs: number;
-}): boolean {
-  return lagMs - stalledMs > BEHIND_MS;
+export function isBehind(status: { readonly lagMs: number; readonly stalledMs: number }): boolean {
+  return status.lagMs - status.stalledMs > BEHIND_MS;
 }

@@ -40,7 +40,6 @@ export class Leadership {
   readonly #options: LeadershipOptions;
   readonly #listeners = new Set<(leader: MemberId) => void>();
   #isUnfit: (member: MemberId) => boolean = () => false;
-  #reported: Pick<Consensus["raft"], "role" | "term" | "leader"> | null = null;
 
   constructor(options: LeadershipOptions) {
     this.#options = options;
@@ -152,12 +151,17 @@ export class Leadership {
     this.#options.consensus.transferLeadership(to);
   }
 
-  /** Call this when the role changes (see `StepChanges`), and after every step while the replica is out of service. */
-  progressed(): void {
-    this.#report();
+  /** Call this when this member's role, its term or its leader has changed. */
+  roleChanged(): void {
+    const { role, term, leader } = this.#options.consensus.raft;
+    this.#options.logger.log("info", "Raft state changed.", { role, term, leader });
+    if (leader !== null) for (const listener of this.#listeners) listener(leader);
+  }
+
+  /** Starts a leadership transfer if this member leads without a usable replica, because it then cannot serve requests. */
+  yieldIfFaulty(): void {
     const { consensus, state } = this.#options;
     const { role, isTransferring } = consensus.raft;
-    // A leader without a usable replica cannot serve requests.
     if (state.fault === null || role !== "leader" || isTransferring) return;
     const successor = this.#drawSuccessor();
     // Do not request a transfer without a successor. Every request causes another step, which would call this method in a loop.
@@ -183,15 +187,5 @@ export class Leadership {
     );
     const fit = answering.filter(({ member }) => !this.#isUnfit(member));
     return fit.length > 0 ? fit : answering;
-  }
-
-  #report(): void {
-    const { consensus, logger } = this.#options;
-    const { role, term, leader } = consensus.raft;
-    const last = this.#reported;
-    if (role === last?.role && term === last.term && leader === last.leader) return;
-    this.#reported = { role, term, leader };
-    logger.log("info", "Raft state changed.", { role, term, leader });
-    if (leader !== null) for (const listener of this.#listeners) listener(leader);
   }
 }

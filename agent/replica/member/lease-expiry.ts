@@ -24,6 +24,8 @@ const STEP_MS_MIN = 1_000;
 const RENEWALS_AT_ONCE = 64;
 const TIMEOUT_MS = 5_000;
 
+const EXPIRE: Proposal = { kind: "kv", session: null, method: "lease-expire", request: new Uint8Array(0) };
+
 interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly store: Spaces;
   readonly leadership: Pick<Leadership, "isElected" | "onChange">;
@@ -108,13 +110,7 @@ export class LeaseExpiry {
       if (Math.abs(clock.wallMs() - clock.nowMs() - this.#epoch.offsetMs) >= STEP_MS_MIN)
         this.#epoch = beginEpoch(clock);
       if (!this.#isRenewed) await this.#renew();
-      else if (this.#leftMs <= 0)
-        await this.#propose({
-          kind: "kv",
-          session: null,
-          method: "lease-expire",
-          request: new Uint8Array(0),
-        });
+      else if (this.#leftMs <= 0) await this.#propose(EXPIRE);
     } catch (reason) {
       pauseMs = RETRY_MS;
       logger.log("debug", "Failed to renew or expire leases. Will retry.", { reason });

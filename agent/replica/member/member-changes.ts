@@ -2,26 +2,24 @@ import type { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ConfigurationTarget, isSameSet } from "../../raft/configuration-change.ts";
-import type { ChangeRefusal, ProposeResult } from "../../raft/leader.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { LogPosition } from "../../store/data/types.ts";
-import type { AppliedMembership } from "../consensus/applier.ts";
+import type { AppliedMembership, Applier } from "../consensus/applier.ts";
+import type { Consensus } from "../consensus/consensus.ts";
 import { Deadline } from "../deadline.ts";
 import { notLeader, overloaded } from "../sql-errors.ts";
+import type { IndexReads } from "./index-reads.ts";
+import type { Leadership } from "./leadership.ts";
 
 interface MemberChangesOptions {
   readonly clock: Clock;
   readonly waiters: Waiters;
-  readonly isLeader: () => boolean;
-  /** See `IndexReads.confirmLeadership`. */
-  readonly confirmLeadership: () => Promise<void>;
-  /** Returns the log index of the newest configuration. */
-  readonly configurationIndex: () => number;
-  readonly propose: (target: ConfigurationTarget) => ProposeResult<ChangeRefusal>;
-  /** Returns the term of the entry at `index`, or undefined if the entry is no longer in the log. */
-  readonly termAt: (index: number) => number | undefined;
-  /** Returns the membership that this member has applied. */
-  readonly membership: () => AppliedMembership | null;
+  readonly consensus: Pick<Consensus, "changeConfiguration"> & {
+    readonly raft: Pick<Consensus["raft"], "configurationIndex" | "termAt">;
+  };
+  readonly applier: Pick<Applier, "membership">;
+  readonly leadership: Pick<Leadership, "isLeader">;
+  readonly reads: Pick<IndexReads, "confirmLeadership">;
 }
 
 /** Resolves within `timeoutMs`, with true if a majority of `voters` has a trusted replica. */
@@ -43,7 +41,7 @@ export class MemberChanges {
 
   /** True if the member has left the cluster. Its ID can never rejoin, because its vote may have been lost. */
   isRetired(memberId: MemberId): boolean {
-    return this.#options.membership()?.retired.includes(memberId) === true;
+    return this.#options.applier.membership?.retired.includes(memberId) === true;
   }
 
   /**
@@ -52,21 +50,21 @@ export class MemberChanges {
    * `no-quorum`, `change-pending`, `member-retired`, `no-replica`, `invalid-configuration`, `overloaded`, `stopping`.
    */
   async change(target: ConfigurationTarget, timeoutMs: number): Promise<void> {
-    const { waiters, membership, termAt, clock, confirmLeadership } = this.#options;
+    const { waiters, applier, consensus, reads, clock } = this.#options;
     const deadline = new Deadline(clock, timeoutMs);
     waiters.throwIfFailed();
     this.#assertPossible(target);
     await this.#assertReplicas(target, deadline);
     // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even if it is not committed. A leader that
     // can send but not receive could otherwise assign them voters that they cannot reach.
-    await deadline.race(confirmLeadership(), noQuorum);
+    await deadline.race(reads.confirmLeadership(), noQuorum);
     waiters.throwIfFailed();
     const position = this.#propose(target);
     if (position === null) return;
     await this.#untilSettled(position.index, deadline);
-    if (isTarget(membership(), target)) return;
+    if (isTarget(applier.membership, target)) return;
     // Either a newer leader replaced the entry, or this change completed and another change followed.
-    const term = termAt(position.index);
+    const term = consensus.raft.termAt(position.index);
     if (term === undefined) throw changeUnknown();
     if (term !== position.term) throw notLeader();
     // mark: replica: a change of members was done, and another one followed
@@ -74,9 +72,9 @@ export class MemberChanges {
 
   /** Resolves once the change at `index`, or a change that replaced it, is complete and applied. */
   async #untilSettled(index: number, deadline: Deadline): Promise<void> {
-    const { waiters, membership } = this.#options;
+    const { waiters, applier } = this.#options;
     const isSettled = (): boolean => {
-      const applied = membership();
+      const applied = applier.membership;
       return applied !== null && applied.index >= index && applied.configuration.outgoing.length === 0;
     };
     try {
@@ -88,11 +86,11 @@ export class MemberChanges {
   }
 
   #assertPossible(target: ConfigurationTarget): void {
-    const { isLeader, configurationIndex, membership } = this.#options;
-    if (!isLeader()) throw notLeader();
-    const applied = membership();
+    const { leadership, consensus, applier } = this.#options;
+    if (!leadership.isLeader) throw notLeader();
+    const applied = applier.membership;
     // The list of retired members is current only after the last change has been applied.
-    if ((applied?.index ?? 0) < configurationIndex()) throw changePending();
+    if ((applied?.index ?? 0) < consensus.raft.configurationIndex) throw changePending();
     const retired = [...target.voters, ...target.learners].find((id) => applied?.retired.includes(id));
     if (retired !== undefined) {
       // mark: replica: a member that left was refused
@@ -104,7 +102,7 @@ export class MemberChanges {
   }
 
   async #assertReplicas({ voters }: ConfigurationTarget, deadline: Deadline): Promise<void> {
-    const applied = this.#options.membership();
+    const applied = this.#options.applier.membership;
     const movesVotes = applied === null || !isSameSet(applied.configuration.voters, voters);
     if (!movesVotes || voters.length === 0) return;
     if (await this.#haveReplicas(voters, deadline.remainingMs)) return;
@@ -116,7 +114,7 @@ export class MemberChanges {
   #propose(target: ConfigurationTarget): LogPosition | null {
     // Check again, because the state may have changed during the waits.
     this.#assertPossible(target);
-    const proposed = this.#options.propose(target);
+    const proposed = this.#options.consensus.changeConfiguration(target);
     if (proposed.kind === "proposed") return { index: proposed.index, term: proposed.term };
     switch (proposed.reason) {
       case "unchanged":

@@ -151,15 +151,7 @@ export class Replica {
       replay: { committed: commit, last: recovered.entries.at(-1) ?? recovered.base },
     });
     this.leadership = new Leadership({ ...parts, isAnswering: () => this.proposer.isAnswering });
-    this.members = new MemberChanges({
-      ...parts,
-      isLeader: () => this.leadership.isLeader,
-      confirmLeadership: () => this.reads.confirmLeadership(),
-      configurationIndex: () => raft().configurationIndex,
-      propose: (target) => consensus.changeConfiguration(target),
-      termAt: (index) => raft().termAt(index),
-      membership: () => applier.membership,
-    });
+    this.members = new MemberChanges({ ...parts, applier, leadership: this.leadership, reads: this.reads });
     // The database was wiped or is very old. There is a gap between its last entry and the start of the log.
     if (store.applied.index < recovered.base.index) snapshots.quarantine("empty");
   }
@@ -263,9 +255,10 @@ export class Replica {
   #onProgress({ committed, role }: StepChanges): void {
     const { raft } = this.#consensus;
     this.snapshots.setForked(raft.isForked);
+    if (role) this.leadership.roleChanged();
     // A leader without a usable replica searches for a successor on every step, because any response may reveal one.
     if (role || this.state.fault !== null) {
-      this.leadership.progressed();
+      this.leadership.yieldIfFaulty();
       this.proposer.progressed();
     }
     if (committed) {

@@ -119,19 +119,15 @@ export class ReplicaState {
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
       // The applier's last batch may have passed the snapshot. Later changes, such as a growing log, do not harm the installation.
-      if (
-        position.index <
-        minIndexOf(request, { baseIndex: raft().base.index, appliedIndex: applier.appliedIndex })
-      )
+      const member = { baseIndex: raft().base.index, appliedIndex: applier.appliedIndex };
+      if (position.index < minIndexOf(request, member))
         throw new TrivetError(
           "snapshot-too-old",
           `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
         );
       await receiver.install();
-      const waitsForLog = restore({
-        ...position,
-        configuration: placedConfiguration(manifest.configuration),
-      });
+      const configuration = placedConfiguration(manifest.configuration);
+      const waitsForLog = restore({ ...position, configuration });
       // mark: replica: a snapshot was installed
       logger.log("info", "Snapshot installed.", { index: position.index, reason: request.reason });
       // If this snapshot does not change the log, the log may still be catching up with an earlier one.

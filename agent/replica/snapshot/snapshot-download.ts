@@ -172,12 +172,10 @@ export class SnapshotDownload {
     body: Uint8Array,
     options: Omit<RequestOptions, "signal">,
   ): Promise<Uint8Array> {
+    const { transport } = this.#options;
     const { signal } = this.#aborted;
     try {
-      const response = await this.#options.transport.request(this.source, method, body, {
-        signal,
-        ...options,
-      });
+      const response = await transport.request(this.source, method, body, { signal, ...options });
       this.#heard();
       return response;
     } catch (error) {
@@ -196,15 +194,10 @@ export class SnapshotDownload {
     const { transport, logger } = this.#options;
     // An aborted download must still be closed, so this request has its own signal.
     const options = { timeoutMs: NOTICE_TIMEOUT_MS, signal: new AbortController().signal };
-    await transport
-      .request(this.source, method, text.encode(this.#opened.id), options)
-      .catch((reason: unknown) => {
-        logger.log("debug", "Failed to notify the node sending the snapshot.", {
-          from: this.source,
-          method,
-          reason,
-        });
-      });
+    const from = this.source;
+    await transport.request(from, method, text.encode(this.#opened.id), options).catch((reason: unknown) => {
+      logger.log("debug", "Failed to notify the node sending the snapshot.", { from, method, reason });
+    });
   }
 
   #heard(): void {

@@ -280,15 +280,10 @@ export class SnapshotManager {
 
   /** Returns a diverged replica to service. It was compared with a corrupt replica, so it may be the only correct replica. */
   async #acquit(): Promise<void> {
-    const { raft, applier, logger } = this.#options;
+    const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.
     if (this.state.fault === "diverged") await applier.hold("snapshot");
-    if (
-      this.state.fault !== "diverged" ||
-      this.#options.scope.isClosed ||
-      raft().base.index > applier.appliedIndex
-    )
-      return;
+    if (this.state.fault !== "diverged" || scope.isClosed || raft().base.index > applier.appliedIndex) return;
     // mark: replica: a diverged replica returns to service, because the other one is corrupt
     logger.log(
       "warn",
@@ -298,10 +293,10 @@ export class SnapshotManager {
   }
 
   async #rejoinHistory(): Promise<void> {
-    const { raft, applier, logger } = this.#options;
+    const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.
     await applier.hold("snapshot");
-    if (this.state.fault !== "forked" || this.#isForked || this.#options.scope.isClosed) return;
+    if (this.state.fault !== "forked" || this.#isForked || scope.isClosed) return;
     logger.log(
       "warn",
       "The leader now has all of this node's committed entries. The replica is back in service.",

@@ -8,7 +8,6 @@ import { POSITION } from "../../store/data/codecs.ts";
 import {
   bytesOf,
   SNAPSHOT_FILES,
-  type SnapshotFileName,
   type SnapshotManifest,
   type StoreSnapshot,
   snapshotGone,
@@ -42,24 +41,11 @@ export function requestTimeoutMs({ electionMs }: { readonly electionMs: number }
   return Math.max(2_000, 2 * electionMs);
 }
 
-interface OpenRequest {
-  readonly clusterId: string;
-  /** The snapshot must include this log entry. */
-  readonly minIndex: number;
-}
-
 /** A snapshot that a member has open. */
 export interface OpenedSnapshot {
   /** Identifies the transfer in later requests. */
   readonly id: string;
   readonly manifest: SnapshotManifest;
-}
-
-interface ReadRequest {
-  readonly id: string;
-  readonly name: SnapshotFileName;
-  readonly offset: number;
-  readonly length: number;
 }
 
 const fileName = oneOf(SNAPSHOT_FILES);
@@ -88,9 +74,10 @@ const manifest = where(
   ({ position, configuration }) => (configuration?.index ?? 0) <= position.index,
 );
 
-export const OPEN_REQUEST = struct<OpenRequest>({ clusterId: text, minIndex: uint });
+/** The snapshot must include the log entry `minIndex`. */
+export const OPEN_REQUEST = struct({ clusterId: text, minIndex: uint });
 export const OPEN_RESPONSE = struct<OpenedSnapshot>({ id: text, manifest });
-export const PIECE_REQUEST = struct<ReadRequest>({
+export const PIECE_REQUEST = struct({
   id: text,
   name: fileName,
   offset: uint,

@@ -131,8 +131,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "change no members",
     stops: true,
     file: "replica/member/member-changes.ts",
-    find: "if (!isLeader()) throw notLeader(); const applied",
-    replace: "if (isLeader()) throw notLeader(); const applied",
+    find: "if (!leadership.isLeader) throw notLeader(); const applied",
+    replace: "if (leadership.isLeader) throw notLeader(); const applied",
     seeds: 5,
   },
   {
