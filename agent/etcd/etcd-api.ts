@@ -49,7 +49,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
       return withHeader(revision, answer);
     };
   const respond = async <T>(message: Message<T>, answer: T, { timeoutMs }: GrpcCall): Promise<Uint8Array> =>
-    withHeader(await kv.present({ level: "none", timeoutMs }), message.encode(answer));
+    withHeader(await kv.revision({ level: "none", timeoutMs }), message.encode(answer));
   const leases = async (id: KvLease["id"], { timeoutMs }: GrpcCall): Promise<readonly KvLease[]> => {
     const found = await kv.read({ kind: "kv-leases", id }, { level: "linearizable", timeoutMs });
     return found.kind === "kv-leases" ? found.leases : [];
@@ -107,7 +107,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
 
 /** Resolves with null if this node can serve a read at this level, or else with the reason. */
 export function checkHealth(kv: KvService, level: "none" | "linearizable"): Promise<string | null> {
-  return kv.present({ level, timeoutMs: HEALTH_TIMEOUT_MS }).then(() => null, messageOf);
+  return kv.revision({ level, timeoutMs: HEALTH_TIMEOUT_MS }).then(() => null, messageOf);
 }
 
 /** Grants a lease with a random unused id. */

@@ -110,7 +110,7 @@ async function defragment({ kv, database, withHeader }: Options, call: GrpcCall)
     // A spare has no files to shrink.
     if (!isTrivetError(error, "not-serving")) throw error;
   });
-  return withHeader(await kv.present(local), new Uint8Array(0));
+  return withHeader(await kv.revision(local), new Uint8Array(0));
 }
 
 /** Hashes the keys at one revision in this node's replica. Unlike etcd's hash, it excludes the history. */
@@ -121,7 +121,7 @@ async function hashKeys(
 ): Promise<Uint8Array> {
   const local = { level: "none", timeoutMs: call.timeoutMs } as const;
   const { revision } = HASH_REQUEST.decode(request);
-  const at = revision > 0 ? Number(revision) : await kv.present(local);
+  const at = revision > 0 ? Number(revision) : await kv.revision(local);
   for (let from = ALL_KEYS.key, hash = 0; ; ) {
     call.signal.throwIfAborted();
     const page = await kv.read({ kind: "kv-hash", at, from, hash }, local);

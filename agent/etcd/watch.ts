@@ -199,7 +199,7 @@ class WatchStream {
   }
 
   #currentRevision(level: ReadLevel): Promise<number> {
-    return this.#shared.kv.present({ level, timeoutMs: TIMEOUT_MS });
+    return this.#shared.kv.revision({ level, timeoutMs: TIMEOUT_MS });
   }
 
   #send(revision: number, response: Partial<WatchResponse>): Promise<void> {

@@ -6,7 +6,7 @@ import { type SyncTimes, timedDirectory } from "../placement/measure/disk-latenc
 import type { Clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
-import { assertOneHistory, endUnproven, isBlank } from "../replica/consensus/log-startup.ts";
+import { assertOneHistory, isBlank, logUnproven } from "../replica/consensus/log-startup.ts";
 import type { Store } from "../store/store.ts";
 import { openSqliteStore } from "../store/worker/sqlite-store.ts";
 
@@ -86,7 +86,7 @@ export class NodeStorage implements MemberStorage {
     } catch (error) {
       if (!isTrivetError(error, "store-damaged")) throw error;
       // A node that is alone or has no cluster cannot have lost entries that it acknowledged to others.
-      if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw endUnproven(error);
+      if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw logUnproven(error);
       if (!log.isWhole) throw error;
       // mark: agent: damaged databases are made anew from the log
       const quarantine = await data.quarantineDatabases();

@@ -247,10 +247,10 @@ export const ERRORS = {
   // Snapshots
   "replica-damaged": FAILED,
   "other-history": FAILED,
-  "piece-damaged": FAILED,
+  "chunk-damaged": FAILED,
   "snapshot-corrupt": FAILED,
   "snapshot-failed": FAILED,
-  "snapshot-outdone": FAILED,
+  "snapshot-superseded": FAILED,
   "snapshot-too-old": FAILED,
   "snapshot-unfit": FAILED,
   "source-failed": FAILED,

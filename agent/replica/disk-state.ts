@@ -20,7 +20,7 @@ const RESERVE_PART = 1 / 4;
 const HYSTERESIS = 1.125;
 
 /** Returns the state of a disk with `freeBytes`, given its previous state. A watermark of 0 disables the check. */
-export function diskStateOf(freeBytes: number, before: DiskState, watermarkBytes: number): DiskState {
+export function nextDiskState(freeBytes: number, before: DiskState, watermarkBytes: number): DiskState {
   const isBelow = (bytes: number, isInside: boolean): boolean =>
     freeBytes < (isInside ? bytes * HYSTERESIS : bytes);
   if (isBelow(watermarkBytes * RESERVE_PART, before === "critical")) return "critical";
@@ -133,11 +133,11 @@ export class DiskWatch {
 
   #take(freeBytes: number): void {
     const { watermarkBytes, logger } = this.#options;
-    const state = diskStateOf(freeBytes, this.#state, watermarkBytes);
+    const state = nextDiskState(freeBytes, this.#state, watermarkBytes);
     this.#freeBytes = freeBytes;
     for (const listener of this.#pollListeners) listener();
     if (state === this.#state) return;
-    // mark: disk: the room that is left changed what the node may do
+    // mark: disk: the free space changed the disk state
     logger.log(state === "ok" ? "info" : "warn", MESSAGES[state], { freeBytes, watermarkBytes });
     this.#state = state;
     for (const listener of this.#listeners) listener(state);

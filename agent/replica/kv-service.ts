@@ -39,7 +39,7 @@ export interface KvService {
     options: { readonly level: ReadLevel; readonly timeoutMs: number },
   ): Promise<KvReadResponse>;
   /** Returns the revision that a read at this level would see. Rejects like `read`. */
-  present(options: { readonly level: ReadLevel; readonly timeoutMs: number }): Promise<number>;
+  revision(options: { readonly level: ReadLevel; readonly timeoutMs: number }): Promise<number>;
   /** No state is kept between calls, so a slow watcher costs nothing. Rejects like `ObjectsService.changes`. */
   changes(options: KvChangesOptions): Promise<KvChanges>;
 }

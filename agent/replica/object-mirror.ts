@@ -57,14 +57,14 @@ export class ObjectMirror<T> {
 
   /** Runs until this node joins another cluster, whose revisions are unrelated. */
   async #follow(): Promise<void> {
-    const { kind, limit, read, objects, clusterId: presentId } = this.#options;
+    const { kind, limit, read, objects, clusterId: currentId } = this.#options;
     const { signal } = this.#options.scope;
-    const clusterId = presentId();
+    const clusterId = currentId();
     const where = { kind, namespace: "", limit };
     const found = await objects.list({ ...where, level: "applied", timeoutMs: TIMEOUT_MS });
     const byName = new Map(found.objects.map((object) => [object.name, read(object)]));
     this.#known = { clusterId, byName };
-    for (let after = found.revision; !signal.aborted && presentId() === clusterId; ) {
+    for (let after = found.revision; !signal.aborted && currentId() === clusterId; ) {
       this.#onChanged();
       const page = await objects.changes({ after, filter: { kind, namespace: "" }, waitMs: WAIT_MS, signal });
       after = page.revision;

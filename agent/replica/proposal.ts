@@ -49,7 +49,7 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
     case "sql": {
       const checks = checkRequest(proposal.statements);
       for (const check of checks) {
-        const refusal = refusalOf(check);
+        const refusal = statementRefusal(check);
         if (refusal !== null) throw new TrivetError(refusal.code, refusal.message);
       }
       // SQLite would ignore scoped PRAGMAs if the statements did not run as one transaction.
@@ -82,7 +82,7 @@ const QUERY_ONLY = errorResult(
 );
 
 /** Returns the error for a statement that must not enter the log, or null if the statement is allowed. */
-export function refusalOf(check: SqlCheck): ErrorResult | null {
+export function statementRefusal(check: SqlCheck): ErrorResult | null {
   if (!check.ok) return errorResult(check.code, check.message);
   return check.isNodeSpecific ? QUERY_ONLY : null;
 }

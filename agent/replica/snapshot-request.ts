@@ -18,8 +18,8 @@ export type SnapshotRequest =
   /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's commit index at that time. */
   | { readonly reason: "behind"; readonly leader: MemberId; readonly commitIndex: number }
   | { readonly reason: "empty" }
-  /** `judge` had the correct state when the divergence was found. */
-  | { readonly reason: "diverged"; readonly judge: MemberId | null }
+  /** `reference` had the correct state when the divergence was found. */
+  | { readonly reason: "diverged"; readonly reference: MemberId | null }
   | { readonly reason: "doubtful" };
 
 /** The current state of the member that needs a snapshot. */
@@ -51,7 +51,7 @@ export function isNeeded(request: SnapshotRequest, member: RequestingMember): bo
 }
 
 /** The lowest log index that an acceptable snapshot may have. */
-export function minIndexOf(
+export function minSnapshotIndex(
   { reason }: SnapshotRequest,
   member: Pick<RequestingMember, "baseIndex" | "appliedIndex">,
 ): number {
@@ -61,18 +61,20 @@ export function minIndexOf(
 }
 
 /** The nodes to ask, with the leader first. A diverged replica is replaced only by the leader's, because any other may be wrong too. */
-export function sourcesOf(request: SnapshotRequest, member: RequestingMember): readonly string[] {
+export function snapshotSources(request: SnapshotRequest, member: RequestingMember): readonly string[] {
   const leader = request.reason === "behind" ? request.leader : member.leader;
   const others =
-    request.reason === "diverged" ? judgesOf(request.judge, member) : membersOf(member.configuration);
+    request.reason === "diverged"
+      ? referenceSources(request.reference, member)
+      : membersOf(member.configuration);
   const nodes = [...(leader === null ? [] : [leader]), ...others].map(nodeIdOf);
   // This node may also be a member under an earlier ID.
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }
 
-/** A diverged leader asks its judge, even if the judge has left the cluster since. */
-function judgesOf(judge: MemberId | null, { id, leader }: RequestingMember): readonly MemberId[] {
-  return leader === id && judge !== null ? [judge] : [];
+/** A diverged leader asks the member that it was compared with, even if that member has left the cluster since. */
+function referenceSources(reference: MemberId | null, { id, leader }: RequestingMember): readonly MemberId[] {
+  return leader === id && reference !== null ? [reference] : [];
 }
 
 /** Picks the source after `failures` failed attempts. Alternates between the first source and each of the others, since any may be down. */

@@ -19,7 +19,7 @@ import { isTrivetError, messageOf } from "../../agent/platform/trivet-error.ts";
 import { alignLog, beginLog, foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { routedDatastore } from "../../agent/replica/datastore.ts";
 import { DiskWatch } from "../../agent/replica/disk-state.ts";
-import { servicesOf } from "../../agent/replica/services/services.ts";
+import { createServices } from "../../agent/replica/services/services.ts";
 import { noControl } from "../api/no-control.ts";
 import { noDatabase } from "../api/no-database.ts";
 import { sampleScore } from "../api/sample-score.ts";
@@ -89,7 +89,7 @@ let meet: (member: Member) => void;
 const met = new Promise<Member>((resolve) => {
   meet = resolve;
 });
-const services = servicesOf(
+const services = createServices(
   routedDatastore(() => met.then(({ datastore }) => ({ writer: datastore, reader: datastore }))),
   clock,
 );

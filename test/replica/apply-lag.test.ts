@@ -7,9 +7,9 @@ class Lagging {
   readonly #clock = new ManualClock();
   readonly #lag = new ApplyLag(this.#clock);
 
-  after(ms: number, appliedIndex: number, knownCommitIndex: number, isLed = true): boolean {
+  after(ms: number, appliedIndex: number, knownCommitIndex: number, hasLeader = true): boolean {
     this.#clock.jump(ms);
-    this.#lag.note({ appliedIndex, knownCommitIndex, isLed });
+    this.#lag.note({ appliedIndex, knownCommitIndex, hasLeader });
     return isBehind({ lagMs: this.#lag.ms, stalledMs: 0 });
   }
 }

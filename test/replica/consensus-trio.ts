@@ -34,7 +34,7 @@ export class Trio {
   /** The logs of these members accept no entries. */
   readonly full = new Set<number>();
   /** Whether a proposal to some member is still waiting for its response. */
-  isAnswering = false;
+  hasPendingProposals = false;
   /** Called by each member after every batch of inputs. */
   onProgress: (nth: number) => void = () => undefined;
 
@@ -80,7 +80,9 @@ export class Trio {
       const state = { fault: null };
       this.states.push(state);
       const parts = { consensus, state, waiters, scope: this.scope, clock, random, logger };
-      this.leaderships.push(new Leadership({ ...parts, isAnswering: () => this.isAnswering }));
+      this.leaderships.push(
+        new Leadership({ ...parts, hasPendingProposals: () => this.hasPendingProposals }),
+      );
     }
   }
 

@@ -57,9 +57,9 @@ class Damaged {
     });
   }
 
-  tell(member: string, isWhole: boolean): void {
+  tell(member: string, isIntact: boolean): void {
     const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
-    const store = { disk: "ok" as const, isStuck: false, isBehind: false, isWhole };
+    const store = { disk: "ok" as const, isStuck: false, isBehind: false, isIntact };
     this.reports.set(member, { member, ...at, ...store, digests: [] });
   }
 

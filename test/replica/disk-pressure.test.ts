@@ -78,7 +78,7 @@ class Scene {
   tell(member: string, disk: DiskState, { isStuck = false, hasReplica = true } = {}): void {
     const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
     const digests = hasReplica ? [{ index: 5, hash: new Uint8Array(1) }] : [];
-    this.reports.set(member, { member, ...at, disk, isStuck, isBehind: false, isWhole: true, digests });
+    this.reports.set(member, { member, ...at, disk, isStuck, isBehind: false, isIntact: true, digests });
   }
 
   /** Sets the free space and waits for the next disk check. */

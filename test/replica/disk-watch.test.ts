@@ -4,13 +4,13 @@ import { join } from "node:path";
 import { t } from "tap";
 import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
 import { InvariantError } from "../../agent/platform/invariant.ts";
-import { type DiskState, DiskWatch, diskStateOf } from "../../agent/replica/disk-state.ts";
+import { type DiskState, DiskWatch, nextDiskState } from "../../agent/replica/disk-state.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 
 const WATERMARK = 64_000;
 
-t.test("diskStateOf() uses the watermark and a quarter of it as thresholds", async (t) => {
+t.test("nextDiskState() uses the watermark and a quarter of it as thresholds", async (t) => {
   for (const [freeBytes, state] of [
     [Number.MAX_SAFE_INTEGER, "ok"],
     [64_000, "ok"],
@@ -19,21 +19,21 @@ t.test("diskStateOf() uses the watermark and a quarter of it as thresholds", asy
     [15_999, "critical"],
     [0, "critical"],
   ] as const) {
-    t.equal(diskStateOf(freeBytes, "ok", WATERMARK), state, `${freeBytes} bytes`);
+    t.equal(nextDiskState(freeBytes, "ok", WATERMARK), state, `${freeBytes} bytes`);
   }
 });
 
-t.test("diskStateOf() leaves a state only well above its threshold", async (t) => {
-  t.equal(diskStateOf(64_000, "low", WATERMARK), "low");
-  t.equal(diskStateOf(72_000, "low", WATERMARK), "ok");
-  t.equal(diskStateOf(16_000, "critical", WATERMARK), "critical");
-  t.equal(diskStateOf(18_000, "critical", WATERMARK), "low");
-  t.equal(diskStateOf(64_000, "critical", WATERMARK), "low");
-  t.equal(diskStateOf(80_000, "critical", WATERMARK), "ok");
+t.test("nextDiskState() leaves a state only well above its threshold", async (t) => {
+  t.equal(nextDiskState(64_000, "low", WATERMARK), "low");
+  t.equal(nextDiskState(72_000, "low", WATERMARK), "ok");
+  t.equal(nextDiskState(16_000, "critical", WATERMARK), "critical");
+  t.equal(nextDiskState(18_000, "critical", WATERMARK), "low");
+  t.equal(nextDiskState(64_000, "critical", WATERMARK), "low");
+  t.equal(nextDiskState(80_000, "critical", WATERMARK), "ok");
 });
 
-t.test("diskStateOf() with a watermark of 0 is always ok", async (t) => {
-  for (const before of ["ok", "low", "critical"] as const) t.equal(diskStateOf(0, before, 0), "ok");
+t.test("nextDiskState() with a watermark of 0 is always ok", async (t) => {
+  for (const before of ["ok", "low", "critical"] as const) t.equal(nextDiskState(0, before, 0), "ok");
 });
 
 t.test("diskSpaceAt() counts the space available to this process", async (t) => {

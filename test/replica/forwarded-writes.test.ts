@@ -85,7 +85,7 @@ t.test("a forwarded write does not enter the log after its deadline", async (t) 
 t.test("a forwarded write that its sender has abandoned holds no slot on the leader", async (t) => {
   leader.replica.pauseStoring();
   await t.rejects(follower.sql.execute(insert(6), { ...OPTIONS, timeoutMs: 1_000 }), { code: "timeout" });
-  const isLet = async (): Promise<true | null> => (trio.network.answering === 0 ? true : null);
+  const isLet = async (): Promise<true | null> => (trio.network.responsive === 0 ? true : null);
   await until("no request is being handled", DEADLINE_MS, isLet);
   leader.replica.resumeStoring();
   await follower.sql.execute(insert(7), OPTIONS);
@@ -151,7 +151,7 @@ t.test(
     await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
     for (const index of [0, 2]) trio.get(index).stopReplica();
     await until("there is no leader", DEADLINE_MS, async () =>
-      replica.leadership.present === null ? true : null,
+      replica.leadership.current === null ? true : null,
     );
     const proposal = checkProposal({ kind: "sql", session: null, transaction: false, statements: insert(1) });
     const deadline = new Deadline(systemClock, DEADLINE_MS);

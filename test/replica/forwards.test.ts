@@ -13,7 +13,7 @@ function forward(respond: (signal: AbortSignal) => Promise<Uint8Array>) {
   const leader = { member: memberOf("a"), term: 1 };
   const client = new LeaderClient({
     leaders: {
-      present: leader,
+      current: leader,
       isLeader: false,
       wait: async () => undefined,
       onChange: (listener) => {

@@ -40,7 +40,7 @@ testTrio(
   "handOver() resolves once another member leads and pending proposals are answered",
   async (t, trio) => {
     await trio.run(300);
-    trio.isAnswering = true;
+    trio.hasPendingProposals = true;
     let isOver = false;
     const over = trio.leaderships[0]?.handOver(5_000).then(() => {
       isOver = true;
@@ -48,7 +48,7 @@ testTrio(
     await trio.run(600);
     t.not(trio.leaderships[0]?.isLeader, true);
     t.notOk(isOver, "the proposal's response is still pending");
-    trio.isAnswering = false;
+    trio.hasPendingProposals = false;
     await trio.run(600);
     await over;
   },
@@ -72,7 +72,7 @@ testTrio("handOver() times out if no member takes over", async (t, trio) => {
 
 testTrio("handOver() uses one deadline for all its steps", async (t, trio) => {
   await trio.run(300);
-  trio.isAnswering = true;
+  trio.hasPendingProposals = true;
   for (const other of NODES.slice(1)) trio.network.cut(NODES[0] ?? "", other);
   let isOver = false;
   void trio.leaderships[0]?.handOver(800).then(() => {
@@ -91,7 +91,7 @@ testTrio("handOver() does not mistake a violated invariant for a timeout", async
   await trio.run(300);
   const broken = new InvariantError("broken");
   const [leadership] = trio.leaderships;
-  Object.defineProperty(trio, "isAnswering", {
+  Object.defineProperty(trio, "hasPendingProposals", {
     get: () => {
       throw broken;
     },

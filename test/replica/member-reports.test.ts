@@ -24,7 +24,7 @@ class ReportingMember {
   readonly memberId: string;
   readonly lines: string[] = [];
   leader: string | null = null;
-  /** True while this leader is transferring leadership, and so does not present itself as leader. */
+  /** True while this leader is transferring leadership, and so does not current itself as leader. */
   isTransferring = false;
   term = 1;
   disk: DiskState = "ok";
@@ -43,14 +43,14 @@ class ReportingMember {
     const replica: ReplicaPart = {
       status: () => this.#status(members),
       leadership: {
-        get present() {
+        get current() {
           const { leader, memberId, fault } = member;
           if (member.isTransferring || leader === null || (leader === memberId && fault !== null))
             return null;
           return { member: leader, term: member.term };
         },
         get isLeader() {
-          return this.present?.member === member.memberId;
+          return this.current?.member === member.memberId;
         },
         leadsIn(term) {
           return this.isLeader && member.term === term;
@@ -121,7 +121,7 @@ class ReportingMember {
 
 const REPORT = {
   ...{ term: 2, session: 1, sentMs: 1, replicaSinceMs: 0 },
-  ...({ disk: "ok", isStuck: false, isBehind: false, isWhole: true, digests: [] } as const),
+  ...({ disk: "ok", isStuck: false, isBehind: false, isIntact: true, digests: [] } as const),
 };
 
 function idOf(letter: string): string {

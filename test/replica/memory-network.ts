@@ -26,7 +26,7 @@ export class MemoryNetwork {
   /** The number of delivered datagrams by kind, and of delivered requests by method. */
   readonly delivered = new Map<string, number>();
   /** The number of requests being handled. */
-  answering = 0;
+  responsive = 0;
   /** The next response to each of these methods is silently dropped. */
   readonly answersToDrop = new Set<string>();
   /** The latency of a datagram. */
@@ -146,7 +146,7 @@ export class MemoryNetwork {
     this.#count(method);
     const handler = this.#requestHandlers.get(`${toNode} ${method}`);
     if (handler === undefined) return { code: "unknown-method", message: `${toNode} knows no ${method}` };
-    this.answering += 1;
+    this.responsive += 1;
     const deadlineMs = this.#clock.nowMs() + timeoutMs;
     const stopSaying = word === null ? () => undefined : this.#sayEvery(word, deadlineMs);
     try {
@@ -155,7 +155,7 @@ export class MemoryNetwork {
       if (isTrivetError(error)) return { code: error.code, message: error.message };
       return { code: "internal", message: `${error}` };
     } finally {
-      this.answering -= 1;
+      this.responsive -= 1;
       stopSaying();
     }
   }

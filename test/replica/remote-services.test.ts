@@ -5,7 +5,7 @@ import { LeaderClient, type LeaderTracker } from "../../agent/replica/client/lea
 import { RemoteDatastore } from "../../agent/replica/client/remote-datastore.ts";
 import { READ as READ_METHOD, serveReads } from "../../agent/replica/client/serve-reads.ts";
 import type { ObjectChanges } from "../../agent/replica/objects-service.ts";
-import { servicesOf } from "../../agent/replica/services/services.ts";
+import { createServices } from "../../agent/replica/services/services.ts";
 import { READ_LEVELS } from "../../agent/replica/sql-service.ts";
 import { DELETE_RANGE_REQUEST, PUT_REQUEST, RANGE_REQUEST } from "../../agent/store/data/kv-messages.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
@@ -35,8 +35,8 @@ for (const { nodeId, datastore } of trio.nodes) {
 const { leadership } = trio.get(1).replica;
 const leaders: LeaderTracker = {
   isLeader: false,
-  get present() {
-    return leadership.present;
+  get current() {
+    return leadership.current;
   },
   wait: (isMet, timeoutMs) => leadership.wait(isMet, timeoutMs),
   onChange: (listener) => leadership.onChange(listener),
@@ -44,7 +44,7 @@ const leaders: LeaderTracker = {
 const leader = new LeaderClient({ leaders, proposer: null, transport, scope: scopeFor(t, clock), clock });
 let holders = trio.nodes.map(({ nodeId }) => ({ nodeId, isSound: true }));
 const parts = { leader, holders: () => holders, transport, clock };
-const { sql, objects, kv } = servicesOf(new RemoteDatastore(parts), clock);
+const { sql, objects, kv } = createServices(new RemoteDatastore(parts), clock);
 
 const asked = (method: string): number => trio.network.delivered.get(method) ?? 0;
 
@@ -89,20 +89,20 @@ t.test("a read fails over to another node", async (t) => {
 });
 
 t.test("concurrent reads are spread across the nodes", async (t) => {
-  const answering = new Set<string>();
+  const responsive = new Set<string>();
   const asking = {
     ...transport,
     request: (toNode: string, ...rest: [string, Uint8Array, never]) => {
-      answering.add(toNode);
+      responsive.add(toNode);
       return transport.request(toNode, ...rest);
     },
   };
-  const reader = servicesOf(
+  const reader = createServices(
     new RemoteDatastore({ ...parts, transport: asking as typeof transport }),
     clock,
   ).sql;
   await Promise.all([1, 2, 3].map((n) => reader.query(sqlOf("SELECT ?", n), READ)));
-  t.equal(answering.size, 3);
+  t.equal(responsive.size, 3);
 });
 
 t.test("an invalid request fails immediately", async (t) => {
@@ -165,7 +165,7 @@ const putKey = (key: string) => kv.write("put", PUT_REQUEST.encode({ key: Buffer
 
 t.test("a spare serves far more watches than the other nodes have slots for", async (t) => {
   const { signal } = new AbortController();
-  const first = (await kv.present(READ)) + 1;
+  const first = (await kv.revision(READ)) + 1;
   const keys = Array.from({ length: 1_000 }, (_, nth) => `key ${nth}`);
   const watches = keys.map(async (key) => {
     const range = { key: Buffer.from(key), rangeEnd: Buffer.from("z") };
@@ -185,7 +185,7 @@ t.test("a spare serves far more watches than the other nodes have slots for", as
 t.test("watches at many different revisions do not delay a spare's other watches", async (t) => {
   const leaving = new AbortController();
   const { signal } = leaving;
-  const first = (await kv.present(READ)) + 1;
+  const first = (await kv.revision(READ)) + 1;
   const watch = (key: string, revision: number) =>
     kv.changes({ range: { key: Buffer.from(key), rangeEnd: NO_BYTES }, revision, waitMs: 9_000, signal });
   const idle = Array.from({ length: 100 }, (_, nth) => watch("later", first + 1_000 - nth));
@@ -232,7 +232,7 @@ t.test("a revision too large for the bus ends the watches of its own keys only",
       .kv.write("put", PUT_REQUEST.encode({ key: Buffer.from(`large ${nth}`), value }), OPTIONS);
   const large = { key: Buffer.from("large "), rangeEnd: Buffer.from("large!") };
   const { revision } = await kv.write("delete-range", DELETE_RANGE_REQUEST.encode(large), OPTIONS);
-  for (const node of trio.nodes) await node.kv.present(READ);
+  for (const node of trio.nodes) await node.kv.revision(READ);
   const others = Array.from({ length: 30 }, (_, nth) => ({ key: Buffer.from(`${nth}`), rangeEnd: NO_BYTES }));
   const pages = await Promise.all(
     [...others, large].map((range) => kv.changes({ range, revision, waitMs: 0, signal })),

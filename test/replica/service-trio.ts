@@ -12,7 +12,7 @@ import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { Replica } from "../../agent/replica/member/replica.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { Transport } from "../../agent/replica/ports.ts";
-import { type Services, servicesOf } from "../../agent/replica/services/services.ts";
+import { createServices, type Services } from "../../agent/replica/services/services.ts";
 import { isStoreEnded, type Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
@@ -90,7 +90,7 @@ export class ServiceTrio {
         scope,
         stopReplica: () => void replicaScope.close(),
         datastore,
-        ...servicesOf(datastore, clock),
+        ...createServices(datastore, clock),
       });
       t.teardown(async () => {
         void scope.close();

@@ -3,10 +3,10 @@ import { memberIdOf } from "../../agent/replica/member-id.ts";
 import {
   chooseSource,
   isNeeded,
-  minIndexOf,
+  minSnapshotIndex,
   type RequestingMember,
   type SnapshotRequest,
-  sourcesOf,
+  snapshotSources,
 } from "../../agent/replica/snapshot-request.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((letter) => letter.repeat(32)) as [string, string, string];
@@ -22,14 +22,14 @@ const MEMBER: RequestingMember = {
   fault: null,
   hasDamage: false,
 };
-const DIVERGED = { reason: "diverged", judge: a } as const satisfies SnapshotRequest;
+const DIVERGED = { reason: "diverged", reference: a } as const satisfies SnapshotRequest;
 const BEHIND: SnapshotRequest = { reason: "behind", leader: a, commitIndex: 50 };
 
 t.test("a lagging member needs a snapshot until the log delivers the next entries", async (t) => {
   t.ok(isNeeded(BEHIND, MEMBER));
   t.notOk(isNeeded(BEHIND, { ...MEMBER, commitIndex: 51 }));
-  t.equal(minIndexOf(BEHIND, MEMBER), 46, "a snapshot of entries that it has applied is no use");
-  t.strictSame(sourcesOf(BEHIND, MEMBER), [A, B], "the member that reported the lag is tried first");
+  t.equal(minSnapshotIndex(BEHIND, MEMBER), 46, "a snapshot of entries that it has applied is no use");
+  t.strictSame(snapshotSources(BEHIND, MEMBER), [A, B], "the member that reported the lag is tried first");
 });
 
 t.test(
@@ -38,9 +38,9 @@ t.test(
     for (const want of [{ reason: "empty" }, DIVERGED] as const) {
       t.ok(isNeeded(want, { ...MEMBER, commitIndex: 99, fault: want.reason }));
       t.notOk(isNeeded(want, MEMBER));
-      t.equal(minIndexOf(want, MEMBER), 45);
+      t.equal(minSnapshotIndex(want, MEMBER), 45);
       t.equal(
-        minIndexOf(want, { ...MEMBER, appliedIndex: 0 }),
+        minSnapshotIndex(want, { ...MEMBER, appliedIndex: 0 }),
         40,
         "the log must continue after the snapshot",
       );
@@ -49,13 +49,13 @@ t.test(
 );
 
 t.test("any member can replace a lost replica, but only the leader a diverged one", async (t) => {
-  t.strictSame(sourcesOf({ reason: "empty" }, MEMBER), [B, A]);
-  t.strictSame(sourcesOf({ reason: "empty" }, { ...MEMBER, leader: null }), [A, B]);
-  t.strictSame(sourcesOf(DIVERGED, MEMBER), [B]);
-  t.strictSame(sourcesOf(DIVERGED, { ...MEMBER, leader: null }), []);
-  t.strictSame(sourcesOf({ ...DIVERGED, judge: null }, { ...MEMBER, leader: c }), [], "not itself");
+  t.strictSame(snapshotSources({ reason: "empty" }, MEMBER), [B, A]);
+  t.strictSame(snapshotSources({ reason: "empty" }, { ...MEMBER, leader: null }), [A, B]);
+  t.strictSame(snapshotSources(DIVERGED, MEMBER), [B]);
+  t.strictSame(snapshotSources(DIVERGED, { ...MEMBER, leader: null }), []);
+  t.strictSame(snapshotSources({ ...DIVERGED, reference: null }, { ...MEMBER, leader: c }), [], "not itself");
   t.strictSame(
-    sourcesOf(DIVERGED, { ...MEMBER, leader: c }),
+    snapshotSources(DIVERGED, { ...MEMBER, leader: c }),
     [A],
     "a lone leader asks the member that judged it, which may have left",
   );
@@ -65,10 +65,10 @@ t.test("a doubtful replica needs a snapshot while in doubt, and any member can s
   const doubtful = { ...MEMBER, hasDamage: true };
   t.ok(isNeeded({ reason: "doubtful" }, doubtful));
   t.notOk(isNeeded({ reason: "doubtful" }, MEMBER));
-  t.equal(minIndexOf({ reason: "doubtful" }, doubtful), 45, "reads have seen the applied entries");
-  t.strictSame(sourcesOf({ reason: "doubtful" }, doubtful), [B, A]);
+  t.equal(minSnapshotIndex({ reason: "doubtful" }, doubtful), 45, "reads have seen the applied entries");
+  t.strictSame(snapshotSources({ reason: "doubtful" }, doubtful), [B, A]);
   t.strictSame(
-    sourcesOf({ reason: "doubtful" }, { ...doubtful, leader: c }),
+    snapshotSources({ reason: "doubtful" }, { ...doubtful, leader: c }),
     [A, B],
     "even if it is the leader",
   );
@@ -77,7 +77,7 @@ t.test("a doubtful replica needs a snapshot while in doubt, and any member can s
 t.test("a node is not asked for data that it has lost itself", async (t) => {
   const id = memberIdOf(C, "00000002");
   const configuration = { ...MEMBER.configuration, learners: [id] };
-  t.strictSame(sourcesOf({ reason: "empty" }, { ...MEMBER, id, configuration }), [B, A]);
+  t.strictSame(snapshotSources({ reason: "empty" }, { ...MEMBER, id, configuration }), [B, A]);
 });
 
 t.test("chooseSource() returns to the leader after each other source", async (t) => {

@@ -2,10 +2,10 @@ import { text } from "../../agent/platform/codec.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
+  CHUNK_BYTES_MAX,
+  CHUNK_REQUEST,
   OPEN_REQUEST,
   OPEN_RESPONSE,
-  PIECE_BYTES_MAX,
-  PIECE_REQUEST,
   SNAPSHOT_CLOSE,
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
@@ -34,7 +34,7 @@ function readByte(members: MemberSet, from: string, id: string, offset = 0): Pro
     members,
     from,
     SNAPSHOT_READ,
-    PIECE_REQUEST.encode({ id, name: "app.db", offset, length: 1 }),
+    CHUNK_REQUEST.encode({ id, name: "app.db", offset, length: 1 }),
   );
 }
 
@@ -47,7 +47,7 @@ async function startDownload(members: MemberSet): Promise<void> {
   const { replica } = members.get("c");
   await members.until(
     "c has some chunks",
-    () => (replica.status().snapshot?.receivedBytes ?? 0) > 4 * PIECE_BYTES_MAX,
+    () => (replica.status().snapshot?.receivedBytes ?? 0) > 4 * CHUNK_BYTES_MAX,
   );
 }
 

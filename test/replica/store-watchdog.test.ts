@@ -61,7 +61,7 @@ class Scene {
   ): void {
     const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
     const digests = [{ index, hash: new Uint8Array(1) }];
-    this.reports.set(member, { member, ...at, disk, isStuck, isBehind, isWhole: true, digests });
+    this.reports.set(member, { member, ...at, disk, isStuck, isBehind, isIntact: true, digests });
   }
 
   /** The members that it yields to during the next two checks. */

@@ -8,7 +8,7 @@ import { MEMBER_REPORT, VERDICT } from "../../agent/replica/health/member-report
 import { APPLIED } from "../../agent/replica/member/proposals.ts";
 import { memberIdOf, nodeIdOf } from "../../agent/replica/member-id.ts";
 import { PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
-import { OPEN_REQUEST, OPEN_RESPONSE, PIECE_REQUEST } from "../../agent/replica/snapshot/snapshot-server.ts";
+import { CHUNK_REQUEST, OPEN_REQUEST, OPEN_RESPONSE } from "../../agent/replica/snapshot/snapshot-server.ts";
 import { KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { KV_METHODS } from "../../agent/store/data/kv.ts";
@@ -166,7 +166,7 @@ pin("reads", READ_REQUEST, [
 ]);
 pin("snapshot requests", OPEN_REQUEST, [{ clusterId: "c", minIndex: 7 }]);
 pin("snapshot manifests", OPEN_RESPONSE, [{ id: "1", manifest }]);
-pin("chunk requests", PIECE_REQUEST, [{ id: "1", name: "state.db", offset: 2, length: 3 }]);
+pin("chunk requests", CHUNK_REQUEST, [{ id: "1", name: "state.db", offset: 2, length: 3 }]);
 pin("member reports", MEMBER_REPORT, [
   {
     member: "m",
@@ -177,7 +177,7 @@ pin("member reports", MEMBER_REPORT, [
     disk: "ok",
     isStuck: false,
     isBehind: true,
-    isWhole: false,
+    isIntact: false,
     digests: [{ index: 5, hash: data }],
   },
 ]);

@@ -1,7 +1,7 @@
 import type { Context } from "../../platform/async/context.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { standsAlone } from "../../replica/services/write-plan.ts";
+import { mustRunAlone } from "../../replica/services/write-plan.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
 import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
 
@@ -68,7 +68,7 @@ export class QueuedWrites {
     this.#number = Math.max(this.#number + 1, this.#options.clock.wallMs() * 1_000);
     // A single statement is atomic in any batch.
     const isTransaction = transaction && statements.length > 1;
-    const isAlone = isTransaction || standsAlone(statements);
+    const isAlone = isTransaction || mustRunAlone(statements);
     const done = new Promise<void>((settle) => {
       this.#waiting.push({ statements, isTransaction, isAlone, bytes, settle });
     });

@@ -29,7 +29,7 @@ type Stored = NonNullable<ObjectFound["object"]>;
 export interface ClusterEndOptions {
   readonly replica: Pick<Replica, "raft" | "proposer">;
   /** Detects writes by clients and operators. */
-  readonly writes: Pick<ClientWrites, "areThere">;
+  readonly writes: Pick<ClientWrites, "existUpTo">;
   readonly clusterId: string;
   readonly bus: Pick<Bus, "peers">;
   readonly clock: Clock;
@@ -42,7 +42,7 @@ export interface ClusterEndOptions {
 export async function maybeEndCluster(options: ClusterEndOptions, size: number): Promise<void> {
   const { replica, writes, clusterId, bus, clock } = options;
   const { lastIndex, term } = replica.raft;
-  if (!isOutranked(bus.peers(), { id: clusterId, size }) || writes.areThere(lastIndex)) return;
+  if (!isOutranked(bus.peers(), { id: clusterId, size }) || writes.existUpTo(lastIndex)) return;
   const body = bodyAt(lastIndex + 1);
   const write = { kind: "put", key: END_KEY, body, revision: null } as const;
   const proposal = { kind: "objects", session: null, writes: [write] } as const;
@@ -55,7 +55,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
-    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isOwnWork).areThere(revision)
+    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isOwnWork).existUpTo(revision)
   );
 }
 
@@ -82,7 +82,7 @@ export async function maybeFollowToken(options: FollowTokenOptions): Promise<voi
   const { recovered } = await storage.open({});
   await storage.close();
   const lastIndex = recovered.entries.at(-1)?.index ?? recovered.base.index;
-  if (new ClientWrites(() => logOf(recovered), isOwnWork).areThere(lastIndex)) return;
+  if (new ClientWrites(() => logOf(recovered), isOwnWork).existUpTo(lastIndex)) return;
   await data.beginAnew(random, { leavesCluster: true, isWorthless: true });
   const message = "Leaving an empty single-node cluster to join the cluster that issued the join token.";
   logger.log("info", message, { cluster: token.cluster, left: clusterName });

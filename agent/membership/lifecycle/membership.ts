@@ -7,7 +7,7 @@ import { Deadline } from "../../replica/deadline.ts";
 import type { KvService } from "../../replica/kv-service.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { clusterDatabase } from "../../replica/services/cluster-database.ts";
-import { servicesOf } from "../../replica/services/services.ts";
+import { createServices } from "../../replica/services/services.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
@@ -78,7 +78,7 @@ export class Membership {
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
-    ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
+    ({ sql: this.sql, objects: this.objects, kv: this.kv } = createServices(datastore, clock));
     const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
     this.#otherClusters = new OtherClusters(options.logger);

@@ -31,12 +31,12 @@ export class OtherNodes implements LeaderTracker {
   readonly #options: OtherNodesOptions;
   readonly #waiters: Waiters;
   readonly #listeners = new Set<(leader: string) => void>();
-  #present: Leader | null;
+  #current: Leader | null;
 
   constructor(options: OtherNodesOptions) {
     const { bus, clusterId, scope, clock } = options;
     this.#options = options;
-    this.#present = heardLeader(bus.peers(), clusterId);
+    this.#current = heardLeader(bus.peers(), clusterId);
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     scope.defer(bus.onPeer(() => this.#refresh()));
@@ -60,8 +60,8 @@ export class OtherNodes implements LeaderTracker {
     return replicaHolders(bus.peers(), clusterId, nodeId);
   }
 
-  get present(): Leader | null {
-    return this.#present;
+  get current(): Leader | null {
+    return this.#current;
   }
 
   wait(isMet: () => boolean, timeoutMs: number): Promise<void> {
@@ -74,12 +74,12 @@ export class OtherNodes implements LeaderTracker {
   }
 
   #refresh(): void {
-    const before = this.#present;
-    const present = heardLeader(this.#options.bus.peers(), this.#options.clusterId);
-    this.#present = present;
-    if (present?.member === before?.member && present?.term === before?.term) return;
+    const before = this.#current;
+    const current = heardLeader(this.#options.bus.peers(), this.#options.clusterId);
+    this.#current = current;
+    if (current?.member === before?.member && current?.term === before?.term) return;
     this.#waiters.changed();
-    if (present !== null) for (const listener of this.#listeners) listener(present.member);
+    if (current !== null) for (const listener of this.#listeners) listener(current.member);
   }
 }
 

@@ -96,7 +96,7 @@ export class ChangeFeed {
     this.#assertServing();
     const { revision, compactedRevision } = store[space];
     if (first < compactedRevision) {
-      // mark: change-feed: the history at the watcher's place is gone
+      // mark: change-feed: the watcher's revision is compacted
       return { changes: [], revision, compactedRevision };
     }
     const keys = intervalOf(range);
@@ -200,7 +200,7 @@ export class ChangeFeed {
 
   /** Clears the buffer after a snapshot or a restore. The skipped changes are only available from the history. */
   #restart(revision: number): void {
-    // mark: change-feed: starts anew behind what it was not told
+    // mark: change-feed: restarts after changes that it missed
     for (const watcher of this.#watchers) watcher.missedFrom ??= this.#newest + 1;
     this.#recent = [];
     this.#bytes = 0;

@@ -63,7 +63,7 @@ export const READ_REQUEST = struct<ReadRequest>({
 
 /** Responses are sent as the store produced them, including field names. Only the kind is validated. */
 export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
-  return checked(`a response to "${kind}"`, (answer) => Object(answer).kind === kind);
+  return checked(`a response to "${kind}"`, (response) => Object(response).kind === kind);
 }
 
 /** This node times out this much earlier than the requester, so that the requester receives the actual error. */

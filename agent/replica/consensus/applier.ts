@@ -63,7 +63,7 @@ export class Applier {
     this.#options = options;
     this.#gathering = options.scope.timeout();
     this.#applied = options.store.applied;
-    this.#membership = membershipOf(options.store);
+    this.#membership = readMembership(options.store);
   }
 
   get appliedIndex(): number {
@@ -91,8 +91,8 @@ export class Applier {
     if (this.#applicable === this.#target) return;
     const { clock } = this.#options;
     const leftMs = this.#targetSetMs + GATHER_MS - clock.nowMs();
-    if (leftMs <= 0 || this.#awaited > this.#target) this.#aim();
-    else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#aim());
+    if (leftMs <= 0 || this.#awaited > this.#target) this.#setTarget();
+    else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#setTarget());
   }
 
   /** Applies entries up to `index` without the batching delay, because a caller is waiting for them. */
@@ -111,14 +111,14 @@ export class Applier {
   release(holder: Holder): void {
     this.#holders.delete(holder);
     if (holder === "snapshot") {
-      invariant(this.#running === null, "the store is at work while the applier is held");
+      invariant(this.#running === null, "a batch is running while the applier is held");
       this.#applied = this.#options.store.applied;
-      this.#membership = membershipOf(this.#options.store);
+      this.#membership = readMembership(this.#options.store);
     }
     this.#maybeRun();
   }
 
-  #aim(): void {
+  #setTarget(): void {
     this.#gathering.cancel();
     this.#target = this.#applicable;
     this.#targetSetMs = this.#options.clock.nowMs();
@@ -168,9 +168,9 @@ export class Applier {
     });
     this.#batch = { sinceMs: this.#options.clock.nowMs(), lastIndex: from + batch.length - 1 };
     const results = await store.apply(storeEntries);
-    this.#fitBatches(batch.length);
+    this.#adjustBatchSize(batch.length);
     this.#batch = null;
-    invariant(results.length === batch.length, "the store answered another number of entries than it got");
+    invariant(results.length === batch.length, "the store did not return one result per entry");
     this.#membership = membership;
     for (const [nth, entry] of batch.entries()) {
       this.#applied = { index: entry.index, term: entry.term };
@@ -180,14 +180,14 @@ export class Applier {
   }
 
   /** Adjusts the batch size, given that the current batch applied `entries` entries in `batchAgeMs`. */
-  #fitBatches(entries: number): void {
+  #adjustBatchSize(entries: number): void {
     const fitting = Math.floor((entries * BATCH_MS) / Math.max(1, this.batchAgeMs));
     const most = Math.max(this.#batchEntriesMax, entries * BATCH_GROWTH_MAX);
     this.#batchEntriesMax = Math.max(1, Math.min(fitting, most));
   }
 }
 
-function membershipOf({ configuration }: ReplicatedState): AppliedMembership | null {
+function readMembership({ configuration }: ReplicatedState): AppliedMembership | null {
   if (configuration === null) return null;
   return { index: configuration.index, ...MEMBERSHIP_RECORD.decode(configuration.bytes) };
 }
@@ -202,7 +202,7 @@ interface ApplyPosition {
   /** The highest index that the member knows to be committed. */
   readonly knownCommitIndex: number;
   /** The member is the leader or follows one. */
-  readonly isLed: boolean;
+  readonly hasLeader: boolean;
 }
 
 /**
@@ -218,22 +218,23 @@ export class ApplyLag {
   #asOfMs: number | null = null;
   /** Null while all entries known to be committed are applied. */
   #round: { readonly toIndex: number; readonly sinceMs: number } | null = null;
-  #ledSinceMs: number | null = null;
+  #leaderSinceMs: number | null = null;
 
   constructor(clock: Clock) {
     this.#clock = clock;
   }
 
   /** Call this whenever one of the arguments may have changed, and on every message from the leader. */
-  note({ appliedIndex, knownCommitIndex, isLed }: ApplyPosition): void {
+  note({ appliedIndex, knownCommitIndex, hasLeader }: ApplyPosition): void {
     const nowMs = this.#clock.nowMs();
-    this.#ledSinceMs = isLed ? (this.#ledSinceMs ?? nowMs) : null;
+    this.#leaderSinceMs = hasLeader ? (this.#leaderSinceMs ?? nowMs) : null;
     if (this.#round !== null && appliedIndex >= this.#round.toIndex) {
       this.#asOfMs = this.#round.sinceMs;
       this.#round = null;
     }
     if (appliedIndex < knownCommitIndex) this.#round ??= { toIndex: knownCommitIndex, sinceMs: nowMs };
-    else if (this.#ledSinceMs !== null && nowMs - this.#ledSinceMs >= LEADER_KNOWN_MS) this.#asOfMs = nowMs;
+    else if (this.#leaderSinceMs !== null && nowMs - this.#leaderSinceMs >= LEADER_KNOWN_MS)
+      this.#asOfMs = nowMs;
   }
 
   /** The lag in milliseconds. It is 0 if all known commits are applied, and infinite if the member has not caught up since startup. */

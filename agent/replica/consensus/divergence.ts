@@ -88,16 +88,16 @@ interface JudgementInput {
   /** The last reported digests of each member, including the leader. */
   readonly digests: ReadonlyMap<MemberId, readonly Digest[]>;
   /** Members that respond to the leader, and so can be expected to report. */
-  readonly answering: ReadonlySet<MemberId>;
+  readonly responsive: ReadonlySet<MemberId>;
   /** The leader's replica has a corrupt page, so its results prove nothing. */
   readonly isLeaderDamaged: boolean;
 }
 
 export type Judgement =
   /** These members differ from the leader, and no majority agrees with them. */
-  | { readonly kind: "odd-members"; readonly members: readonly MemberId[] }
+  | { readonly kind: "members-diverged"; readonly members: readonly MemberId[] }
   /** A majority of the voters agrees on a state that is not the leader's. `successor` is one of them, preferably one that responds. */
-  | { readonly kind: "odd-leader"; readonly successor: MemberId }
+  | { readonly kind: "leader-diverged"; readonly successor: MemberId }
   /** These members differ from the leader, and more reports are needed to decide who is right. */
   | { readonly kind: "undecided"; readonly members: readonly MemberId[] };
 
@@ -107,7 +107,7 @@ export type Judgement =
  * right only if another member agrees with it.
  */
 export function judge(input: JudgementInput): Judgement {
-  const { leader, configuration, digests, answering, isLeaderDamaged } = input;
+  const { leader, configuration, digests, responsive, isLeaderDamaged } = input;
   const voters = [...votersOf(configuration)];
   const isQuorum = (members: readonly MemberId[]): boolean =>
     hasQuorum(configuration, (member) => members.includes(member));
@@ -115,35 +115,35 @@ export function judge(input: JudgementInput): Judgement {
   const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
     allCommon(digestsOf(one), digestsOf(other));
   // The oldest index at which a member differs from the leader. The newest would move with each report, ahead of the others' reports.
-  const oddAt = (member: MemberId): number | null =>
+  const divergedAt = (member: MemberId): number | null =>
     commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
   // Agreement before `index` proves nothing, because the two may have diverged since.
   const agree = (one: MemberId, other: MemberId, index: number): boolean =>
     one === other || digestsAgree(digestsOf(one), digestsOf(other), index);
-  const odd = [...digests.keys()].filter((member) => oddAt(member) !== null);
-  if (odd.length === 0) return { kind: "odd-members", members: [] };
+  const diverged = [...digests.keys()].filter((member) => divergedAt(member) !== null);
+  if (diverged.length === 0) return { kind: "members-diverged", members: [] };
 
   const right = voters.filter((voter) => {
-    const index = oddAt(voter);
+    const index = divergedAt(voter);
     return index !== null && isQuorum(voters.filter((other) => agree(other, voter, index)));
   });
-  const successor = right.find((voter) => answering.has(voter)) ?? right[0];
-  if (successor !== undefined) return { kind: "odd-leader", successor };
+  const successor = right.find((voter) => responsive.has(voter)) ?? right[0];
+  if (successor !== undefined) return { kind: "leader-diverged", successor };
 
-  const decided = odd.filter((member) => {
-    const index = oddAt(member) ?? 0;
+  const decided = diverged.filter((member) => {
+    const index = divergedAt(member) ?? 0;
     // Returns true if `voter` may still side with `member`, because its reports do not cover that entry yet.
     const isOpen = (voter: MemberId): boolean => {
-      if (voter === member || voter === leader || !answering.has(voter)) return false;
+      if (voter === member || voter === leader || !responsive.has(voter)) return false;
       if ((commonOf(voter, leader).at(-1)?.index ?? -1) < index) return true;
       const common = commonOf(voter, member).at(-1);
-      return oddAt(voter) !== null && (common === undefined || (common.isSame && common.index < index));
+      return divergedAt(voter) !== null && (common === undefined || (common.isSame && common.index < index));
     };
     const others = [...digests.keys()].filter((other) => other !== member && other !== leader);
     if (isLeaderDamaged && !others.some((other) => agree(other, leader, index))) return false;
     return isQuorum(voters.filter((voter) => agree(voter, leader, index))) || !voters.some(isOpen);
   });
   return decided.length === 0
-    ? { kind: "undecided", members: odd }
-    : { kind: "odd-members", members: decided };
+    ? { kind: "undecided", members: diverged }
+    : { kind: "members-diverged", members: decided };
 }

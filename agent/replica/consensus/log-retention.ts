@@ -9,7 +9,7 @@ import type { LogPosition } from "../../store/data/types.ts";
 const HELD_FACTOR = 4;
 
 /** The log's bound in bytes, for the setting `retainBytes`. */
-export function boundOf(retainBytes: number): number {
+export function logBoundBytes(retainBytes: number): number {
   return HELD_FACTOR * retainBytes;
 }
 
@@ -55,7 +55,7 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
 
 /**
  * Keeps the log near `retainBytes`. Above that size it cuts the log to half, so that runs are rare. It drops only entries that are durable
- * in the database. Up to `boundOf`, it also keeps the entries that other members still need.
+ * in the database. Up to `logBoundBytes`, it also keeps the entries that other members still need.
  */
 export class LogRetention {
   readonly #options: LogRetentionOptions;
@@ -69,7 +69,7 @@ export class LogRetention {
   constructor(options: LogRetentionOptions) {
     this.#options = options;
     this.#thresholdBytes = options.retainBytes;
-    this.#boundBytes = boundOf(options.retainBytes);
+    this.#boundBytes = logBoundBytes(options.retainBytes);
   }
 
   /** Call this when the log may have grown or more entries were applied. Runs never overlap. */

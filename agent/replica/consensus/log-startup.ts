@@ -91,7 +91,7 @@ export async function alignLog(options: {
   const { log, store, recovered } = options;
   const installed = store.pendingInstall;
   if (installed === null) return recovered;
-  // mark: replica: the log is brought up to a snapshot that was installed before a crash
+  // mark: replica: the log is aligned with a snapshot that was installed before a crash
   const aligned = alignedTo(installed, recovered);
   if (aligned !== recovered) await log.append({ base: installed, hardState: aligned.hardState, entries: [] });
   await store.finishInstall();
@@ -157,7 +157,7 @@ export function assertOneHistory(store: StorePositions, recovered: StartupLog): 
  * The error for corrupt databases after an unclean shutdown of the log. Only the databases could prove that the log is complete
  * (`assertOneHistory`). A power cut on a card that ignores syncs can both truncate the log and corrupt the databases.
  */
-export function endUnproven(damage: TrivetError): TrivetError {
+export function logUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(
     "log-unproven",
     `${damage.message} The Raft log cannot be verified after the unclean shutdown.`,

@@ -109,7 +109,7 @@ export class LogWrites {
       await this.#options.log.compact(base);
     } catch (error) {
       if (!isOutOfSpace(error)) throw error;
-      // mark: replica: a base that found no room is tried again
+      // mark: replica: a compaction that found no space is retried
       if (base.index > (this.#waitingBase?.index ?? 0)) this.#waitingBase = base;
       this.#onOutOfSpace(error.message);
     }
@@ -120,7 +120,7 @@ export class LogWrites {
     const { restored, hardState, entries } = pending;
     const refusal = entries.length === 0 ? null : entryRefusal();
     if (refusal !== null) {
-      // mark: replica: entries wait for room
+      // mark: replica: entries wait for space
       this.#onOutOfSpace(refusal);
       return;
     }
@@ -169,7 +169,7 @@ export class LogWrites {
   #onOutOfSpace(reason: string): void {
     this.#isBlocked = true;
     if (this.#shortage === null) {
-      // mark: replica: the log has no room
+      // mark: replica: the log has no space
       const { clock, logger } = this.#options;
       this.#shortage = { sinceMs: clock.nowMs(), reason };
       logger.log("warn", "Writes are blocked until the Raft log has space.", { reason });
@@ -195,7 +195,7 @@ export class LogWrites {
       this.#wait();
       return;
     }
-    // mark: replica: writes that found no room are tried again
+    // mark: replica: writes that found no space are retried
     this.#isBlocked = false;
     if (this.#queue.length === 0) this.#shortage = null;
     for (const pending of [...this.#queue]) {
@@ -250,7 +250,7 @@ export class LogWrites {
     const hardState = { ...last, commit: Math.max(this.#commit, snapshot?.index ?? 0) };
     return async (log) => {
       await log.append({ base: snapshot, hardState, entries: [] });
-      // mark: replica: a term or a vote goes ahead of entries that wait for room
+      // mark: replica: a term or a vote goes ahead of entries that wait for space
       this.#ahead = hardState;
       if (restoring === undefined || snapshot === null || this.#scope.isClosed) return;
       restoring.restored = null;

@@ -3,7 +3,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
 import { LOAD_PIECE_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
-import { type DiskWatch, describeSpace, diskStateOf, reserveBytes } from "../disk-state.ts";
+import { type DiskWatch, describeSpace, nextDiskState, reserveBytes } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Proposer } from "../member/proposer.ts";
 import type { Replica } from "../member/replica.ts";
@@ -155,7 +155,7 @@ export class DiskPressure {
     const { disk, store } = this.#options;
     if (disk.freeBytes === null || disk.state === "critical") return disk.state !== "ok";
     const { fileBytes, usedBytes } = store.size;
-    return diskStateOf(this.#freeBytes + fileBytes - usedBytes, disk.state, disk.watermarkBytes) !== "ok";
+    return nextDiskState(this.#freeBytes + fileBytes - usedBytes, disk.state, disk.watermarkBytes) !== "ok";
   }
 
   /** Returns the limits for the next write. `isShort` means that this disk, or too many voters' disks, are below the watermark. */

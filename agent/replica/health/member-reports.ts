@@ -49,7 +49,7 @@ export interface MemberReport {
   /** See `isBehind`. */
   readonly isBehind: boolean;
   /** The member trusts its replica and knows of no corruption in it. */
-  readonly isWhole: boolean;
+  readonly isIntact: boolean;
   /** Oldest first. Empty while the member has no trusted replica. */
   readonly digests: readonly Digest[];
 }
@@ -74,13 +74,13 @@ export const MEMBER_REPORT = struct<MemberReport>({
   disk: oneOf(DISK_STATES),
   isStuck: bool,
   isBehind: bool,
-  isWhole: bool,
+  isIntact: bool,
   digests: where(list(digest), `at most ${DIGESTS_MAX} digests`, ({ length }) => length <= DIGESTS_MAX),
 });
 
 interface MemberReportsOptions extends Context {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {
-    readonly leadership: Pick<Leadership, "present" | "isLeader" | "leadsIn" | "yieldTo">;
+    readonly leadership: Pick<Leadership, "current" | "isLeader" | "leadsIn" | "yieldTo">;
     readonly snapshots: Pick<SnapshotManager, "quarantine">;
   };
   readonly digest: () => ResultDigest;
@@ -103,7 +103,7 @@ export class MemberReports {
   /** The reports that this member received as the leader in `#term`. */
   readonly #reports = new Map<MemberId, MemberReport>();
   /** The reports of diverged replicas, by member. A report in transit may still describe such a replica as trusted. */
-  readonly #condemned = new Map<MemberId, MemberReport>();
+  readonly #divergedReports = new Map<MemberId, MemberReport>();
   /** When the current undecided divergence was first seen, or null if there is none. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
@@ -152,12 +152,12 @@ export class MemberReports {
 
   #tick(): void {
     const { replica, logger } = this.#options;
-    const { present } = replica.leadership;
-    if (present === null || replica.leadership.isLeader || this.#isReporting) return;
-    const { member } = present;
-    const report = this.#ownReport(present.term);
-    const { term, replicaSinceMs, disk, isStuck, isBehind, isWhole } = report;
-    const state = [disk, isStuck, isBehind, isWhole, report.digests.at(-1)?.index];
+    const { current } = replica.leadership;
+    if (current === null || replica.leadership.isLeader || this.#isReporting) return;
+    const { member } = current;
+    const report = this.#ownReport(current.term);
+    const { term, replicaSinceMs, disk, isStuck, isBehind, isIntact } = report;
+    const state = [disk, isStuck, isBehind, isIntact, report.digests.at(-1)?.index];
     const key = `${member} ${term} ${replicaSinceMs} ${state}`;
     if (key === this.#settled) return;
     this.#isReporting = true;
@@ -191,8 +191,8 @@ export class MemberReports {
     const digests = this.#isTrusted ? this.#ring.reported : [];
     const at = { session, sentMs: this.#nowMs, replicaSinceMs: this.#replicaSinceMs };
     const store = { disk: disk(), isStuck: isStuck(status), isBehind: isBehind(status) };
-    const isWhole = this.#isTrusted && status.replicaDamage === null;
-    return { member: status.memberId, term, ...at, ...store, isWhole, digests };
+    const isIntact = this.#isTrusted && status.replicaDamage === null;
+    return { member: status.memberId, term, ...at, ...store, isIntact, digests };
   }
 
   get #isTrusted(): boolean {
@@ -215,10 +215,10 @@ export class MemberReports {
       return "unknown";
     }
     // Verdicts that relied on the leader's corrupt replica must be made again.
-    if (replica.status().replicaDamage !== null) this.#condemned.clear();
-    const condemned = this.#condemned.get(member);
+    if (replica.status().replicaDamage !== null) this.#divergedReports.clear();
+    const condemned = this.#divergedReports.get(member);
     if (condemned !== undefined && isSameReplica(condemned, report)) {
-      // mark: divergence: a report speaks for a copy that is to be put out of use
+      // mark: divergence: a report describes a replica that will be quarantined
       this.#reports.set(member, { ...report, digests: [] });
       return "differs";
     }
@@ -233,19 +233,19 @@ export class MemberReports {
     switch (judgement.kind) {
       case "undecided":
         return "unknown";
-      case "odd-leader":
-        // mark: divergence: the leader is the odd one
+      case "leader-diverged":
+        // mark: divergence: the leader has diverged
         logger.log("error", "Replica diverged: this leader's results differ from the majority's.", {
           member: replica.status().memberId,
         });
         replica.snapshots.quarantine("diverged", judgement.successor);
         replica.leadership.yieldTo(judgement.successor);
         return "unknown";
-      case "odd-members":
+      case "members-diverged":
         if (!judgement.members.includes(member))
           return digestsAgree(digests, this.#ring.digests) ? "same" : "unknown";
         // The member will quarantine this replica. Drop its digests, so that they cannot influence decisions about later entries.
-        this.#condemned.set(member, report);
+        this.#divergedReports.set(member, report);
         this.#reports.set(member, { ...report, digests: [] });
         return "differs";
     }
@@ -255,14 +255,14 @@ export class MemberReports {
   #decide(): Judgement {
     const { clock, logger, replica } = this.#options;
     const { peers } = replica.status();
-    const answering = (peers ?? []).filter(({ isActive }) => isActive).map(({ member }) => member);
-    const judgement = this.#judge(new Set(answering));
+    const responsive = (peers ?? []).filter(({ isActive }) => isActive).map(({ member }) => member);
+    const judgement = this.#judge(new Set(responsive));
     if (judgement.kind !== "undecided") {
       this.#undecidedSinceMs = null;
       return judgement;
     }
     if (this.#undecidedSinceMs === null) {
-      // mark: divergence: results differ, and others have yet to tell who is right
+      // mark: divergence: results differ, and more reports are needed
       const message =
         "Replicas diverged: some members' results differ from this leader's. Waiting for a majority to decide which are correct.";
       logger.log("error", message, { members: judgement.members });
@@ -275,7 +275,7 @@ export class MemberReports {
     return final;
   }
 
-  #judge(answering: ReadonlySet<MemberId>): Judgement {
+  #judge(responsive: ReadonlySet<MemberId>): Judgement {
     const { memberId, voters, outgoing, learners, replicaDamage } = this.#options.replica.status();
     const configuration = { voters, outgoing, learners };
     const members = membersOf(configuration);
@@ -287,13 +287,13 @@ export class MemberReports {
         ...received.map(({ member, digests }) => [member, digests] as const),
         [memberId, this.#ring.digests],
       ]),
-      answering,
+      responsive,
       isLeaderDamaged: replicaDamage !== null,
     });
   }
 
   #diverged(leader: MemberId): void {
-    // mark: divergence: a follower is the odd one
+    // mark: divergence: a follower has diverged
     const { logger, replica } = this.#options;
     const message = "Replica diverged: this node's results differ from the leader's for the same log entry.";
     logger.log("error", message, { leader });
@@ -309,7 +309,7 @@ export class MemberReports {
     if (term === this.#term && role === "leader") return;
     this.#term = term;
     this.#reports.clear();
-    this.#condemned.clear();
+    this.#divergedReports.clear();
     this.#undecidedSinceMs = null;
   }
 }

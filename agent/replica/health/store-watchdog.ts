@@ -132,7 +132,7 @@ function noOtherIsIntact(status: ReplicaStatus, reports: ReadonlyMap<MemberId, M
     const report = reports.get(member);
     if (peer === undefined || !peer.isActive || report === undefined) return false;
     // A replica that the log can no longer bring up to date is useless too.
-    return !report.isWhole || peer.state === "snapshot";
+    return !report.isIntact || peer.state === "snapshot";
   };
   // If a node rejoined as a new member, its report also covers its former member, which stays until the new member has a replica.
   const lacking = others.filter(lacksReplica).map(nodeIdOf);

@@ -38,7 +38,7 @@ export class ClientWrites {
   }
 
   /** True if there is a client write at or before `index`, or if the log was compacted and such a write cannot be ruled out. */
-  areThere(index: number): boolean {
+  existUpTo(index: number): boolean {
     const log = this.#log();
     if (this.#hasFound || log.firstIndex !== 1) return true;
     const committed = Math.min(index, log.commitIndex);

@@ -133,7 +133,7 @@ export class IndexReads {
   }
 
   /** Delivers the read index from consensus. `index` is null if this member is no longer the leader. */
-  answered(id: number, index: number | null): void {
+  onRead(id: number, index: number | null): void {
     const read = this.#waiting.get(id);
     this.#waiting.delete(id);
     if (index === null) read?.reject(notLeader());

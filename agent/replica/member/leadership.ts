@@ -25,7 +25,7 @@ interface LeadershipOptions extends Context {
   readonly consensus: Pick<Consensus, "raft" | "transferLeadership" | "leaderLost" | "wake">;
   readonly state: Pick<ReplicaState, "fault">;
   /** Returns true while local proposals are waiting for their results. */
-  readonly isAnswering: () => boolean;
+  readonly hasPendingProposals: () => boolean;
   readonly waiters: Waiters;
 }
 
@@ -53,7 +53,7 @@ export class Leadership {
   }
 
   /** The current leader and its term. */
-  get present(): Leader | null {
+  get current(): Leader | null {
     const { leader: member } = this;
     return member === null ? null : { member, term: this.#options.consensus.raft.term };
   }
@@ -124,14 +124,14 @@ export class Leadership {
    * transit. If the transfer times out, the other members must detect the leader's absence themselves.
    */
   async handOver(timeoutMs: number, to: MemberId | null = null): Promise<void> {
-    const { consensus, waiters, isAnswering, scope, clock, logger } = this.#options;
+    const { consensus, waiters, hasPendingProposals, scope, clock, logger } = this.#options;
     const [best] = this.#successors().toSorted((a, b) => b.match - a.match);
     if (!consensus.transferLeadership(to ?? best?.member ?? null)) return;
     const deadline = new Deadline(clock, timeoutMs);
     try {
       await this.wait((leader) => leader !== null && !this.isLeader, deadline.remainingMs);
       // Local proposals get their results when the new leader commits or replaces them.
-      await waiters.until(() => !isAnswering(), deadline.remainingMs, writeTimeout);
+      await waiters.until(() => !hasPendingProposals(), deadline.remainingMs, writeTimeout);
       logger.log("info", "Leadership transferred.");
     } catch (error) {
       // No node took over, the proposals were not answered in time, or this member is stopping.
@@ -166,7 +166,7 @@ export class Leadership {
     const successor = this.#drawSuccessor();
     // Do not request a transfer without a successor. Every request causes another step, which would call this method in a loop.
     if (successor === null) return;
-    // mark: replica: a leader without a copy of the data hands over
+    // mark: replica: a leader without a usable replica hands over
     consensus.transferLeadership(successor);
   }
 
@@ -182,10 +182,10 @@ export class Leadership {
   /** Returns the responsive voters that are not known to be unfit. If all are unfit, returns them all, because reports can be stale. */
   #successors(): readonly PeerStatus[] {
     const { peers, configuration } = this.#options.consensus.raft;
-    const answering = (peers ?? []).filter(
+    const responsive = (peers ?? []).filter(
       ({ member, isActive }) => isActive && configuration.voters.includes(member),
     );
-    const fit = answering.filter(({ member }) => !this.#isUnfit(member));
-    return fit.length > 0 ? fit : answering;
+    const fit = responsive.filter(({ member }) => !this.#isUnfit(member));
+    return fit.length > 0 ? fit : responsive;
   }
 }

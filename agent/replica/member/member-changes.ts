@@ -106,7 +106,7 @@ export class MemberChanges {
     const movesVotes = applied === null || !isSameSet(applied.configuration.voters, voters);
     if (!movesVotes || voters.length === 0) return;
     if (await this.#haveReplicas(voters, deadline.remainingMs)) return;
-    // mark: replica: voters without a copy were refused
+    // mark: replica: voters without a replica were refused
     throw noReplica();
   }
 

@@ -64,7 +64,7 @@ export class Proposals {
     for (const [key, { index, term, reject }] of this.#waiting) {
       if (index > position.index && term >= position.term) continue;
       this.#waiting.delete(key);
-      // mark: replica: the answer to a proposal was skipped by a snapshot
+      // mark: replica: a snapshot skipped the result of a proposal
       reject(index > position.index ? replaced(index) : outcomeUnknown());
     }
   }

@@ -9,7 +9,7 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { Store } from "../../store/store.ts";
 import { Applier, ApplyLag } from "../consensus/applier.ts";
 import { Consensus, type ConsensusOptions, type StepChanges } from "../consensus/consensus.ts";
-import { boundOf, LogRetention } from "../consensus/log-retention.ts";
+import { LogRetention, logBoundBytes } from "../consensus/log-retention.ts";
 import { isOneHistory, type StartupLog } from "../consensus/log-startup.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
@@ -76,7 +76,7 @@ export class Replica {
   constructor(options: ReplicaOptions) {
     const { store, recovered, clock } = options;
     // The code that opened the storage has already run `assertOneHistory` and `alignLog`.
-    invariant(isOneHistory(store, recovered), "the databases do not stand on the log");
+    invariant(isOneHistory(store, recovered), "the databases are inconsistent with the log");
     this.#options = options;
     this.#lag = new ApplyLag(clock);
     const waiters = new Waiters(clock);
@@ -98,7 +98,7 @@ export class Replica {
       onProgress: (changes) => this.#onProgress(changes),
       onSnapshotNeeded: (leader) => this.snapshots.needed(leader),
       onRestored: (position) => this.state.logRestored(position),
-      onRead: (id, index) => this.reads.answered(id, index),
+      onRead: (id, index) => this.reads.onRead(id, index),
       onFailed,
     });
     this.#consensus = consensus;
@@ -115,7 +115,7 @@ export class Replica {
       ...storeContext,
       raft,
       applier,
-      logBytesMax: boundOf(options.logRetainBytes),
+      logBytesMax: logBoundBytes(options.logRetainBytes),
       restore: (snapshot) => this.#restore(snapshot),
       onForked: () => consensus.foundForked(),
       onInstalled: () => {
@@ -150,7 +150,10 @@ export class Replica {
       hurry: (index) => applier.hurry(index),
       replay: { committed: commit, last: recovered.entries.at(-1) ?? recovered.base },
     });
-    this.leadership = new Leadership({ ...parts, isAnswering: () => this.proposer.isAnswering });
+    this.leadership = new Leadership({
+      ...parts,
+      hasPendingProposals: () => this.proposer.hasPendingProposals,
+    });
     this.members = new MemberChanges({ ...parts, applier, leadership: this.leadership, reads: this.reads });
     // The database was wiped or is very old. There is a gap between its last entry and the start of the log.
     if (store.applied.index < recovered.base.index) snapshots.quarantine("empty");
@@ -200,7 +203,7 @@ export class Replica {
   get hasIntactReplica(): boolean {
     const { leader, term } = this.#consensus.raft;
     const appliedTerm = this.#consensus.raft.termAt(this.#applier.appliedIndex);
-    return this.state.isWhole && leader !== null && appliedTerm === term;
+    return this.state.isIntact && leader !== null && appliedTerm === term;
   }
 
   /**
@@ -211,7 +214,7 @@ export class Replica {
     const { applied, terms } = this.#options.store;
     // The store may still know the terms of entries that the log has dropped.
     if (contradicts({ position: applied, terms }, position)) return false;
-    return this.state.isWhole && this.#consensus.raft.holds(position);
+    return this.state.isIntact && this.#consensus.raft.holds(position);
   }
 
   /** Calls `listener` after each applied batch. Returns a function that unsubscribes. */
@@ -274,13 +277,13 @@ export class Replica {
   #entryRefusal(): string | null {
     if (!this.#retention.isFull) return null;
     if (this.state.fault === null) return this.#lagRefusal();
-    // mark: replica: entries wait for a fresh copy
+    // mark: replica: entries wait for a snapshot
     return "The replica is out of service and the Raft log is full. New entries are blocked until a snapshot arrives.";
   }
 
   #backpressure(): Brake | null {
     // Leave log space for the entries after a snapshot. A quorum may depend on a member that can only catch up from a snapshot.
-    if (this.#consensus.raft.uncommittedBytes > boundOf(this.#options.logRetainBytes) / 2) {
+    if (this.#consensus.raft.uncommittedBytes > logBoundBytes(this.#options.logRetainBytes) / 2) {
       // mark: replica: writes wait for a majority
       return "majority";
     }
@@ -290,7 +293,8 @@ export class Replica {
     }
     if (!this.#waitsForReceiver) return null;
     // The second half of the log is released as the transfer advances. Otherwise a full log would stop all writes until the transfer ends.
-    const allowedBytes = (boundOf(this.#options.logRetainBytes) * (1 + this.snapshots.server.sentShare)) / 2;
+    const allowedBytes =
+      (logBoundBytes(this.#options.logRetainBytes) * (1 + this.snapshots.server.sentShare)) / 2;
     if (this.#consensus.raft.logBytes <= allowedBytes) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
@@ -312,7 +316,7 @@ export class Replica {
   #noteLag(): void {
     const { knownCommitIndex, leader } = this.#consensus.raft;
     const { appliedIndex } = this.#applier;
-    this.#lag.note({ appliedIndex, knownCommitIndex, isLed: leader !== null });
+    this.#lag.note({ appliedIndex, knownCommitIndex, hasLeader: leader !== null });
   }
 
   #onBatch(): void {

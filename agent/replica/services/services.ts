@@ -21,7 +21,7 @@ export interface Services {
 }
 
 /** Creates the adapters that translate client requests into `write`, `read` and `watch` calls on a `Datastore`. */
-export function servicesOf(datastore: Datastore, clock: Clock): Services {
+export function createServices(datastore: Datastore, clock: Clock): Services {
   return {
     sql: clusterSql(datastore, clock),
     objects: clusterObjects(datastore, clock),
@@ -39,13 +39,13 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
   const parseQueue = new ParseQueue(clock);
   return {
     openSession: ({ timeoutMs }) => openSession(datastore, new Deadline(clock, timeoutMs)),
-    async execute(statements, { transaction: isAsked, session = null, timeoutMs }) {
+    async execute(statements, { transaction: wantsTransaction, session = null, timeoutMs }) {
       const deadline = new Deadline(clock, timeoutMs);
       const needsTables = statements.some(({ sql }) => NEEDS_TABLES.test(sql));
       const known = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
       await parseQueue.wait(statements);
       const checks = checkRequest(statements);
-      const plan = planWrite(statements, checks, { isAsked, ...known });
+      const plan = planWrite(statements, checks, { wantsTransaction, ...known });
       const { accepted, transaction } = plan;
       if (accepted.length === 0) return plan.complete([]);
       const traits = traitsOf(plan.checks);
@@ -57,9 +57,11 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
         return plan.complete(result);
       // A retry gets the first attempt's results. That attempt may have dropped tables, so rebuild the plan for the earlier schema.
       const hadMore = result.length > accepted.length;
-      return planWrite(statements, checks, { isAsked, ...known, actsOnDelete: () => hadMore }).complete(
-        result,
-      );
+      return planWrite(statements, checks, {
+        wantsTransaction,
+        ...known,
+        actsOnDelete: () => hadMore,
+      }).complete(result);
     },
     async query(statements, { level, timeoutMs, unwanted }) {
       const deadline = new Deadline(clock, timeoutMs);
@@ -71,7 +73,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
 /** See `SqlService.openSession`. Idle sessions expire. */
 export async function openSession(writer: Pick<Datastore, "write">, deadline: Deadline): Promise<number> {
   const [opened] = await writer.write({ kind: "open-session" }, deadline);
-  invariant(opened?.kind === "session", "open-session was not answered with a session");
+  invariant(opened?.kind === "session", "open-session has a result of another kind");
   return opened.id;
 }
 
@@ -100,7 +102,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
         checkProposal({ kind: "objects", session, writes }),
         within(timeoutMs),
       );
-      invariant(written?.kind === "objects", "a write of objects was answered as something else");
+      invariant(written?.kind === "objects", "an object write has a result of another kind");
       return { revision: written.revision, uids: written.uids };
     },
     async watchFrom({ from, timeoutMs }) {
@@ -116,13 +118,16 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
       const watched = { space: "objects", range: rangeOfObjects(filter) } as const;
       const page = await datastore.watch(watched, after + 1, { deadline: within(waitMs), signal });
       if (page.compactedRevision !== null) throw revisionCompacted(after, page.compactedRevision - 1);
-      return { changes: objectChangesOf(page.changes, filter), revision: page.revision };
+      return { changes: groupObjectChanges(page.changes, filter), revision: page.revision };
     },
   };
 }
 
 /** Groups the events that match the filter by log entry. */
-export function objectChangesOf(changes: readonly KvChange[], filter: ObjectFilter): readonly ObjectChange[] {
+export function groupObjectChanges(
+  changes: readonly KvChange[],
+  filter: ObjectFilter,
+): readonly ObjectChange[] {
   const entries: { readonly revision: number; readonly events: ObjectEvent[] }[] = [];
   const range = rangeOfObjects(filter);
   for (const event of changes.filter(({ key }) => isWithin(key, range)).map(decodeObjectEvent)) {
@@ -161,11 +166,11 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
       const proposal = checkProposal({ kind: "kv", session: null, method, request });
       const [written] = await datastore.write(proposal, within(timeoutMs));
       if (written?.kind === "error") throw new TrivetError(parseErrorCode(written.code), written.message);
-      invariant(written?.kind === "kv", "a request to the key space was answered as something else");
+      invariant(written?.kind === "kv", "a key-space write has a result of another kind");
       return written;
     },
     read: (request, { level, timeoutMs }) => datastore.read(request, { level, deadline: within(timeoutMs) }),
-    async present({ level, timeoutMs }) {
+    async revision({ level, timeoutMs }) {
       const options = { level, deadline: within(timeoutMs) };
       return (await datastore.read({ kind: "revision", space: "kv" }, options)).revision;
     },

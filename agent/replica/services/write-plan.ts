@@ -11,7 +11,7 @@ import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
 import { readSqlShape, restoresStatistics } from "../../store/sql/sql-shape.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
-import { refusalOf } from "../proposal.ts";
+import { statementRefusal } from "../proposal.ts";
 
 /** The plan for a write request: the statements that go into the log, and the results that are known in advance. */
 interface WritePlan {
@@ -21,14 +21,14 @@ interface WritePlan {
   /** The check result for each statement in `accepted`. */
   readonly checks: readonly SqlCheck[];
   /** Builds the results for all of the client's statements from the results for `accepted`. */
-  complete(answers: CommandResult): CommandResult;
+  complete(results: CommandResult): CommandResult;
 }
 
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
 /** True if one statement may affect the whole request, which then must not be merged with other requests. May give false positives. */
-export function standsAlone(statements: readonly SqlStatement[]): boolean {
+export function mustRunAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
 
@@ -39,7 +39,7 @@ const UNUSED_PRAGMA = errorResult(
 
 export interface WriteContext {
   /** The client asked for a transaction. */
-  readonly isAsked: boolean;
+  readonly wantsTransaction: boolean;
   /** Returns true if deleting from `table` (in lower case) may delete or change rows in other tables. */
   readonly actsOnDelete: (table: string) => boolean;
   /** False if there has never been a table with AUTOINCREMENT. */
@@ -49,40 +49,44 @@ export interface WriteContext {
 export function planWrite(
   given: readonly SqlStatement[],
   givenChecks: readonly SqlCheck[],
-  { isAsked, actsOnDelete, hasSequences }: WriteContext,
+  { wantsTransaction, actsOnDelete, hasSequences }: WriteContext,
 ): WritePlan {
-  if (!isAsked && !standsAlone(given) && givenChecks.every((check, nth) => needsNoRewrite(check, given[nth])))
+  if (
+    !wantsTransaction &&
+    !mustRunAlone(given) &&
+    givenChecks.every((check, nth) => needsNoRewrite(check, given[nth]))
+  )
     return {
       transaction: false,
       accepted: given,
       checks: givenChecks,
       complete: (results) => results.slice(0, given.length),
     };
-  const isWhole = isAsked || hasWholeFrames(givenChecks);
-  const { statements, checks, added, hint } = relaxKeys(given, givenChecks, isWhole, actsOnDelete);
+  const isAtomic = wantsTransaction || hasWholeFrames(givenChecks);
+  const { statements, checks, added, hint } = relaxForeignKeys(given, givenChecks, isAtomic, actsOnDelete);
   const isFramed = hasWholeFrames(checks);
   const setsScopedPragma = checks.some((check) => check.ok && check.isScopedPragma);
   const transaction =
-    isAsked || isFramed || setsScopedPragma || given.some(({ expect }) => expect !== undefined);
+    wantsTransaction || isFramed || setsScopedPragma || given.some(({ expect }) => expect !== undefined);
   const lastWrite = checks.findLastIndex((check) => check.ok && !check.isReadOnly && !check.isScopedPragma);
   const late = isFramed && setsScopedPragma ? findIgnoredPragmas(statements, checks) : [];
-  const isPassedOver = (check: SqlCheck, nth: number): boolean =>
+  const isSkipped = (check: SqlCheck, nth: number): boolean =>
     (isFramed && frameOf(check) !== undefined) ||
     late.includes(nth) ||
     (transaction && restoresStatistics(statements[nth]?.sql ?? "")) ||
-    (transaction && !hasSequences && clearsSequences(check) && !makesSequences(statements));
+    (transaction && !hasSequences && clearsSequences(check) && !createsSequences(statements));
   /** The result that is known in advance for each statement, or null if the statement must run. */
-  const answers = checks.map((check, nth) => {
-    if (isPassedOver(check, nth)) return NOTHING_CHANGED;
+  const presets = checks.map((check, nth) => {
+    if (isSkipped(check, nth)) return NOTHING_CHANGED;
     // A trailing PRAGMA is allowed in a script with BEGIN and COMMIT, such as the dump of an empty database.
     if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
-    return refusalOf(check) ?? (check.ok ? check.answer : null);
+    return statementRefusal(check) ?? (check.ok ? check.answer : null);
   });
-  const mayEnd = (answer: StatementResult | null): boolean =>
-    answer?.kind === "error" &&
-    (transaction || errorTraits(parseErrorCode(answer.code)).failsRequest === true);
-  const end = answers.findIndex(mayEnd);
-  const isAccepted = (_: unknown, nth: number): boolean => end < 0 && answers[nth] === null;
+  const mayEnd = (preset: StatementResult | null): boolean =>
+    preset?.kind === "error" &&
+    (transaction || errorTraits(parseErrorCode(preset.code)).failsRequest === true);
+  const end = presets.findIndex(mayEnd);
+  const isAccepted = (_: unknown, nth: number): boolean => end < 0 && presets[nth] === null;
   return {
     transaction,
     accepted: statements.flatMap((statement, nth) => {
@@ -93,16 +97,16 @@ export function planWrite(
     complete(results) {
       const next = results[Symbol.iterator]();
       const all: StatementResult[] = [];
-      for (const [nth, answer] of answers.entries()) {
-        const answered = answer ?? (end < 0 ? next.next().value : NOTHING_CHANGED);
-        const isHelped = added.includes(nth) && answered?.kind === "error";
-        const result = isHelped ? { ...answered, message: `${answered.message}${hint}` } : answered;
+      for (const [nth, preset] of presets.entries()) {
+        const found = preset ?? (end < 0 ? next.next().value : NOTHING_CHANGED);
+        const needsHint = added.includes(nth) && found?.kind === "error";
+        const result = needsHint ? { ...found, message: `${found.message}${hint}` } : found;
         // The client expects no result for an added statement. Its error replaces the result of the previous statement, which caused it.
         if (added.includes(nth) && result?.kind === "error") all.pop();
         if (result !== undefined && (!added.includes(nth) || result.kind === "error")) all.push(result);
-        if (result === undefined || (transaction && result.kind === "error") || mayEnd(answer)) break;
+        if (result === undefined || (transaction && result.kind === "error") || mayEnd(preset)) break;
       }
-      return isAsked || !(transaction || end >= 0) ? all : markUndone(all, given.length);
+      return wantsTransaction || !(transaction || end >= 0) ? all : markUndone(all, given.length);
     },
   };
 }
@@ -117,7 +121,7 @@ function clearsSequences(check: SqlCheck): boolean {
   return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
 
-function makesSequences(statements: readonly SqlStatement[]): boolean {
+function createsSequences(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql }) => /\bautoincrement\b/i.test(sql));
 }
 
@@ -143,28 +147,28 @@ const HINT_AT_DROP =
  * After the client's own PRAGMA foreign_keys=ON, only the replacement of a dropped table is wrapped. drizzle-kit needs that, because it
  * turns foreign keys back on after the first of several table rebuilds.
  */
-function relaxKeys(
+function relaxForeignKeys(
   given: readonly SqlStatement[],
   givenChecks: readonly SqlCheck[],
-  isWhole: boolean,
+  isAtomic: boolean,
   actsOnDelete: WriteContext["actsOnDelete"],
 ): Checked {
   /** The PRAGMAs to add, by the index of the statement that they precede. */
   const additions = new Map<number, string>();
-  let [hint, start, areOn, isSaid] = ["", 0, true, false];
+  let [hint, start, areOn, isExplicit] = ["", 0, true, false];
   for (let end = 0; end <= given.length; end++) {
     const found = scopedPragmaOf(given[end]?.sql ?? "");
     if (end < given.length && found?.name !== "foreign_keys") continue;
     const part = [given.slice(start, end), givenChecks.slice(start, end)] as const;
     const region = areOn
-      ? findRelaxed(...part, isWhole && !isSaid, isSaid ? () => false : actsOnDelete)
+      ? findRelaxed(...part, isAtomic && !isExplicit, isExplicit ? () => false : actsOnDelete)
       : null;
     if (region !== null) {
       additions.set(start + region.from, "PRAGMA foreign_keys=OFF");
       additions.set(start + region.to, "PRAGMA foreign_keys=ON");
       if (region.hasDrop) hint = HINT_AT_DROP;
     }
-    [start, areOn, isSaid] = [end + 1, found?.isOn === true, true];
+    [start, areOn, isExplicit] = [end + 1, found?.isOn === true, true];
   }
   if (additions.size === 0) return { statements: given, checks: givenChecks, added: [], hint };
   const statements: SqlStatement[] = [];
@@ -187,39 +191,39 @@ function relaxKeys(
 function findRelaxed(
   statements: readonly SqlStatement[],
   checks: readonly SqlCheck[],
-  isWhole: boolean,
+  isAtomic: boolean,
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
   /** New names that this request gave to referenced tables. Foreign keys follow a renamed table. */
   const renamed = new Set<string>();
-  const takesAlong = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
+  const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
   for (const [nth, { sql }] of statements.entries()) {
     const check = checks[nth];
     if (!check?.ok || !check.traits.mayChangeSchema) continue;
-    const { verb, tokens, isExplain } = readSqlShape(sql, TOKENS_OF_NAMING);
+    const { verb, tokens, isExplain } = readSqlShape(sql, DROP_OR_RENAME_TOKENS);
     if (isExplain) continue;
     const name = tokens.text(tokens.length - 1).toLowerCase();
     // The table is being recreated, and the remaining statements refill it.
-    if (verb === "CREATE" && dropped.has(madeTable(tokens)) && takesAlong(madeTable(tokens)))
+    if (verb === "CREATE" && dropped.has(createdTable(tokens)) && cascades(createdTable(tokens)))
       to = statements.length;
     if (verb === "DROP" && tokens.keyword(1) === "TABLE") {
       if (!dropped.has(name)) dropped.set(name, nth);
       lastDrop = nth;
-      if (takesAlong(name)) from = Math.min(from, nth);
+      if (cascades(name)) from = Math.min(from, nth);
     }
     if (verb !== "ALTER" || tokens.text(tokens.length - 3).toUpperCase() !== "RENAME") continue;
-    if (takesAlong(tokens.text(tokens.length - 4).toLowerCase())) renamed.add(name);
+    if (cascades(tokens.text(tokens.length - 4).toLowerCase())) renamed.add(name);
     if (dropped.has(name)) [from, to] = [Math.min(from, dropped.get(name) ?? nth), nth + 1];
   }
-  if (to < 0 && isWhole && isDump(statements, checks)) [from, to] = [0, statements.length];
+  if (to < 0 && isAtomic && isDump(statements, checks)) [from, to] = [0, statements.length];
   if (from <= lastDrop) to = Math.max(to, lastDrop + 1);
   return to < 0 ? null : { from, to, hasDrop: lastDrop >= 0 };
 }
 
 /** Returns the lower-case name in a CREATE TABLE statement, or "" for any other CREATE. */
-function madeTable(tokens: SqlTokens): string {
+function createdTable(tokens: SqlTokens): string {
   if (tokens.keyword(1) !== "TABLE") return "";
   const at = tokens.keyword(2) === "IF" ? 5 : 2;
   return tokens.text(tokens.isOperator(at + 1, ".") ? at + 2 : at).toLowerCase();
@@ -242,7 +246,7 @@ export function isDumpStatement(check: SqlCheck): boolean {
 }
 
 /** Enough tokens for a whole DROP TABLE or ALTER TABLE ... RENAME TO statement. */
-const TOKENS_OF_NAMING = 16;
+const DROP_OR_RENAME_TOKENS = 16;
 
 /** Marks all other statements as `undone` after a failure. A client that did not ask for a transaction checks each result separately. */
 function markUndone(results: CommandResult, count: number): CommandResult {
@@ -259,10 +263,10 @@ function markUndone(results: CommandResult, count: number): CommandResult {
 /** True if the request contains BEGIN and COMMIT, in matching pairs. */
 function hasWholeFrames(checks: readonly SqlCheck[]): boolean {
   const frames = checks.map(frameOf).filter((frame) => frame !== undefined);
-  return frames.length > 0 && frames.length % 2 === 0 && frames.every(isInTurn);
+  return frames.length > 0 && frames.length % 2 === 0 && frames.every(alternates);
 }
 
-function isInTurn(frame: "begin" | "end", nth: number): boolean {
+function alternates(frame: "begin" | "end", nth: number): boolean {
   return frame === (nth % 2 === 0 ? "begin" : "end");
 }
 

@@ -7,7 +7,7 @@ import type { Store } from "../../store/store.ts";
 import type { Applier } from "../consensus/applier.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
-import { minIndexOf, type ReplicaFault, type SnapshotRequest } from "../snapshot-request.ts";
+import { minSnapshotIndex, type ReplicaFault, type SnapshotRequest } from "../snapshot-request.ts";
 
 const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
   empty: "is incomplete and is waiting for a snapshot",
@@ -57,7 +57,7 @@ export class ReplicaState {
   }
 
   /** True if the replica is in service and has no known corrupt page. */
-  get isWhole(): boolean {
+  get isIntact(): boolean {
     return this.fault === null && this.#options.store.toleratedDamage === null;
   }
 
@@ -79,7 +79,7 @@ export class ReplicaState {
   /** Throws if the replica must not be sent to another member. */
   assertIntact(): void {
     this.assertServing();
-    if (this.isWhole) return;
+    if (this.isIntact) return;
     // mark: replica: a replica with a corrupt page is not sent
     throw new TrivetError(
       "replica-damaged",
@@ -120,7 +120,7 @@ export class ReplicaState {
         );
       // The applier's last batch may have passed the snapshot. Later changes, such as a growing log, do not harm the installation.
       const member = { baseIndex: raft().base.index, appliedIndex: applier.appliedIndex };
-      if (position.index < minIndexOf(request, member))
+      if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(
           "snapshot-too-old",
           `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,

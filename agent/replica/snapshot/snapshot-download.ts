@@ -15,12 +15,12 @@ import { isStoreEnded } from "../../store/store.ts";
 import type { RequestOptions, Transport } from "../ports.ts";
 import { isOverloaded, isResponseLost } from "../sql-errors.ts";
 import {
-  decodePiece,
+  CHUNK_BYTES_MAX,
+  CHUNK_REQUEST,
+  decodeChunk,
   OPEN_REQUEST,
   OPEN_RESPONSE,
   type OpenedSnapshot,
-  PIECE_BYTES_MAX,
-  PIECE_REQUEST,
   requestTimeoutMs,
   SNAPSHOT_CLOSE,
   SNAPSHOT_INSTALLING,
@@ -29,7 +29,7 @@ import {
 } from "./snapshot-server.ts";
 
 /** The number of chunks in flight: enough to saturate a link, but few enough not to delay heartbeats. */
-const WINDOW_PIECES = 4;
+const WINDOW_CHUNKS = 4;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
 
@@ -56,7 +56,7 @@ interface SnapshotDownloadOptions extends Context {
   readonly raft: () => Pick<Raft, "timing">;
 }
 
-interface Piece {
+interface Chunk {
   readonly name: SnapshotFileName;
   readonly offset: number;
   readonly length: number;
@@ -116,17 +116,17 @@ export class SnapshotDownload {
     let receivedBytes = 0;
     this.#progress = { source, position, receivedBytes, totalBytes };
     // The workers share one iterator, so each chunk is taken once.
-    const pieces = piecesOf(manifest);
+    const chunks = splitIntoChunks(manifest);
     const work = async (): Promise<void> => {
-      for (const piece of pieces) {
-        await receiver.write(piece.name, piece.offset, await this.#read(id, piece, retryMs));
-        receivedBytes += piece.length;
+      for (const chunk of chunks) {
+        await receiver.write(chunk.name, chunk.offset, await this.#read(id, chunk, retryMs));
+        receivedBytes += chunk.length;
         this.#progress = { source, position, receivedBytes, totalBytes };
       }
     };
     // The first failure stops all workers. They must have ended before the caller discards `receiver`.
     await Promise.all(
-      Array.from({ length: WINDOW_PIECES }, () => work().catch((error) => this.abort(error))),
+      Array.from({ length: WINDOW_CHUNKS }, () => work().catch((error) => this.abort(error))),
     );
     this.#progress = null;
     this.#aborted.signal.throwIfAborted();
@@ -150,15 +150,15 @@ export class SnapshotDownload {
     return closed;
   }
 
-  async #read(id: string, piece: Piece, retryMs: number): Promise<Uint8Array> {
+  async #read(id: string, chunk: Chunk, retryMs: number): Promise<Uint8Array> {
     const { clock, random, raft } = this.#options;
-    const body = PIECE_REQUEST.encode({ id, ...piece });
+    const body = CHUNK_REQUEST.encode({ id, ...chunk });
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
     const giveUpMs = clock.nowMs() + retryMs;
     return retry({ clock, signal: this.#aborted.signal }, backoff, async () => {
       try {
         const timeoutMs = requestTimeoutMs(raft().timing);
-        return decodePiece(await this.#request(SNAPSHOT_READ, body, { timeoutMs }), piece.length);
+        return decodeChunk(await this.#request(SNAPSHOT_READ, body, { timeoutMs }), chunk.length);
       } catch (error) {
         if (!isTransient(error) || clock.nowMs() >= giveUpMs) throw error;
         // mark: replica: a chunk of a snapshot is requested again
@@ -210,14 +210,14 @@ function isTransient(error: unknown): boolean {
   return (
     isResponseLost(error) ||
     isOverloaded(error) ||
-    isTrivetError(error, "no-route", "piece-damaged", "malformed-message")
+    isTrivetError(error, "no-route", "chunk-damaged", "malformed-message")
   );
 }
 
-function* piecesOf({ files }: SnapshotManifest): Generator<Piece, undefined> {
+function* splitIntoChunks({ files }: SnapshotManifest): Generator<Chunk, undefined> {
   for (const { name, bytes } of files) {
-    for (let offset = 0; offset < bytes; offset += PIECE_BYTES_MAX) {
-      yield { name, offset, length: Math.min(PIECE_BYTES_MAX, bytes - offset) };
+    for (let offset = 0; offset < bytes; offset += CHUNK_BYTES_MAX) {
+      yield { name, offset, length: Math.min(CHUNK_BYTES_MAX, bytes - offset) };
     }
   }
 }

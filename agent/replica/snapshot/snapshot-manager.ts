@@ -10,11 +10,11 @@ import { nodeIdOf } from "../member-id.ts";
 import {
   chooseSource,
   isNeeded,
-  minIndexOf,
+  minSnapshotIndex,
   type ReplicaFault,
   type RequestingMember,
   type SnapshotRequest,
-  sourcesOf,
+  snapshotSources,
 } from "../snapshot-request.ts";
 import { ReplicaState, type ReplicaStateOptions } from "./replica-state.ts";
 import { SnapshotDownload, type SnapshotProgress } from "./snapshot-download.ts";
@@ -48,7 +48,7 @@ export interface SnapshotManagerOptions
 interface Attempt {
   readonly request: SnapshotRequest;
   readonly download: SnapshotDownload;
-  /** The first of `sourcesOf` when the attempt began. */
+  /** The first of `snapshotSources` when the attempt began. */
   readonly preferred: string | undefined;
 }
 
@@ -97,16 +97,16 @@ export class SnapshotManager {
 
   /** Call this after each step of consensus. */
   progressed(): void {
-    const hasCorruptPage = this.state.isSettled && !this.state.isWhole;
+    const hasCorruptPage = this.state.isSettled && !this.state.isIntact;
     if (hasCorruptPage && this.#request === null) this.#setRequest({ reason: "doubtful" });
     else this.#maybeAbortAttempt();
   }
 
-  /** Takes the replica out of service and fetches a snapshot. Idempotent. For `judge`, see `SnapshotRequest`. */
-  quarantine(fault: "empty" | "diverged", judge: MemberId | null = null): void {
+  /** Takes the replica out of service and fetches a snapshot. Idempotent. For `reference`, see `SnapshotRequest`. */
+  quarantine(fault: "empty" | "diverged", reference: MemberId | null = null): void {
     if ((this.state.fault !== null && this.state.fault !== "doubtful") || this.#options.scope.isClosed)
       return;
-    this.#replace(fault === "empty" ? { reason: fault } : { reason: fault, judge });
+    this.#replace(fault === "empty" ? { reason: fault } : { reason: fault, reference });
   }
 
   /** While this member's history conflicts with the leader's, its replica is out of service and is not replaced: an operator must choose. */
@@ -154,7 +154,7 @@ export class SnapshotManager {
       const fits = this.#offeredBytes === null || (await this.#fits(this.#offeredBytes));
       signal.throwIfAborted();
       const request = this.#request;
-      const sources = sourcesOf(request, this.#member());
+      const sources = snapshotSources(request, this.#member());
       const source = chooseSource(sources, failures);
       if (fits && !this.#isPaused && source !== undefined) {
         const download = new SnapshotDownload(source, this.#options);
@@ -165,8 +165,8 @@ export class SnapshotManager {
         } catch (error) {
           if (signal.aborted || !isTrivetError(error) || isStoreEnded(error)) throw error;
           this.#logFailure(error, source, failures);
-          if (error.code === "replica-damaged") await this.#acquit();
-          failures = error.code === "snapshot-outdone" ? 0 : failures + 1;
+          if (error.code === "replica-damaged") await this.#restoreDiverged();
+          failures = error.code === "snapshot-superseded" ? 0 : failures + 1;
           if (failures === 0) backoff.reset();
         }
       }
@@ -185,9 +185,9 @@ export class SnapshotManager {
     this.#attempt = attempt;
     try {
       let opened = await this.#open(attempt);
-      if (request.reason === "doubtful") await this.#doubt();
+      if (request.reason === "doubtful") await this.#suspendCorrupt();
       // Reads may have seen the entries that were applied while the snapshot was being opened.
-      if (opened.manifest.position.index < minIndexOf(request, this.#member())) {
+      if (opened.manifest.position.index < minSnapshotIndex(request, this.#member())) {
         await download.close();
         opened = await this.#open(attempt);
       }
@@ -211,7 +211,7 @@ export class SnapshotManager {
   /** Opens a snapshot at the source, and rejects unless it fits on the disk and includes this member's history. */
   async #open({ request, download }: Attempt): Promise<OpenedSnapshot> {
     const { raft, onForked } = this.#options;
-    const opened = await download.open(minIndexOf(request, this.#member()));
+    const opened = await download.open(minSnapshotIndex(request, this.#member()));
     this.#offeredBytes = bytesOf(opened.manifest);
     if (!(await this.#fits(this.#offeredBytes))) {
       // mark: replica: a snapshot does not fit on the disk
@@ -243,16 +243,16 @@ export class SnapshotManager {
   #maybeAbortAttempt(): void {
     if (this.#attempt === null || this.#request === null) return;
     const { request, download, preferred } = this.#attempt;
-    const abort = (why: string): void => download.abort(new TrivetError("snapshot-outdone", why));
+    const abort = (why: string): void => download.abort(new TrivetError("snapshot-superseded", why));
     const member = this.#member();
-    const [best = preferred] = sourcesOf(this.#request, member);
+    const [best = preferred] = snapshotSources(this.#request, member);
     if (!isNeeded(this.#request, member)) {
       // mark: replica: the log overtakes a snapshot on its way
       abort("The snapshot is no longer needed.");
     } else if (this.#request.reason !== request.reason) {
       abort("The replica now needs a snapshot for a different reason.");
     } else if (best !== preferred && best !== download.source && download.silentMs >= SILENT_MS) {
-      // mark: replica: a silent source of a snapshot is left for a new leader
+      // mark: replica: a silent snapshot source is abandoned for a new leader
       abort("The leader changed, and the current source is not responding.");
     }
   }
@@ -262,14 +262,14 @@ export class SnapshotManager {
     const isNews = this.#request?.reason !== "doubtful" || failures < LOGGED_FAILURES;
     const level = isFull ? "warn" : isNews ? "info" : "debug";
     const message =
-      code === "snapshot-outdone"
+      code === "snapshot-superseded"
         ? "Cancelled a snapshot download."
         : "Failed to fetch a snapshot. Will retry.";
     this.#options.logger.log(level, message, { from, reason });
   }
 
   /** Takes a replica with a corrupt page out of service during the download, which may be long. Other members then serve and lead. */
-  async #doubt(): Promise<void> {
+  async #suspendCorrupt(): Promise<void> {
     if (!this.state.isSettled) return;
     // mark: replica: a replica with a corrupt page is replaced
     const message = "This node's replica has a corrupt page. Fetching a snapshot to replace it.";
@@ -279,7 +279,7 @@ export class SnapshotManager {
   }
 
   /** Returns a diverged replica to service. It was compared with a corrupt replica, so it may be the only correct replica. */
-  async #acquit(): Promise<void> {
+  async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.
     if (this.state.fault === "diverged") await applier.hold("snapshot");

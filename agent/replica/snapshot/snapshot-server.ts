@@ -31,7 +31,7 @@ export const SNAPSHOT_INSTALLING = "snapshot/installing";
 export const SNAPSHOT_CLOSE = "snapshot/close";
 
 /** A chunk and its envelope fit in one datagram, so a chunk is never fragmented. */
-export const PIECE_BYTES_MAX = 48 * 1024;
+export const CHUNK_BYTES_MAX = 48 * 1024;
 
 /** Both sides give up a transfer that makes no progress for this long. */
 export const IDLE_MS = 30_000;
@@ -77,24 +77,24 @@ const manifest = where(
 /** The snapshot must include the log entry `minIndex`. */
 export const OPEN_REQUEST = struct({ clusterId: text, minIndex: uint });
 export const OPEN_RESPONSE = struct<OpenedSnapshot>({ id: text, manifest });
-export const PIECE_REQUEST = struct({
+export const CHUNK_REQUEST = struct({
   id: text,
   name: fileName,
   offset: uint,
-  length: where(uint, "a chunk size that fits in a datagram", (length) => length <= PIECE_BYTES_MAX),
+  length: where(uint, "a chunk size that fits in a datagram", (length) => length <= CHUNK_BYTES_MAX),
 });
-const PIECE_RESPONSE = struct({ checksum: uint, data: bytes });
+const CHUNK_RESPONSE = struct({ checksum: uint, data: bytes });
 
-export function encodePiece(data: Uint8Array): Uint8Array {
-  return PIECE_RESPONSE.encode({ checksum: crc32(data), data });
+export function encodeChunk(data: Uint8Array): Uint8Array {
+  return CHUNK_RESPONSE.encode({ checksum: crc32(data), data });
 }
 
-/** Throws `piece-damaged` unless the chunk is intact and has `length` bytes. The caller can then request it again. */
-export function decodePiece(body: Uint8Array, length: number): Uint8Array {
-  const { checksum, data } = PIECE_RESPONSE.decode(body);
+/** Throws `chunk-damaged` unless the chunk is intact and has `length` bytes. The caller can then request it again. */
+export function decodeChunk(body: Uint8Array, length: number): Uint8Array {
+  const { checksum, data } = CHUNK_RESPONSE.decode(body);
   if (data.byteLength === length && crc32(data) === checksum) return data;
   throw new TrivetError(
-    "piece-damaged",
+    "chunk-damaged",
     `A snapshot chunk has the wrong size or checksum (received ${data.byteLength} of ${length} bytes). Retrying.`,
   );
 }
@@ -274,7 +274,7 @@ export class SnapshotServer {
   }
 
   async #read(from: string, body: Uint8Array): Promise<Uint8Array> {
-    const { id, name, offset, length } = PIECE_REQUEST.decode(body);
+    const { id, name, offset, length } = CHUNK_REQUEST.decode(body);
     const transfer = this.#find(from, id);
     if (transfer?.snapshot == null) throw snapshotGone("the source node has closed it");
     const { snapshot } = transfer;
@@ -288,7 +288,7 @@ export class SnapshotServer {
       this.#progressed(transfer);
     }
     try {
-      return encodePiece(await snapshot.read(name, offset, length));
+      return encodeChunk(await snapshot.read(name, offset, length));
     } catch (error) {
       if (isTrivetError(error, "snapshot-gone") && transfer.snapshot !== null) this.end("the store ended it");
       throw error;

@@ -195,7 +195,7 @@ export class KvClients {
     if (this.#random.isTrue(0.5)) return Math.max(1, next - this.#random.below(20));
     const least = this.#acknowledged;
     const { timeoutMs } = this.#env.mix.kv;
-    const present = await process.whileAlive(service.present({ level: "linearizable", timeoutMs }));
+    const present = await process.whileAlive(service.revision({ level: "linearizable", timeoutMs }));
     check(
       present >= least,
       () => `${name} got ${present} as the current revision after ${least} was acknowledged`,

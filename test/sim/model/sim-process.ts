@@ -12,7 +12,7 @@ import { decodeMessage } from "../../../agent/replica/consensus/message-codec.ts
 import { routedDatastore } from "../../../agent/replica/datastore.ts";
 import { DiskWatch } from "../../../agent/replica/disk-state.ts";
 import type { Replica } from "../../../agent/replica/member/replica.ts";
-import { type Services, servicesOf } from "../../../agent/replica/services/services.ts";
+import { createServices, type Services } from "../../../agent/replica/services/services.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import { drawRest } from "../faults/raft-limits-mix.ts";
 import type { Machine } from "./machine.ts";
@@ -89,7 +89,7 @@ export class SimProcess {
   }
 
   get #services(): Services | null {
-    return this.#member && servicesOf(this.#member.datastore, this.#clock);
+    return this.#member && createServices(this.#member.datastore, this.#clock);
   }
 
   get objects(): Services["objects"] | null {
@@ -112,7 +112,7 @@ export class SimProcess {
     this.#others ??= this.#openOthers();
     const others = this.#others;
     const datastore = asSpare ? others.datastore : routedDatastore(async () => chooseServers(member, others));
-    return servicesOf(datastore, this.#clock).kv;
+    return createServices(datastore, this.#clock).kv;
   }
 
   /** Opens the storage and starts the member, as `Membership` does. */

@@ -4,7 +4,7 @@ import { logLost } from "../../../agent/membership/data/data-directory-errors.ts
 import type { DamagedData, Storage } from "../../../agent/membership/data/open-storage.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { assertOneHistory, endUnproven, isBlank } from "../../../agent/replica/consensus/log-startup.ts";
+import { assertOneHistory, isBlank, logUnproven } from "../../../agent/replica/consensus/log-startup.ts";
 import type { LogPosition } from "../../../agent/store/data/types.ts";
 import { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 import { check } from "../checks/violation.ts";
@@ -78,7 +78,7 @@ export class SimStorage implements DamagedData {
     }
     if (data.files.isDamaged) {
       const damage = new TrivetError("store-damaged", "The databases of the model are damaged.");
-      if (!wasClosed && this.clusterId !== null) throw endUnproven(damage);
+      if (!wasClosed && this.clusterId !== null) throw logUnproven(damage);
       if (content.base.index > 0) throw damage;
       this.#renewFiles();
     }

@@ -227,7 +227,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "a disk that is full is not noticed",
     stops: true,
     file: "replica/disk-state.ts",
-    find: "const state = diskStateOf(freeBytes, this.#state, watermarkBytes);",
+    find: "const state = nextDiskState(freeBytes, this.#state, watermarkBytes);",
     replace: "const state = this.#state;",
     seeds: 200,
   },
