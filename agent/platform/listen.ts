@@ -1,5 +1,6 @@
+import { once } from "node:events";
 import { lstat, rm } from "node:fs/promises";
-import { connect, type Server } from "node:net";
+import { type AddressInfo, connect, type Server } from "node:net";
 import type { ErrorCode } from "./errors.ts";
 import { messageOf, TrivetError } from "./trivet-error.ts";
 
@@ -21,25 +22,19 @@ const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
  * Resolves with the bound port. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or `listen-failed`. The
  * error message suggests changing `flag`.
  */
-export function listenOn(
+export async function listenOn(
   server: Server,
   { host, port }: ListenAddress,
   flag: "--http" | "--https" | "--etcd",
 ): Promise<number> {
-  return new Promise((resolve, reject) => {
-    const onError = (cause: NodeJS.ErrnoException): void => {
-      const [code, reason] = REASONS[cause.code ?? ""] ?? ["listen-failed", cause.message];
-      const message = `Cannot serve the API on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
-      reject(new TrivetError(code, message, { cause }));
-    };
-    server.once("error", onError);
-    server.listen({ host, port }, () => {
-      server.off("error", onError);
-      const address = server.address();
-      if (address === null || typeof address === "string") return onError(new Error("no TCP address"));
-      resolve(address.port);
-    });
-  });
+  try {
+    await once(server.listen({ host, port }), "listening");
+  } catch (cause) {
+    const [code, reason] = REASONS[errorCode(cause) ?? ""] ?? ["listen-failed", messageOf(cause)];
+    const message = `Cannot serve the API on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
+    throw new TrivetError(code, message, { cause });
+  }
+  return (server.address() as AddressInfo).port;
 }
 
 /** The longest socket path that the kernel accepts, not counting the final NUL (unix(7)). */
@@ -57,8 +52,8 @@ export async function listenOnPath(server: Server, path: string, flag = "--socke
     if (Buffer.byteLength(path) > PATH_BYTES_MAX)
       throw new Error(`the socket path exceeds the limit of ${PATH_BYTES_MAX} bytes`);
     await listen(server, path).catch(async (error: unknown) => {
-      if (codeOf(error) !== "EADDRINUSE") throw error;
-      await removeIfLeft(path);
+      if (errorCode(error) !== "EADDRINUSE") throw error;
+      await removeIfStale(path);
       await listen(server, path);
     });
   } catch (cause) {
@@ -67,40 +62,31 @@ export async function listenOnPath(server: Server, path: string, flag = "--socke
   }
 }
 
-function listen(server: Server, path: string): Promise<void> {
-  return new Promise((resolve, reject) => {
-    server.once("error", reject);
-    // `listen` creates the file synchronously, so a umask works. A later chmod would briefly let any user connect.
-    const umask = process.umask(OWNER_ONLY);
-    try {
-      server.listen(path, () => {
-        server.off("error", reject);
-        resolve();
-      });
-    } finally {
-      process.umask(umask);
-    }
-  });
+function listen(server: Server, path: string): Promise<unknown> {
+  // `listen` creates the file synchronously, so a umask works. A later chmod would briefly let any user connect.
+  const umask = process.umask(OWNER_ONLY);
+  try {
+    return once(server.listen(path), "listening");
+  } finally {
+    process.umask(umask);
+  }
 }
 
-async function removeIfLeft(path: string): Promise<void> {
+async function removeIfStale(path: string): Promise<void> {
   if (!(await lstat(path)).isSocket()) throw new Error("the path exists and is not a socket");
-  if (await isAnswered(path)) throw new Error("the socket is in use by another program");
+  // Only ECONNREFUSED proves that the socket is stale. Any other error may come from a busy server.
+  const code = await probeSocket(path).catch(errorCode);
+  if (code !== "ECONNREFUSED") throw new Error("the socket is in use by another program");
   await rm(path, { force: true });
 }
 
-/** Only ECONNREFUSED proves that the socket is stale. Any other error may come from a busy server. */
-function isAnswered(path: string): Promise<boolean> {
-  return new Promise((resolve) => {
-    const socket = connect(path);
-    socket.once("connect", () => {
-      socket.destroy();
-      resolve(true);
-    });
-    socket.once("error", (error) => resolve(codeOf(error) !== "ECONNREFUSED"));
-  });
+/** Connects to a Unix socket, and disconnects at once. Rejects with the system's error. */
+export async function probeSocket(path: string): Promise<void> {
+  const socket = connect(path);
+  await once(socket, "connect");
+  socket.destroy();
 }
 
-function codeOf(error: unknown): unknown {
-  return error instanceof Error && "code" in error ? error.code : undefined;
+function errorCode(error: unknown): string | undefined {
+  return (error as NodeJS.ErrnoException).code;
 }

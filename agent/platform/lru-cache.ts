@@ -1,21 +1,19 @@
+interface LruOptions<Value> {
+  readonly countMax: number;
+  readonly sizeMax: number;
+  /** Called for each value that leaves the cache, `clear` included. */
+  readonly onEvict?: (value: Value) => void;
+}
+
 /** A cache that is bounded by entry count and total size, and evicts the least recently used entries. */
 export class LruCache<Value> {
-  readonly #countMax: number;
-  readonly #sizeMax: number;
-  readonly #onEvict: (value: Value) => void;
+  readonly #options: LruOptions<Value>;
   /** In the order of use, oldest first. */
   readonly #entries = new Map<string, { readonly value: Value; readonly size: number }>();
   #size = 0;
 
-  constructor(options: {
-    readonly countMax: number;
-    readonly sizeMax: number;
-    /** Called for each value that leaves the cache, `clear` included. */
-    readonly onEvict?: (value: Value) => void;
-  }) {
-    this.#countMax = options.countMax;
-    this.#sizeMax = options.sizeMax;
-    this.#onEvict = options.onEvict ?? (() => undefined);
+  constructor(options: LruOptions<Value>) {
+    this.#options = options;
   }
 
   get(key: string): Value | undefined {
@@ -32,7 +30,7 @@ export class LruCache<Value> {
     this.#entries.set(key, { value, size });
     this.#size += size;
     for (const oldest of this.#entries.keys()) {
-      if (this.#entries.size <= this.#countMax && this.#size <= this.#sizeMax) break;
+      if (this.#entries.size <= this.#options.countMax && this.#size <= this.#options.sizeMax) break;
       this.delete(oldest);
     }
   }
@@ -42,7 +40,7 @@ export class LruCache<Value> {
     if (entry === undefined) return;
     this.#entries.delete(key);
     this.#size -= entry.size;
-    this.#onEvict(entry.value);
+    this.#options.onEvict?.(entry.value);
   }
 
   clear(): void {

@@ -10,12 +10,7 @@ const PROGRAM_MS = 10_000;
 /** The variables that a service reports to systemd, such as `READY=1` (sd_notify(3)). */
 export type ServiceState = Readonly<Record<string, string | number>>;
 
-export interface ServiceManager {
-  /** systemd kills the service after this long without `WATCHDOG=1`. Null if the watchdog is disabled. */
-  readonly watchdogMs: number | null;
-  /** Never blocks. Updates made during a send are merged, and only the newest value of each variable is sent. */
-  notify(state: ServiceState): void;
-}
+export type ServiceManager = Pick<Systemd, "watchdogMs" | "notify">;
 
 /** Sends one datagram. */
 type Send = (text: string, done: (error: Error | null) => void) => void;
@@ -36,7 +31,8 @@ export function findServiceManager(
   return new Systemd(fd === null ? sendByProgram : (text, done) => write(fd, text, done), watchdogMs, logger);
 }
 
-class Systemd implements ServiceManager {
+class Systemd {
+  /** systemd kills the service after this long without `WATCHDOG=1`. Null if the watchdog is disabled. */
   readonly watchdogMs: number | null;
   readonly #send: Send;
   readonly #logger: Logger;
@@ -50,6 +46,7 @@ class Systemd implements ServiceManager {
     this.#logger = logger;
   }
 
+  /** Never blocks. Updates made during a send are merged, and only the newest value of each variable is sent. */
   notify(state: ServiceState): void {
     this.#waiting = { ...this.#waiting, ...state };
     this.#next();
@@ -64,13 +61,13 @@ class Systemd implements ServiceManager {
     const lines = entries.map(([name, value]) => `${name}=${String(value).replaceAll("\n", " ")}`);
     this.#send(lines.join("\n"), (error) => {
       this.#isSending = false;
-      this.#note(error);
+      this.#logFailure(error);
       this.#next();
     });
   }
 
   /** Logs a failure unless it repeats the previous one. The service keeps running, and systemd decides how to react. */
-  #note(error: Error | null): void {
+  #logFailure(error: Error | null): void {
     const failure = error === null ? "" : messageOf(error);
     if (failure !== "" && failure !== this.#failure)
       this.#logger.log("warn", "Failed to send the service status to systemd.", { reason: failure });

@@ -40,7 +40,7 @@ const FOLDERS = {
   membership: {
     layers: [".", "data", "view", "controller", "lifecycle"],
     folders: ["security/keys", "security/access-tokens.ts", "replica", "placement", "bus", "platform"],
-    packages: ["node:crypto", "node:net", "node:path", "node:fs/promises"],
+    packages: ["node:crypto", "node:events", "node:net", "node:path", "node:fs/promises"],
   },
   api: {
     layers: ["http", "routes", "."],

@@ -1,7 +1,9 @@
+import { once } from "node:events";
 import { constants, open, rm, stat } from "node:fs/promises";
-import { connect, createServer, type Server } from "node:net";
+import { createServer, type Server } from "node:net";
 import { basename, join, relative } from "node:path";
 import { systemErrorCode } from "../../platform/files/directory.ts";
+import { probeSocket } from "../../platform/listen.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { toReadable } from "./data-directory-errors.ts";
 
@@ -33,26 +35,28 @@ export async function lockDirectory(
   file = LOCK_FILE,
 ): Promise<InstanceLock> {
   const path = join(directory, file);
+  const message = `${directory} is in use by another ${user.program}. Stop it first, or give this one its own directory with ${user.flag}.`;
+  const locked = () => new TrivetError("data-locked", message);
   if (process.platform === "win32") {
     const handle = await open(path, constants.O_CREAT | UV_FS_O_EXLOCK).catch((error: unknown) => {
-      throw systemErrorCode(error) === "EBUSY" ? dataLocked(directory, user) : error;
+      throw systemErrorCode(error) === "EBUSY" ? locked() : error;
     });
     return { release: () => handle.close() };
   }
   const { dev, ino } = await stat(directory, { bigint: true });
   const name = isLinux ? await listen(`\0trivet/${dev}/${ino}`) : undefined;
-  if (name === null) throw dataLocked(directory, user);
+  if (name === null) throw locked();
   try {
     const socket = await listenInDirectory(directory, path);
-    if (socket === null) throw dataLocked(directory, user);
+    if (socket === null) throw locked();
     const release = async (): Promise<void> => {
       await rm(path, { force: true });
       await close(socket);
-      if (name !== undefined) await close(name);
+      await close(name);
     };
     return { release };
   } catch (error) {
-    if (name !== undefined) await close(name);
+    await close(name);
     throw await toReadable(error, directory, path, user.flag);
   }
 }
@@ -66,7 +70,7 @@ async function listenInDirectory(directory: string, path: string): Promise<Serve
     if (Buffer.byteLength(short) > PATH_BYTES_MAX)
       throw new TrivetError("data-unreadable", `The path ${directory} is too long. Choose a shorter one.`);
     const server = await listen(short);
-    if (server !== null || !(await isLeftBehind(short))) return server;
+    if (server !== null || !(await isStale(short))) return server;
     await rm(path, { force: true });
     return await listen(short);
   } finally {
@@ -75,52 +79,33 @@ async function listenInDirectory(directory: string, path: string): Promise<Serve
 }
 
 /** Null if the address is in use. */
-function listen(path: string): Promise<Server | null> {
+async function listen(path: string): Promise<Server | null> {
   const server = createServer((socket) => socket.destroy());
-  return new Promise((resolve, reject) => {
-    server.once("error", (error) => {
-      if (systemErrorCode(error) === "EADDRINUSE") resolve(null);
-      else reject(error);
-    });
-    server.listen(path, () => {
-      // The lock must not keep the process alive.
-      server.unref();
-      resolve(server);
-    });
-  });
+  try {
+    await once(server.listen(path), "listening");
+  } catch (error) {
+    if (systemErrorCode(error) === "EADDRINUSE") return null;
+    throw error;
+  }
+  // A failure to accept a probe, such as EMFILE, does not affect the lock. The lock must not keep the process alive.
+  return server.on("error", () => undefined).unref();
 }
 
 /**
  * True only if no process has the socket open (ECONNREFUSED). A suspended or busy process still holds the lock. Rejects if this user may
  * not connect.
  */
-function isLeftBehind(path: string): Promise<boolean> {
-  return new Promise((resolve, reject) => {
-    const socket = connect(path);
-    socket.once("connect", () => {
-      socket.destroy();
-      resolve(false);
-    });
-    socket.once("error", (error) => {
-      const code = systemErrorCode(error);
-      if (code === "EACCES" || code === "EPERM") reject(error);
-      else resolve(code === "ECONNREFUSED" || code === "ENOENT");
-    });
-  });
+async function isStale(path: string): Promise<boolean> {
+  try {
+    await probeSocket(path);
+    return false;
+  } catch (error) {
+    const code = systemErrorCode(error);
+    if (code === "EACCES" || code === "EPERM") throw error;
+    return code === "ECONNREFUSED" || code === "ENOENT";
+  }
 }
 
-function close(server: Server): Promise<void> {
-  return new Promise((resolve) => {
-    server.close(() => resolve());
-  });
-}
-
-function dataLocked(
-  directory: string,
-  { program, flag }: { readonly program: string; readonly flag: string },
-): TrivetError {
-  return new TrivetError(
-    "data-locked",
-    `${directory} is in use by another ${program}. Stop it first, or give this one its own directory with ${flag}.`,
-  );
+async function close(server: Server | undefined): Promise<void> {
+  if (server !== undefined) await once(server.close(), "close");
 }

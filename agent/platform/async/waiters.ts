@@ -1,7 +1,9 @@
-import type { Clock } from "../clock.ts";
+import type { Clock, Timer } from "../clock.ts";
 import type { TrivetError } from "../trivet-error.ts";
 
 interface Waiter {
+  readonly isMet: () => boolean;
+  readonly timer: Timer;
   readonly resolve: () => void;
   readonly reject: (error: unknown) => void;
 }
@@ -9,7 +11,7 @@ interface Waiter {
 /** Promises that each wait for a condition, with a timeout. The owner of the state calls `changed` after each change. */
 export class Waiters {
   readonly #clock: Clock;
-  readonly #waiting = new Map<Waiter, () => boolean>();
+  readonly #waiting = new Set<Waiter>();
   #failure: TrivetError | null = null;
 
   constructor(clock: Clock) {
@@ -25,25 +27,17 @@ export class Waiters {
         this.#waiting.delete(waiter);
         reject(onTimeout());
       });
-      const waiter: Waiter = {
-        resolve: () => {
-          timer.cancel();
-          resolve();
-        },
-        reject: (error) => {
-          timer.cancel();
-          reject(error);
-        },
-      };
-      this.#waiting.set(waiter, isMet);
+      const waiter: Waiter = { isMet, timer, resolve, reject };
+      this.#waiting.add(waiter);
     });
   }
 
   /** Resolves the waiters whose condition holds now. */
   changed(): void {
-    for (const [waiter, isMet] of this.#waiting) {
-      if (!isMet()) continue;
+    for (const waiter of this.#waiting) {
+      if (!waiter.isMet()) continue;
       this.#waiting.delete(waiter);
+      waiter.timer.cancel();
       waiter.resolve();
     }
   }
@@ -56,7 +50,10 @@ export class Waiters {
   /** Rejects all present and future waiters. */
   fail(error: TrivetError): void {
     this.#failure ??= error;
-    for (const waiter of this.#waiting.keys()) waiter.reject(error);
+    for (const { timer, reject } of this.#waiting) {
+      timer.cancel();
+      reject(error);
+    }
     this.#waiting.clear();
   }
 }

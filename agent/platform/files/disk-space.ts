@@ -56,11 +56,9 @@ export async function waitForFreeSpace(
   { clock, logger, signal }: { readonly clock: Clock; readonly logger: Logger; readonly signal: AbortSignal },
 ): Promise<void> {
   if (!isDiskFull(path)) return;
-  logger.log(
-    "error",
-    "Disk full: the agent cannot start. Free some space. The agent will then start automatically.",
-    { path },
-  );
+  const message =
+    "Disk full: the agent cannot start. Free some space. The agent will then start automatically.";
+  logger.log("error", message, { path });
   do {
     await pause(clock, RETRY_MS, signal);
   } while (isDiskFull(path));

@@ -40,12 +40,10 @@ export async function readProcessUsage(): Promise<ProcessUsage> {
   const { user, system } = process.cpuUsage();
   const { rss, heapUsed } = process.memoryUsage();
   // These files are unavailable outside Linux and in a non-dumpable process.
-  const [io, files] = await Promise.all([
-    readFile("/proc/self/io", "utf8").catch(() => ""),
-    readdir("/proc/self/fd").catch(() => null),
-  ]);
+  const { read, list } = systemFilesAt("");
+  const [io, files] = await Promise.all([read("proc/self/io"), list("proc/self/fd")]);
   const figure = (name: string): number | null => {
-    const [, value] = new RegExp(`^${name}: (\\d+)$`, "m").exec(io) ?? [];
+    const [, value] = new RegExp(`^${name}: (\\d+)$`, "m").exec(io ?? "") ?? [];
     return value === undefined ? null : Number(value);
   };
   return {
@@ -54,7 +52,7 @@ export async function readProcessUsage(): Promise<ProcessUsage> {
     heapBytes: heapUsed,
     uptimeMs: process.uptime() * 1_000,
     // Subtract the descriptor that was used to read the list.
-    openFiles: files && files.length - 1,
+    openFiles: files.length > 0 ? files.length - 1 : null,
     diskWrittenBytes: figure("write_bytes"),
     diskReadBytes: figure("read_bytes"),
   };
