@@ -91,27 +91,25 @@ export class Discovery {
     const up = [...this.#options.bus.peers()].filter(([, peer]) => peer.up);
     const wasAlone = this.#isAlone;
     this.#isAlone = up.length === 0;
-    if (this.#isAlone && (!wasAlone || this.#options.clock.nowMs() - this.#searchedMs >= SEARCH_MS))
-      this.#search();
+    const nowMs = this.#options.clock.nowMs();
+    if (this.#isAlone && (!wasAlone || nowMs - this.#searchedMs >= SEARCH_MS)) {
+      this.#searchedMs = nowMs;
+      this.#mdns?.restartQueries();
+    }
     const brokers = up.map(([nodeId, { presence }]) => [nodeId, presence?.broker ?? ""] as const);
     this.#known.note(new Map(brokers.filter(([, url]) => url !== "")));
     this.#offer();
-  }
-
-  #search(): void {
-    this.#searchedMs = this.#options.clock.nowMs();
-    this.#mdns?.restartQueries();
   }
 
   /** Offers the bus the brokers of nodes that are not up: mDNS results first, then last known addresses. */
   #offer(): void {
     const peers = this.#options.bus.peers();
     const isMissing = (nodeId: string): boolean => peers.get(nodeId)?.up !== true;
-    const finds = (this.#mdns?.finds ?? []).filter(({ nodeId }) => isMissing(nodeId));
+    const found = (this.#mdns?.brokers ?? []).filter(({ nodeId }) => isMissing(nodeId));
     const known = [...this.#known.all].filter(
       ([nodeId]) => isMissing(nodeId) && (this.#isAlone || this.#members.has(nodeId)),
     );
-    this.#options.bus.setFoundSeeds([...finds.map(({ url }) => url), ...known.map(([, url]) => url)]);
+    this.#options.bus.setFoundSeeds([...found.map(({ url }) => url), ...known.map(([, url]) => url)]);
   }
 }
 

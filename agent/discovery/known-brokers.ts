@@ -26,8 +26,7 @@ export class KnownBrokers {
   #written: string;
   #seen: string;
   #triedMs = Number.NEGATIVE_INFINITY;
-  #writing: Promise<void> = Promise.resolve();
-  #isWriting = false;
+  #writing: Promise<void> | null = null;
   #hasFailed = false;
 
   private constructor(options: KnownBrokersOptions, brokers: ReadonlyMap<string, string>) {
@@ -63,18 +62,17 @@ export class KnownBrokers {
     const text = format(this.#brokers);
     const isSettled = text === this.#seen;
     this.#seen = text;
-    const isDue = this.#options.clock.nowMs() >= this.#triedMs + WRITE_INTERVAL_MS && !this.#isWriting;
+    const isDue = this.#options.clock.nowMs() >= this.#triedMs + WRITE_INTERVAL_MS && this.#writing === null;
     if (isSettled && isDue && text !== this.#written) this.#writing = this.#write(text);
   }
 
   /** Resolves when the pending write has finished. */
-  written(): Promise<void> {
-    return this.#writing;
+  async written(): Promise<void> {
+    await this.#writing;
   }
 
   async #write(text: string): Promise<void> {
     this.#triedMs = this.#options.clock.nowMs();
-    this.#isWriting = true;
     try {
       await replaceWholeFile(this.#options.directory, FILE, Buffer.from(text));
       this.#written = text;
@@ -83,7 +81,7 @@ export class KnownBrokers {
       if (!this.#hasFailed) this.#options.logger.log("warn", `Failed to write ${FILE}.`, { reason: error });
       this.#hasFailed = true;
     }
-    this.#isWriting = false;
+    this.#writing = null;
   }
 }
 

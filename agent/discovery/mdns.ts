@@ -1,7 +1,7 @@
 import type { networkInterfaces } from "node:os";
 import type { Context } from "../platform/async/context.ts";
 import type { Timeout } from "../platform/async/scope.ts";
-import { type Clock, pauseAtMost } from "../platform/clock.ts";
+import { pauseAtMost } from "../platform/clock.ts";
 import { dropOldest } from "../platform/lru-cache.ts";
 import { type Announcement, decodeMessage, encodeAnnouncement, QUERY } from "./announcement.ts";
 import { LinkSockets } from "./link-sockets.ts";
@@ -18,6 +18,16 @@ const ANSWER_INTERVAL_MS = 1_000;
 const QUESTION_INTERVAL_MS_MIN = 1_000;
 const QUESTION_INTERVAL_MS_MAX = 3_600_000;
 const GOODBYE_MS_MAX = 500;
+/** A discovered broker expires after this long without a new announcement, matching the record's TTL. */
+const EXPIRY_MS = 4_500_000;
+const BROKERS_MAX = 16;
+
+interface FoundBroker {
+  readonly nodeId: string;
+  /** `mqtt://HOST:PORT` or `mqtts://HOST:PORT` */
+  readonly url: string;
+  readonly heardMs: number;
+}
 
 export interface MdnsOptions extends Context {
   readonly nodeId: string;
@@ -27,7 +37,7 @@ export interface MdnsOptions extends Context {
   readonly host: string;
   readonly port: number;
   readonly interfaces: typeof networkInterfaces;
-  /** Called when `finds` has changed. */
+  /** Called when `brokers` has changed. */
   readonly onChange: () => void;
 }
 
@@ -37,7 +47,7 @@ export interface MdnsOptions extends Context {
  */
 export class Mdns {
   readonly #options: MdnsOptions;
-  readonly #finds: Finds;
+  readonly #brokers = new Map<string, FoundBroker>();
   readonly #sockets: LinkSockets;
   readonly #nextQuestion: Timeout;
   readonly #nextAnswer: Timeout;
@@ -50,7 +60,6 @@ export class Mdns {
 
   constructor(options: MdnsOptions) {
     this.#options = options;
-    this.#finds = new Finds(options.clock);
     this.#sockets = new LinkSockets(options.logger, (bytes, link) => this.#receive(bytes, link));
     this.#nextQuestion = options.scope.timeout();
     this.#nextAnswer = options.scope.timeout();
@@ -64,8 +73,8 @@ export class Mdns {
   }
 
   /** The brokers of other nodes of this cluster, the newest first. */
-  get finds(): readonly Find[] {
-    return this.#finds.all;
+  get brokers(): readonly FoundBroker[] {
+    return listBrokers(this.#brokers, this.#options.clock.nowMs());
   }
 
   /** Restarts the queries at the shortest interval. */
@@ -116,12 +125,12 @@ export class Mdns {
   }
 
   #receive(bytes: Buffer, link: ServedNetwork): void {
-    const { nodeId, cluster, scope, onChange } = this.#options;
+    const { nodeId, cluster, scope, clock, onChange } = this.#options;
     if (scope.isClosed) return;
     const message = decodeMessage(bytes, this.#hostName);
     if (message?.kind === "question") this.#answerSoon();
     if (message?.kind !== "answer" || message.cluster !== cluster || message.nodeId === nodeId) return;
-    if (this.#finds.hear(message, link)) onChange();
+    if (recordBroker(this.#brokers, message, link, clock.nowMs())) onChange();
   }
 
   /** Schedules one answer for all pending queries. */
@@ -149,42 +158,29 @@ export class Mdns {
   }
 }
 
-/** A discovered broker expires after this long without a new announcement, matching the record's TTL. */
-const KEPT_MS = 4_500_000;
-const FINDS_MAX = 16;
-
-export interface Find {
-  readonly nodeId: string;
-  /** `mqtt://HOST:PORT` or `mqtts://HOST:PORT` */
-  readonly url: string;
-  readonly heardMs: number;
+/** Records an announcement received on `link` in `brokers`, which has one entry per node and network. Returns true if its URL changed. */
+export function recordBroker(
+  brokers: Map<string, FoundBroker>,
+  { nodeId, scheme, address, port, isGoodbye }: Announcement,
+  link: ServedNetwork,
+  heardMs: number,
+): boolean {
+  // Ignore addresses outside this network. In particular, an announcement on loopback must not point off this machine.
+  if (!link.has(address)) return false;
+  const key = `${nodeId} ${link.name}`;
+  const known = brokers.get(key);
+  brokers.delete(key);
+  if (isGoodbye) return known !== undefined;
+  const url = `${scheme}://${address.includes(":") ? `[${address}]` : address}:${port}`;
+  brokers.set(key, { nodeId, url, heardMs });
+  dropOldest(brokers, BROKERS_MAX);
+  return known?.url !== url;
 }
 
-/** The brokers that other nodes have announced, at most one per node and network, newest first. */
-export class Finds {
-  readonly #clock: Clock;
-  readonly #finds = new Map<string, Find>();
-
-  constructor(clock: Clock) {
-    this.#clock = clock;
-  }
-
-  get all(): readonly Find[] {
-    const sinceMs = this.#clock.nowMs() - KEPT_MS;
-    return [...this.#finds.values()].filter(({ heardMs }) => heardMs > sinceMs).reverse();
-  }
-
-  /** Records an announcement received on `link`. Returns true if it changed anything. */
-  hear({ nodeId, scheme, address, port, isGoodbye }: Announcement, link: ServedNetwork): boolean {
-    // Ignore addresses outside this network. In particular, an announcement on loopback must not point off this machine.
-    if (!link.has(address)) return false;
-    const key = `${nodeId} ${link.name}`;
-    const known = this.#finds.get(key);
-    this.#finds.delete(key);
-    if (isGoodbye) return known !== undefined;
-    const url = `${scheme}://${address.includes(":") ? `[${address}]` : address}:${port}`;
-    this.#finds.set(key, { nodeId, url, heardMs: this.#clock.nowMs() });
-    dropOldest(this.#finds, FINDS_MAX);
-    return known?.url !== url;
-  }
+/** Returns the brokers that have not expired, the newest first. */
+export function listBrokers(
+  brokers: ReadonlyMap<string, FoundBroker>,
+  nowMs: number,
+): readonly FoundBroker[] {
+  return [...brokers.values()].filter(({ heardMs }) => heardMs > nowMs - EXPIRY_MS).reverse();
 }

@@ -8,7 +8,7 @@ import {
   encodeAnnouncement,
   QUERY,
 } from "../../agent/discovery/announcement.ts";
-import { Finds } from "../../agent/discovery/mdns.ts";
+import { listBrokers, recordBroker } from "../../agent/discovery/mdns.ts";
 import { type ServedNetwork, servedNetworks } from "../../agent/discovery/served-networks.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -89,23 +89,25 @@ t.test("servedNetworks() are the networks that the broker listens on", async (t)
 
 t.test("Finds keeps one broker per node and link, and is bounded", async (t) => {
   const clock = new ManualClock();
-  const finds = new Finds(clock);
+  const brokers = new Map();
+  const hear = (announcement: Announcement, link: ServedNetwork) =>
+    recordBroker(brokers, announcement, link, clock.nowMs());
   const [loopback, lan] = servedNetworks("0.0.0.0", interfaces) as readonly [ServedNetwork, ServedNetwork];
-  const urls = () => finds.all.map(({ url }) => url);
-  t.equal(finds.hear(announced, lan), true);
-  t.equal(finds.hear(announced, lan), false, "nothing new");
-  t.equal(finds.hear(announced, loopback), false, "an address outside this machine");
-  t.equal(finds.hear({ ...announced, address: "127.0.0.1" }, lan), false);
-  t.equal(finds.hear({ ...announced, address: "0.0.0.0" }, lan), false);
-  t.equal(finds.hear({ ...announced, address: "10.0.0.9" }, { ...lan, via: "10.0.0.8" }), true);
+  const urls = () => listBrokers(brokers, clock.nowMs()).map(({ url }) => url);
+  t.equal(hear(announced, lan), true);
+  t.equal(hear(announced, lan), false, "nothing new");
+  t.equal(hear(announced, loopback), false, "an address outside this machine");
+  t.equal(hear({ ...announced, address: "127.0.0.1" }, lan), false);
+  t.equal(hear({ ...announced, address: "0.0.0.0" }, lan), false);
+  t.equal(hear({ ...announced, address: "10.0.0.9" }, { ...lan, via: "10.0.0.8" }), true);
   t.strictSame(urls(), ["mqtt://10.0.0.9:1883"], "the newest address counts");
-  t.equal(finds.hear({ ...announced, scheme: "mqtts" }, lan), true);
+  t.equal(hear({ ...announced, scheme: "mqtts" }, lan), true);
   t.strictSame(urls(), ["mqtts://10.0.0.7:1883"]);
-  t.equal(finds.hear({ ...announced, isGoodbye: true }, lan), true);
+  t.equal(hear({ ...announced, isGoodbye: true }, lan), true);
   t.strictSame(urls(), []);
 
   for (let port = 1; port <= 20; port++)
-    finds.hear({ ...announced, nodeId: nodeIdOf("a").slice(2) + String(port).padStart(2, "0"), port }, lan);
+    hear({ ...announced, nodeId: nodeIdOf("a").slice(2) + String(port).padStart(2, "0"), port }, lan);
   t.equal(urls().length, 16);
   t.equal(urls()[0], "mqtt://10.0.0.7:20");
   clock.advance(4_500_000);

@@ -37,7 +37,7 @@ async function startMdns(digit: string, over: Partial<MdnsOptions> = {}) {
   return Object.assign(mdns, { close: () => scope.close() });
 }
 
-const portsFoundBy = (mdns: Mdns) => mdns.finds.map(({ url }) => new URL(url).port).sort();
+const portsFoundBy = (mdns: Mdns) => mdns.brokers.map(({ url }) => new URL(url).port).sort();
 const untilFound = (mdns: Mdns, ...ports: readonly string[]) =>
   until(`found ${ports}`, 10_000, async () => (`${portsFoundBy(mdns)}` === `${ports}` ? true : null));
 
