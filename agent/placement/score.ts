@@ -114,7 +114,7 @@ interface FigureKind {
   readonly dimension: DimensionName;
   readonly name: string;
   /** A dimension is unknown without its main figure. Other figures can only lower the mark, and are ignored while unknown. */
-  readonly isMain: boolean;
+  readonly isMain?: true;
   readonly scale: Scale;
   readonly valueOf: (measures: Measures) => number | null;
   /** Formats a value for display. */
@@ -151,7 +151,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "disk",
     name: "free space",
-    isMain: false,
     scale: { worst: 128 * MIB, best: 4 * GIB, least: 0.3 },
     valueOf: ({ freeBytes }) => freeBytes,
     describe: describeBytes,
@@ -160,7 +159,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "disk",
     name: "file system",
-    isMain: false,
     scale: { worst: MARK_MIN, best: 1, least: MARK_MIN },
     valueOf: ({ fileSystem }) => (fileSystem === null ? null : FILE_SYSTEM_VALUES[fileSystem]),
     describe: (value) => (value === 1 ? "healthy" : value > MARK_MIN ? "has errors" : "not writable"),
@@ -169,7 +167,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "disk",
     name: "flash life left",
-    isMain: false,
     scale: { worst: 2, best: 30, least: 0.2 },
     valueOf: ({ lifeLeftPercent }) => lifeLeftPercent,
     describe: (percent) => `${percent} %`,
@@ -197,7 +194,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "cpu",
     name: "cores",
-    isMain: false,
     scale: { worst: 1, best: 4, least: 0.5 },
     valueOf: ({ cores }) => cores,
     describe: (cores) => `${cores}`,
@@ -206,7 +202,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "cpu",
     name: "available CPU",
-    isMain: false,
     scale: { worst: 0.05, best: 0.7, least: 0.2 },
     valueOf: ({ cpuLeft }) => cpuLeft,
     describe: describeShare,
@@ -215,7 +210,6 @@ const FIGURES: readonly FigureKind[] = [
   {
     dimension: "cpu",
     name: "time at full speed",
-    isMain: false,
     scale: { worst: 0.05, best: 1, least: 0.3 },
     valueOf: ({ unthrottled }) => unthrottled,
     describe: describeShare,

@@ -1,7 +1,6 @@
 import { type Test, t } from "tap";
 import { SyncTimes } from "../../agent/placement/measure/disk-latency.ts";
-import type { Neighbours } from "../../agent/placement/measure/measures.ts";
-import { Meter } from "../../agent/placement/measure/meter.ts";
+import { Meter, type Neighbours } from "../../agent/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";
 import type { SystemFiles } from "../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import fc from "fast-check";
 import { t } from "tap";
-import { LostLinks } from "../../agent/placement/measure/probe-network.ts";
+import { LostLinks } from "../../agent/placement/measure/meter.ts";
 import {
   addIncident,
   beginService,

@@ -3,6 +3,7 @@ import type { Clock } from "../../platform/clock.ts";
 import {
   type Directory,
   type DiskFile,
+  isDiskFullError,
   systemErrorCode,
   writeDurably,
 } from "../../platform/files/directory.ts";
@@ -112,23 +113,11 @@ class TimedFile implements DiskFile {
     const [end, bytes] = [this.#end, this.#bytes];
     this.#end = null;
     this.#bytes = 0;
-    const synced = this.#file.sync();
-    if (end !== null)
-      synced.then(
-        () => end(bytes),
-        () => end(null),
-      );
-    return synced;
+    return end === null ? this.#file.sync() : endAfter(end, this.#file.sync(), bytes);
   }
 
   writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
-    const end = this.#times.begin();
-    const written = writeDurably(this.#file, offset, bytes);
-    written.then(
-      () => end(bytes.length),
-      () => end(null),
-    );
-    return written;
+    return endAfter(this.#times.begin(), writeDurably(this.#file, offset, bytes), bytes.length);
   }
 
   close(): Promise<void> {
@@ -136,6 +125,15 @@ class TimedFile implements DiskFile {
     this.#end = null;
     return this.#file.close();
   }
+}
+
+/** Ends a measurement from `SyncTimes.begin` once `synced` has settled. Returns `synced`. */
+function endAfter(end: (bytes: number | null) => void, synced: Promise<void>, bytes: number): Promise<void> {
+  synced.then(
+    () => end(bytes),
+    () => end(null),
+  );
+  return synced;
 }
 
 /** How much a sample above the estimate raises its logarithm. Once the estimate has settled, one step changes a score by 3 % at most. */
@@ -298,6 +296,6 @@ export class DiskProbe {
   #fail(error: unknown): void {
     const code = systemErrorCode(error);
     if (code === undefined) throw error;
-    this.#fault = code === "EROFS" ? "read-only" : code === "ENOSPC" || code === "EDQUOT" ? null : "failing";
+    this.#fault = code === "EROFS" ? "read-only" : isDiskFullError(error) ? null : "failing";
   }
 }

@@ -2,7 +2,7 @@ import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
 import { type Clock, nextTurn } from "../../platform/clock.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
-import { type FileSystemState, type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
+import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
 const SPEED_MS = 600_000;
@@ -172,18 +172,13 @@ async function readOwnTicks(files: SystemFiles): Promise<number> {
   return Number.isFinite(ticks) ? ticks : 0;
 }
 
-/** The health of the disk that holds the data directory. */
-interface Medium {
-  readonly fileSystem: FileSystemState | null;
-  readonly lifeLeftPercent: number | null;
-}
-
-const UNKNOWN: Medium = { fileSystem: null, lifeLeftPercent: null };
-
-/** `dataPath` must be absolute and free of symbolic links. */
-export async function readMedium(files: SystemFiles, dataPath: string): Promise<Medium> {
+/** Returns the health of the disk that holds `dataPath`, which must be absolute and free of symbolic links. */
+export async function readMedium(
+  files: SystemFiles,
+  dataPath: string,
+): Promise<Pick<Measures, "fileSystem" | "lifeLeftPercent">> {
   const mount = mountOf(dataPath, (await files.read("proc/self/mountinfo")) ?? "");
-  if (mount === null) return UNKNOWN;
+  if (mount === null) return { fileSystem: null, lifeLeftPercent: null };
   const device = `sys/dev/block/${mount.device}`;
   const [, name] = /^DEVNAME=(.+)$/m.exec((await files.read(`${device}/uevent`)) ?? "") ?? [];
   // ext4 stores on disk the number of errors since fsck last repaired it.

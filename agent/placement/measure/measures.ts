@@ -57,18 +57,3 @@ export const NOTHING_MEASURED: Measures = {
 export function movingAverage(average: number | null, sample: number | null, weight: number): number | null {
   return average === null || sample === null ? (sample ?? average) : average + weight * (sample - average);
 }
-
-export interface Neighbour {
-  readonly nodeId: string;
-  /** Changes each time the node starts. */
-  readonly session: number;
-}
-
-/** The other nodes, as the meter sees them. */
-export interface Neighbours {
-  reachable(): readonly Neighbour[];
-  /** Calls `listener` when a node becomes reachable or unreachable. Returns a function that unsubscribes. */
-  onChange(listener: () => void): () => void;
-  /** Pings a node. Resolves with false on timeout or if `signal` aborts first. */
-  echo(nodeId: string, signal: AbortSignal): Promise<boolean>;
-}

@@ -5,8 +5,7 @@ import type { SystemFiles } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { DiskProbe, type SyncTimes } from "./disk-latency.ts";
 import { MachineWatch, type MachineWatchOptions } from "./machine-watch.ts";
-import { type Measures, movingAverage, type Neighbours } from "./measures.ts";
-import { LostLinks, measureRoundTrip } from "./probe-network.ts";
+import { type Measures, movingAverage } from "./measures.ts";
 import { ServiceRecord } from "./service-record.ts";
 
 const ROUND_MS = 60_000;
@@ -19,6 +18,21 @@ const EARLY_ROUNDS = 6;
 const ROUND_TRIP_ROUNDS = 5;
 /** The weight of the newest round trip in the moving average. */
 const ROUND_TRIP_SHARE = 0.3;
+
+interface Neighbour {
+  readonly nodeId: string;
+  /** Changes each time the node starts. */
+  readonly session: number;
+}
+
+/** The other nodes, as the meter sees them. */
+export interface Neighbours {
+  reachable(): readonly Neighbour[];
+  /** Calls `listener` when a node becomes reachable or unreachable. Returns a function that unsubscribes. */
+  onChange(listener: () => void): () => void;
+  /** Pings a node. Resolves with false on timeout or if `signal` aborts first. */
+  echo(nodeId: string, signal: AbortSignal): Promise<boolean>;
+}
 
 interface MeterOptions extends MachineWatchOptions, Context {
   /** Opens a directory on the data disk for the meter's own files. It is retried until it succeeds. */
@@ -107,13 +121,75 @@ export class Meter {
     const isDue =
       this.#rounds <= EARLY_ROUNDS || this.#rounds % ROUND_TRIP_ROUNDS === 0 || this.#roundTripMs === null;
     if (isDue && !signal.aborted) {
-      const sample = await measureRoundTrip({ ...this.#options, signal });
+      const sample = await measureRoundTrip(this.#options);
       this.#roundTripMs = movingAverage(this.#roundTripMs, sample, ROUND_TRIP_SHARE);
     }
     await this.#record?.saveIfDue();
     this.#rounds += 1;
     return this.#rounds <= EARLY_ROUNDS ? EARLY_ROUND_MS : ROUND_MS;
   }
+}
+
+/** In a large cluster, a small sample of nodes is enough. */
+const SAMPLED_MAX = 5;
+/** The faster of two pings is used, since the first may have been queued after other traffic. */
+const PINGS = 2;
+
+/** Returns the median round-trip time to a random sample of other nodes in milliseconds, or null if none responds. */
+async function measureRoundTrip({ neighbours, clock, random, scope }: MeterOptions): Promise<number | null> {
+  const ping = async ({ nodeId }: { readonly nodeId: string }): Promise<number> => {
+    let bestMs = Number.POSITIVE_INFINITY;
+    for (let nth = 0; nth < PINGS; nth += 1) {
+      const sinceMs = clock.nowMs();
+      if (!(await neighbours.echo(nodeId, scope.signal))) break;
+      bestMs = Math.min(bestMs, clock.nowMs() - sinceMs);
+    }
+    return bestMs;
+  };
+  const shuffled = neighbours.reachable().map(({ nodeId }) => ({ nodeId, order: random.float() }));
+  shuffled.sort((a, b) => a.order - b.order);
+  const times = await Promise.all(shuffled.slice(0, SAMPLED_MAX).map(ping));
+  const known = times.filter(Number.isFinite).sort((a, b) => a - b);
+  return known[Math.floor((known.length - 1) / 2)] ?? null;
+}
+
+/** Nodes lost within this window count as lost together. Each connection times out separately. */
+const TOGETHER_MS = 30_000;
+/** With only one other node, there is no way to know which side lost its link. */
+const OTHERS_MIN = 2;
+
+/**
+ * Detects that this node was cut off, as opposed to the other nodes being down. That is the case if all of them became unreachable, several
+ * at once, and one returns without having restarted. After a site-wide power cut they would return as new processes.
+ */
+export class LostLinks {
+  #up: readonly Neighbour[] = [];
+  #went: readonly { readonly neighbour: Neighbour; readonly atMs: number }[] = [];
+  /** The nodes that were lost together in the current outage. */
+  #lost: readonly Neighbour[] = [];
+
+  /** Takes the currently reachable nodes. Returns true if this node has just reconnected after being cut off. */
+  update(up: readonly Neighbour[], nowMs: number): boolean {
+    const gone = this.#up.filter((neighbour) => !isAmong(up, neighbour));
+    this.#up = up;
+    this.#went = [
+      ...this.#went.filter(({ neighbour, atMs }) => nowMs - atMs <= TOGETHER_MS && !isAmong(gone, neighbour)),
+      ...gone.map((neighbour) => ({ neighbour, atMs: nowMs })),
+    ];
+    if (up.length === 0) {
+      const together = new Set(this.#went.map(({ neighbour }) => neighbour.nodeId));
+      if (gone.length > 0 && together.size >= OTHERS_MIN)
+        this.#lost = this.#went.map(({ neighbour }) => neighbour);
+      return false;
+    }
+    if (!up.some((neighbour) => isAmong(this.#lost, neighbour))) return false;
+    this.#lost = [];
+    return true;
+  }
+}
+
+function isAmong(neighbours: readonly Neighbour[], { nodeId, session }: Neighbour): boolean {
+  return neighbours.some((each) => each.nodeId === nodeId && each.session === session);
 }
 
 const DEADLINE_MS = 10_000;

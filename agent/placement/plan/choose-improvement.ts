@@ -35,9 +35,14 @@ export function findImprovements(
   const standbys = roster.standbys.filter(
     (each) => each.ineligible === null && isStandby(each, policy.shrinkMs),
   );
-  const counts = countDomains(roster.voters);
-  const votes = (present: Candidate, next: Candidate) =>
-    findImprovement("vote", present, next, counts, roster.voters.length, policy);
+  const swapsWithin =
+    (kind: "vote" | "standby", counts: DomainCounts, size: number) =>
+    (present: Candidate, next: Candidate) => {
+      const relief = reliefOf(counts, size, present, next);
+      const isBetter = isClearlyBetter(present, next, policy) && keepsSpread(counts, present, next);
+      return relief > 0 || isBetter ? { kind, present, next, relief } : null;
+    };
+  const votes = swapsWithin("vote", countDomains(roster.voters), roster.voters.length);
   // An ineligible voter loses its vote anyway, so it is not considered here.
   const eligible = voters.filter(({ ineligible }) => ineligible === null);
   const found = pairs(eligible, standbys, votes);
@@ -60,9 +65,7 @@ export function findImprovements(
     ...swaps,
     ...leads,
     ...reliefs.filter(({ relief }) => relief > 0).map((each) => ({ ...each, kind: "standby" as const })),
-    ...pairs(standbys, spares, (present, next) =>
-      findImprovement("standby", present, next, replicas, Infinity, policy),
-    ),
+    ...pairs(standbys, spares, swapsWithin("standby", replicas, Infinity)),
   ];
 }
 
@@ -74,19 +77,6 @@ function pairs(
   return presents.flatMap((present) =>
     nexts.map((next) => evaluate(present, next)).filter((found) => found !== null),
   );
-}
-
-function findImprovement(
-  kind: "vote" | "standby",
-  present: Candidate,
-  next: Candidate,
-  counts: DomainCounts,
-  voters: number,
-  policy: PlacementPolicy,
-): Improvement | null {
-  const relief = reliefOf(counts, voters, present, next);
-  const isBetter = isClearlyBetter(present, next, policy) && keepsSpread(counts, present, next);
-  return relief > 0 || isBetter ? { kind, present, next, relief } : null;
 }
 
 /** False if either score is unknown. */

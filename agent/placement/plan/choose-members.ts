@@ -46,7 +46,8 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
 
   const kept = present.length <= count ? present : keepBest(present, count, leader);
   const joined = pickSpread(entitled, count - kept.length, kept);
-  const next = [...kept, ...joined, ...leastSilent(awaited, count - kept.length - joined.length)];
+  const lastSeenFirst = awaited.toSorted((one, other) => one.lostMs - other.lostMs);
+  const next = [...kept, ...joined, ...lastSeenFirst.slice(0, count - kept.length - joined.length)];
   // The change is committed by joint consensus, so the new voters need a healthy majority too.
   return hasHealthyMajority(next) ? next : voters;
 }
@@ -56,11 +57,6 @@ export function shrinkDelayMs(voters: readonly Candidate[], { graceMs, shrinkMs 
   const present = voters.filter(({ lostMs }) => lostMs < graceMs).length;
   const isUrgent = present - 1 <= voters.length / 2;
   return Math.max(graceMs, isUrgent ? shrinkMs * URGENT_SHARE : shrinkMs);
-}
-
-/** Returns the target number of voters when `able` nodes could vote. */
-function votersWanted(able: number, policy: PlacementPolicy): number {
-  return oddUpTo(Math.min(votersMax(policy), able));
 }
 
 function votersMax({ voters }: PlacementPolicy): number {
@@ -80,10 +76,6 @@ function keepBest(present: readonly Candidate[], count: number, leader: string):
     kept.push(...pickSpread(others, count - kept.length, kept));
   }
   return kept;
-}
-
-function leastSilent(awaited: readonly Candidate[], count: number): readonly Candidate[] {
-  return [...awaited].sort((one, other) => one.lostMs - other.lostMs).slice(0, count);
 }
 
 /** Caps the list when nodes keep joining and failing. It is far more than needed, but still fits into one datagram. */
@@ -124,7 +116,7 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
 
 /** Returns the target number of voters plus standbys. There is one more standby than the number of voters that may fail. */
 function replicasWanted(able: number, policy: PlacementPolicy): number {
-  const voters = votersWanted(able, policy);
+  const voters = oddUpTo(Math.min(votersMax(policy), able));
   return voters + (voters - 1) / 2 + 1;
 }
 

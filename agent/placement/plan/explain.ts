@@ -8,14 +8,14 @@ export function explainVoters(before: readonly Candidate[], after: readonly Cand
   const joined = after.filter((each) => !before.includes(each));
   // Pair the new voters with faulty ones first. A healthy voter is only demoted to keep the number odd.
   left.sort((one, other) => Number(describeFault(one) === null) - Number(describeFault(other) === null));
-  const parts = joined.slice(0, left.length).map((next, nth) => {
-    const fault = left.slice(nth, nth + 1).map((each) => withFault(each));
-    return `${describeScored(next)} replaces ${fault.join("")}`;
+  const parts = left.flatMap((voter, nth) => {
+    const next = joined[nth];
+    return next === undefined ? [] : `${describeScored(next)} replaces ${withFault(voter)}`;
   });
   const added = joined.slice(left.length);
   if (added.length > 0)
     parts.push(`${describeNames(added)} ${verb(added, "becomes a voter", "become voters")}`);
-  for (const each of left.slice(joined.length)) parts.push(`${explainLoss(each)}`);
+  parts.push(...left.slice(joined.length).map(explainLoss));
   return `${parts.join("; ")} (voters now: ${describeNames(after)})`;
 }
 

@@ -18,9 +18,9 @@ export interface PlannedNode {
   readonly lostMs: number;
   /** The node has committed entries that the leader lacks. It may be their only holder, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
-  /** The time since the node started or last reconnected. The node reports this itself, because a new leader has no history. */
+  /** The time since the node started or last reconnected. Every node tracks this for the others, so a new leader knows it. */
   readonly presentMs: number;
-  /** The number of restarts and disconnections in the last hour, as reported by the node. */
+  /** The number of restarts and disconnections in the last hour, according to the node's presence. */
   readonly absences: number;
   /** The node has all committed entries, or lags only briefly. */
   readonly isCaughtUp: boolean;

@@ -1,22 +1,12 @@
 import type { AbsenceRecord, PlannedNode, PlannerInput } from "./plan-types.ts";
 
 /** The unit that the planner's rules work on: a node, or a member whose node or data is gone. */
-export interface Candidate {
-  /** Null for a spare that has no member id yet. */
-  readonly memberId: string | null;
-  readonly nodeId: string;
-  readonly name: string;
+export interface Candidate
+  extends Omit<PlannedNode, "formerMemberId" | "presentMs" | "absences" | "isLeaving"> {
   /** How long the replica has been unavailable. 0 while it is available, and infinite if its node has left the cluster. */
   readonly lostMs: number;
-  /** See `PlannedNode.isForked`. */
-  readonly isForked: boolean;
   /** This incarnation has ended or its node is leaving. It must be removed from the configuration permanently. */
   readonly isOver: boolean;
-  readonly isCaughtUp: boolean;
-  /** See `PlannedNode.mayLead`. */
-  readonly mayLead: boolean;
-  readonly score: number | null;
-  readonly ineligible: string | null;
   /** The node has been ineligible for long enough to lose its role. */
   readonly isUnfit: boolean;
   /** How much longer the node must stay online before it may vote. See `probationLeftMs`. */
@@ -166,7 +156,7 @@ export function recordAbsences(
   return records;
 }
 
-/** Returns how much longer a node must stay online before it may vote. Uses the worse of its own report and the leader's record. */
+/** Returns how much longer a node must stay online before it may vote. Uses the worse of the node's presence and its replication. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,
