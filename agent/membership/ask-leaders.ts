@@ -25,17 +25,28 @@ export interface AskedLeader {
 }
 
 /**
- * Decodes a request from `askLeaders` and returns the sender's member ID. Throws if the request is malformed, is for another cluster or
- * term, or names a member on another node.
+ * Handles requests from `askLeaders`, and returns a function that removes the handler. A request fails if it is malformed, is for another
+ * cluster or term, or names a member on another node.
  */
-export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): string {
-  const { clusterId, memberId, term } = REQUEST.decode(body);
-  if (clusterId !== asked.clusterId)
+export function handleAsLeader(
+  bus: Pick<Transport, "handle">,
+  leader: AskedLeader,
+  method: string,
+  handler: (from: string, memberId: string) => Promise<Uint8Array>,
+): () => void {
+  return bus.handle(method, async (from, body) => {
+    const { clusterId, memberId, term } = REQUEST.decode(body);
+    requireSameCluster(clusterId, leader.clusterId);
+    if (nodeIdOf(memberId) !== from)
+      throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
+    if (!leader.leadsIn(term)) throw notLeader();
+    return handler(from, memberId);
+  });
+}
+
+export function requireSameCluster(requested: string, own: string | null): void {
+  if (requested !== own)
     throw new TrivetError("other-cluster", "This node belongs to a different cluster with the same name.");
-  if (nodeIdOf(memberId) !== from)
-    throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
-  if (!asked.leadsIn(term)) throw notLeader();
-  return memberId;
 }
 
 type LeadersAnswer =

@@ -1,8 +1,10 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
+import type { Context } from "../platform/async/context.ts";
 import { bool, nullable, object, uint, withDefault } from "../platform/codec.ts";
-import type { Logger } from "../platform/logger.ts";
 import type { Random } from "../platform/random.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
+
+type Peers = ReadonlyMap<string, Peer>;
 
 /** A leader announces this in its presence if its cluster admits new nodes automatically. */
 export interface OpenCluster {
@@ -14,31 +16,25 @@ export interface OpenCluster {
 
 const OPEN_CLUSTER = withDefault(nullable(object<OpenCluster>({ isBlank: bool, size: uint })), null);
 
-interface AnnouncedCluster extends OpenCluster {
-  readonly id: string;
-}
-
-/** Returns null if the node is down or is not a leader, or if its cluster does not admit new nodes. */
-function openClusterOf(peer: Peer): AnnouncedCluster | null {
-  return peer.up ? lastOpenClusterOf(peer) : null;
-}
-
-/** Like `openClusterOf`, but also uses the last presence of a node that is down. */
-function lastOpenClusterOf({ nodeId, presence }: Peer): AnnouncedCluster | null {
-  if (presence?.raft.leader !== nodeId || presence.clusterId === null) return null;
-  const cluster = OPEN_CLUSTER.read(presence.extra?.["cluster"]);
-  return cluster && { id: presence.clusterId, ...cluster };
-}
-
-/** True if a leader of this cluster announced that the cluster is blank. That leader may be down by now. */
-export function wasBlank(peers: ReadonlyMap<string, Peer>, clusterId: string): boolean {
-  return [...peers.values()].some((peer) => {
-    const cluster = lastOpenClusterOf(peer);
-    return cluster?.id === clusterId && cluster.isBlank;
+/** Returns the clusters that admit new nodes, according to the last presence of their leaders. */
+function announcedClusters(peers: Peers) {
+  return [...peers.values()].flatMap(({ nodeId, up, presence }) => {
+    if (presence?.raft.leader !== nodeId || presence.clusterId === null) return [];
+    const cluster = OPEN_CLUSTER.read(presence.extra?.["cluster"]);
+    return cluster === null ? [] : { id: presence.clusterId, isLeaderUp: up, ...cluster };
   });
 }
 
-export function isOpenClusterReachable(peers: ReadonlyMap<string, Peer>): boolean {
+function openClustersIn(peers: Peers) {
+  return announcedClusters(peers).filter(({ isLeaderUp }) => isLeaderUp);
+}
+
+/** True if a leader of this cluster announced that the cluster is blank. That leader may be down by now. */
+export function wasBlank(peers: Peers, clusterId: string): boolean {
+  return announcedClusters(peers).some(({ id, isBlank }) => id === clusterId && isBlank);
+}
+
+export function isOpenClusterReachable(peers: Peers): boolean {
   return openClustersIn(peers).length > 0;
 }
 
@@ -47,7 +43,7 @@ export function isOpenClusterReachable(peers: ReadonlyMap<string, Peer>): boolea
  * newcomers, which the cluster cannot admit, and the cluster's remaining nodes, including this one.
  */
 export function isOutnumbered(
-  peers: ReadonlyMap<string, Peer>,
+  peers: Peers,
   cluster: {
     readonly id: string;
     readonly memberId: string;
@@ -79,7 +75,7 @@ function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
 
 /** True if the nodes of all other members are up and belong to no cluster, so none of them has data of this cluster. */
 export function isForgotten(
-  peers: ReadonlyMap<string, Peer>,
+  peers: Peers,
   { memberId, members }: { readonly memberId: string; readonly members: readonly string[] },
 ): boolean {
   const hasForgotten = (id: string): boolean => {
@@ -90,34 +86,22 @@ export function isForgotten(
 }
 
 /** Returns the ID of a reachable successor of this cluster (see `successorOf`), or null. Each node moves to it independently. */
-export function reachableSuccessor(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
+export function reachableSuccessor(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }
 
 /** True if the blank cluster `own` should dissolve and join another reachable cluster with the same name. */
-export function isOutranked(
-  peers: ReadonlyMap<string, Peer>,
-  own: { readonly id: string; readonly size: number },
-): boolean {
-  return openClustersIn(peers).some((other) => other.id !== own.id && outranks(other, own));
-}
-
-/** A cluster with data outranks a blank one. Between blank clusters, the larger wins, and the lower ID breaks a tie. */
-function outranks(
-  { id, isBlank, size }: AnnouncedCluster,
-  own: { readonly id: string; readonly size: number },
-) {
-  if (!isBlank) return true;
-  return size === own.size ? id < own.id : size > own.size;
+export function isOutranked(peers: Peers, own: { readonly id: string; readonly size: number }): boolean {
+  // A cluster with data outranks a blank one. Between blank clusters, the larger wins, and the lower ID breaks a tie.
+  return openClustersIn(peers).some(
+    ({ id, isBlank, size }) =>
+      id !== own.id && (!isBlank || (size === own.size ? id < own.id : size > own.size)),
+  );
 }
 
 /** Returns a cluster with data, or null. Nodes that leave a blank cluster wait for that cluster even if it is briefly unreachable. */
-export function clusterToFollow(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
+export function clusterToFollow(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
-}
-
-function openClustersIn(peers: ReadonlyMap<string, Peer>): readonly AnnouncedCluster[] {
-  return [...peers.values()].flatMap((peer) => openClusterOf(peer) ?? []);
 }
 
 /**
@@ -154,10 +138,7 @@ export function isOtherThan(own: string | null, other: string): boolean {
 }
 
 function partsOf(clusterId: string): readonly string[] {
-  const count = Math.floor(clusterId.length / PART_DIGITS);
-  return Array.from({ length: count }, (_, nth) =>
-    clusterId.slice(nth * PART_DIGITS, (nth + 1) * PART_DIGITS),
-  );
+  return clusterId.match(new RegExp(`.{${PART_DIGITS}}`, "gs")) ?? [];
 }
 
 function hex(random: Random): string {
@@ -174,31 +155,27 @@ const CLUSTERS_MAX = 64;
 /** Longer than a blank cluster needs to dissolve and join the other one. */
 const STAY_MS = 15_000;
 
-/** Logs one warning for each other cluster that has the same name and does not go away. */
-export class OtherClusters {
-  readonly #logger: Logger;
-  /** The time at which each cluster was first seen, by cluster ID; null once the warning is logged. */
-  readonly #seenMs = new Map<string, number | null>();
-
-  constructor(logger: Logger) {
-    this.#logger = logger;
-  }
-
-  /** Call this on every tick. `clusterId` is this node's cluster, or null if it has none. */
-  tick(peers: ReadonlyMap<string, Peer>, clusterId: string | null, nowMs: number): void {
-    const others = [...peers.values()].filter((peer) => isOfAnotherCluster(peer, clusterId));
-    const ids = new Set(others.map(({ presence }) => presence?.clusterId));
-    for (const [id, seenMs] of this.#seenMs) if (seenMs !== null && !ids.has(id)) this.#seenMs.delete(id);
-    for (const { nodeId, presence } of others) this.#see(presence?.clusterId ?? "", nodeId, nowMs);
-  }
-
-  #see(cluster: string, node: string, nowMs: number): void {
-    const seenMs = this.#seenMs.get(cluster);
-    if (seenMs === undefined && this.#seenMs.size < CLUSTERS_MAX) this.#seenMs.set(cluster, nowMs);
-    if (seenMs == null || nowMs - seenMs < STAY_MS) return;
-    this.#seenMs.set(cluster, null);
+/**
+ * Logs one warning for each other cluster that has the same name and does not go away. `seenMs` records when each was first seen, by
+ * cluster ID, and null once the warning is logged.
+ */
+export function warnOfOtherClusters(
+  { clock, logger }: Context,
+  peers: Peers,
+  clusterId: string | null,
+  seenMs: Map<string, number | null>,
+): void {
+  const others = [...peers.values()].filter((peer) => isOfAnotherCluster(peer, clusterId));
+  const ids = new Set(others.map(({ presence }) => presence?.clusterId));
+  for (const [id, sinceMs] of seenMs) if (sinceMs !== null && !ids.has(id)) seenMs.delete(id);
+  for (const { nodeId, presence } of others) {
+    const cluster = presence?.clusterId ?? "";
+    const sinceMs = seenMs.get(cluster);
+    if (sinceMs === undefined && seenMs.size < CLUSTERS_MAX) seenMs.set(cluster, clock.nowMs());
+    if (sinceMs == null || clock.nowMs() - sinceMs < STAY_MS) continue;
+    seenMs.set(cluster, null);
     const message =
       "Another cluster has the same name. Both can keep running. To merge them, stop the nodes of one and empty their data directories, which loses that cluster's data. A single node can instead rejoin with a token from `trivet token create`.";
-    this.#logger.log("warn", message, { node, cluster });
+    logger.log("warn", message, { node: nodeId, cluster });
   }
 }

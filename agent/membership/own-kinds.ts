@@ -5,7 +5,7 @@ import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 
 /** These kinds hold credentials (as hashes, or as keys wrapped per node) and the site's fleet identity. */
-const SECRET_KINDS = ["access", "cluster", "fleet", "token"] as const;
+const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token"];
 
 /** The cluster makes these again if they are lost. */
 const ROUTINE_KINDS: readonly string[] = [
@@ -17,16 +17,14 @@ const ROUTINE_KINDS: readonly string[] = [
   "time-zone",
 ];
 
-/** The cluster writes objects of these kinds itself. Clients can only read them. */
-const OWN_KINDS = [...SECRET_KINDS, ...ROUTINE_KINDS] as const;
-
+/** True if the cluster writes objects of this kind itself. Clients can only read them. */
 export function isOwnKind(kind: string): boolean {
-  return OWN_KINDS.some((own) => own === kind);
+  return isSecretKind(kind) || ROUTINE_KINDS.includes(kind);
 }
 
 /** True for the internal kinds that only admins may read. */
 export function isSecretKind(kind: string): boolean {
-  return SECRET_KINDS.some((secret) => secret === kind);
+  return SECRET_KINDS.includes(kind);
 }
 
 /** True for a write to an internal object, regardless of who requested it. */

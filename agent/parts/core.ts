@@ -234,7 +234,7 @@ export function openMembership(
   watchClusterNodes({ nodes, members, scope: scope.child(), logger }, (names) => {
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
     discovery.setMembers(new Set(names.keys()));
-    membership.setNames(names);
+    membership.names = names;
   });
   return membership;
 }

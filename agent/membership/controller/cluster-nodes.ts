@@ -139,20 +139,19 @@ export function watchClusterNodes(
   { nodes, members, scope, logger }: WatchClusterNodesOptions,
   report: (names: ReadonlyMap<string, string>) => void,
 ): void {
-  const read = async (): Promise<ReadonlyMap<string, string>> => {
-    try {
-      const recorded = (await nodes.list()).map(({ nodeId, name }) => [nodeId, name] as const);
-      return new Map([...members().map(({ nodeId }) => [nodeId, ""] as const), ...recorded]);
-    } catch (error) {
-      const level = isTrivetError(error) ? "debug" : "error";
-      logger.log(level, "Failed to read the cluster's node list.", { reason: error });
-      return new Map();
-    }
+  const onError = (reason: unknown): null => {
+    logger.log(isTrivetError(reason) ? "debug" : "error", "Failed to read the cluster's node list.", {
+      reason,
+    });
+    return null;
   };
   const refresh = async (): Promise<number> => {
-    const names = await read();
+    const recorded = await nodes.list().catch(onError);
     // If nothing could be read, the last report still holds.
-    if (names.size === 0 || scope.isClosed) return RETRY_MS;
+    if (recorded === null || scope.isClosed) return RETRY_MS;
+    const names = new Map(members().map(({ nodeId }) => [nodeId, ""]));
+    for (const { nodeId, name } of recorded) names.set(nodeId, name);
+    if (names.size === 0) return RETRY_MS;
     report(names);
     return READ_MS;
   };
@@ -194,12 +193,8 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
   const missing = [...holders].filter(
     (nodeId) => !known.has(nodeId) && (known.size === 0 || isLiving(nodeId)),
   );
-  if (missing.length > 0) {
-    return {
-      kind: "add",
-      nodes: missing.map((nodeId) => ({ nodeId, name: nameOf(nodeId), seenDay: today })),
-    };
-  }
+  const added = missing.map((nodeId) => ({ nodeId, name: nameOf(nodeId), seenDay: today }));
+  if (added.length > 0) return { kind: "add", nodes: added };
   for (const node of nodes) {
     const isSpare = !holders.has(node.nodeId);
     if (node.isLeaving && isSpare && !isHere(node.nodeId))

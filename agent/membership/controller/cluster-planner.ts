@@ -2,7 +2,7 @@ import type { Bus } from "../../bus/bus.ts";
 import { plan } from "../../placement/plan/plan.ts";
 import type { PlacementPolicy, PlannerMemory, PlanStep } from "../../placement/plan/plan-types.ts";
 import { AttendanceList } from "../../placement/plan/roster.ts";
-import { describeObstacle, parseScoreNote } from "../../placement/score-note.ts";
+import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -99,7 +99,7 @@ export class ClusterPlanner {
     const known = await nodes.get(nodeId);
     if (known?.isLeaving === true) await nodes.change(known, { isLeaving: false });
     if (known !== null) return;
-    const name = this.#nameOf(nodeId);
+    const { name } = this.#announced(nodeId);
     await nodes.add([{ nodeId, name, seenDay: dayOf(clock.wallMs()) }]);
     logger.log("info", "A node has joined the cluster.", { node: nodeId, name });
   }
@@ -119,10 +119,16 @@ export class ClusterPlanner {
       (node) => node.nodeId !== nodeId && !node.isLeaving && isAlive(node.nodeId, seen),
     );
     const isVoter = status.voters.some((member) => nodeIdOf(member) === nodeId);
-    if (!others.some((other) => !isVoter || this.#obstacleOf(other.nodeId) === null)) {
+    const barred = others.flatMap(({ nodeId, name }) => {
+      const [obstacle] = this.#announced(nodeId).note.ineligible;
+      return isVoter && obstacle !== undefined
+        ? `${name || nodeId.slice(0, 8)} ${describeObstacle(obstacle)}`
+        : [];
+    });
+    if (barred.length === others.length) {
       // The other nodes may have gone down or become ineligible since this node began to leave.
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
-      throw others.length === 0 ? lastNode() : lastVoter(others.map((other) => this.#describeBarred(other)));
+      throw others.length === 0 ? lastNode() : lastVoter(barred);
     }
     if (known.isLeaving) return isReleased;
     await nodes.change(known, { isLeaving: true });
@@ -151,7 +157,7 @@ export class ClusterPlanner {
       holders: new Set(allMembers(status).map(nodeIdOf)),
       isHere: (nodeId) => isAlive(nodeId, seen),
       isPresent: (nodeId) => nodeId === nodeIdOf(status.memberId) || bus.peers().get(nodeId)?.up === true,
-      nameOf: (nodeId) => this.#nameOf(nodeId),
+      nameOf: (nodeId) => this.#announced(nodeId).name,
       wallMs: clock.wallMs(),
     });
     if (change?.kind === "add") await records.add(change.nodes);
@@ -164,23 +170,12 @@ export class ClusterPlanner {
     return change !== null;
   }
 
-  #nameOf(nodeId: string): string {
+  /** Returns the name and the score note that a node announces. */
+  #announced(nodeId: string): { readonly name: string; readonly note: ScoreNote } {
     const { bus, replica, self } = this.#options;
-    const isOwn = nodeId === nodeIdOf(replica.status().memberId);
-    return isOwn ? self().name : (bus.peers().get(nodeId)?.presence?.name ?? "");
-  }
-
-  /** Returns the reason why the node cannot be a voter, or null if it can. */
-  #obstacleOf(nodeId: string): string | null {
-    const { bus, replica, self } = this.#options;
-    const isOwn = nodeId === nodeIdOf(replica.status().memberId);
-    const announced = bus.peers().get(nodeId)?.presence?.extra?.["placement"];
-    const [obstacle = null] = (isOwn ? self().note : parseScoreNote(announced)).ineligible;
-    return obstacle;
-  }
-
-  #describeBarred({ nodeId, name }: ClusterNode): string {
-    return `${name || nodeId.slice(0, 8)} ${describeObstacle(this.#obstacleOf(nodeId) ?? "")}`;
+    if (nodeId === nodeIdOf(replica.status().memberId)) return self();
+    const presence = bus.peers().get(nodeId)?.presence;
+    return { name: presence?.name ?? "", note: parseScoreNote(presence?.extra?.["placement"]) };
   }
 
   #plan(nodes: readonly ClusterNode[]): PlanStep | null {

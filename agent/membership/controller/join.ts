@@ -3,7 +3,7 @@ import type { Scope } from "../../platform/async/scope.ts";
 import { oneOf } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
-import { type AskedLeader, type Asker, askLeaders, leadersOf, readAsked } from "../ask-leaders.ts";
+import { type AskedLeader, type Asker, askLeaders, handleAsLeader, leadersOf } from "../ask-leaders.ts";
 import { incarnationsOf, type Members, type PresentMembers, withReturner } from "../member-sets.ts";
 
 /**
@@ -42,11 +42,12 @@ interface JoinTarget extends AskedLeader {
 
 /** Handles join requests. Returns a function that removes the handler. */
 export function answerJoiners(bus: Pick<Transport, "handle">, target: JoinTarget): () => void {
-  return bus.handle(JOIN, async (from, body) => WELCOME.encode(await welcome(from, body, target)));
+  return handleAsLeader(bus, target, JOIN, async (from, id) =>
+    WELCOME.encode(await welcome(from, id, target)),
+  );
 }
 
-async function welcome(from: string, body: Uint8Array, target: JoinTarget): Promise<Welcome> {
-  const memberId = readAsked(from, body, target);
+async function welcome(from: string, memberId: string, target: JoinTarget): Promise<Welcome> {
   if (target.isRetired(memberId)) return "retired";
   const members = target.members();
   const known = incarnationsOf(members, from);

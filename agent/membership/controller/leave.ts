@@ -5,8 +5,7 @@ import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
-import type { Transport } from "../../replica/ports.ts";
-import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
+import { type Asker, askLeaders } from "../ask-leaders.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
 import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
 
@@ -18,21 +17,9 @@ import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
  *
  * An interrupted node stays marked as leaving. It either repeats the request, or joins again, which clears the mark.
  */
-const LEAVE = "cluster/leave";
+export const LEAVE = "cluster/leave";
 
 const RETRY_MS = 500;
-
-/** Handles leave requests. Returns a function that removes the handler. */
-export function answerLeavers(
-  bus: Pick<Transport, "handle">,
-  leader: AskedLeader,
-  planner: ClusterPlanner | null,
-): () => void {
-  return bus.handle(LEAVE, async (from, body) => {
-    readAsked(from, body, leader);
-    return bool.encode(await requirePlanner(planner).release(from));
-  });
-}
 
 interface LeaverOptions extends Asker {
   readonly memberId: string;

@@ -1,18 +1,19 @@
 import type { PlanStep } from "../../placement/plan/plan-types.ts";
 import type { Context } from "../../platform/async/context.ts";
+import { bool } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { KeyRotation } from "../../security/keys/key-rotation.ts";
-import { type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
+import { type Asker, askLeaders, handleAsLeader } from "../ask-leaders.ts";
 import { allMembers, type PresentMembers } from "../member-sets.ts";
 import { formatOf } from "../view/presence.ts";
 import { type ClusterPlanner, logFailure, requirePlanner } from "./cluster-planner.ts";
 import { type ClusterEndOptions, maybeEndCluster } from "./end-cluster.ts";
 import { answerJoiners } from "./join.ts";
-import { answerLeavers } from "./leave.ts";
+import { LEAVE } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
 const TICK_MS = 1_000;
@@ -73,8 +74,9 @@ function handleRequests({ replica, store, planner, keys, bus, clusterId, scope }
       },
     }),
   );
-  scope.defer(bus.handle(LEAD, async (from, body) => giveLead(replica, readAsked(from, body, asked))));
-  scope.defer(answerLeavers(bus, asked, planner));
+  scope.defer(handleAsLeader(bus, asked, LEAD, (_, memberId) => giveLead(replica, memberId)));
+  const release = async (nodeId: string) => bool.encode(await requirePlanner(planner).release(nodeId));
+  scope.defer(handleAsLeader(bus, asked, LEAVE, release));
 }
 
 async function takeNextStep(options: ControllerOptions): Promise<void> {
@@ -153,17 +155,14 @@ export async function takeLead(
   if (leadership.isLeader) return;
   const answer = await askLeaders(options, LEAD, memberId);
   if (answer.kind === "refused") throw notElected(answer.reason);
-  try {
-    await leadership.wait(() => leadership.isLeader, TAKE_LEAD_MS);
-  } catch (cause) {
-    throw notElected("it did not win the election", cause);
-  }
+  await leadership
+    .wait(() => leadership.isLeader, TAKE_LEAD_MS)
+    .catch((cause: unknown) => {
+      throw notElected("it did not win the election", cause);
+    });
 }
 
 function notElected(reason: string, cause?: unknown): TrivetError {
-  return new TrivetError(
-    "not-elected",
-    `This node did not become the leader: ${reason.replace(/\.$/, "")}.`,
-    { cause },
-  );
+  const message = `This node did not become the leader: ${reason.replace(/\.$/, "")}.`;
+  return new TrivetError("not-elected", message, { cause });
 }

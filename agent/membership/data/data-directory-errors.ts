@@ -79,13 +79,6 @@ async function describeOwner(path: string, file: string): Promise<string | null>
   }
 }
 
-export function foreignRecord(path: string): TrivetError {
-  return new TrivetError(
-    "identity-mismatch",
-    `In ${path}, identity.key and node.json belong to different nodes. Restore the matching key, or empty the directory to start as a new node.`,
-  );
-}
-
 export function foreignCluster(path: string, known: string, given: string): TrivetError {
   return new TrivetError(
     "cluster-mismatch",

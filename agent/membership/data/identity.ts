@@ -3,7 +3,6 @@ import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { foreignRecord } from "./data-directory-errors.ts";
 
 export const IDENTITY_FILE = "identity.key";
 
@@ -52,4 +51,11 @@ export function parseIdentity(pem: Buffer, path: string): Identity {
 
 function identityOf(privateKey: KeyObject): Identity {
   return { privateKey, nodeId: nodeIdOfKey(publicKeyOf(privateKey)) };
+}
+
+function foreignRecord(path: string): TrivetError {
+  return new TrivetError(
+    "identity-mismatch",
+    `In ${path}, identity.key and node.json belong to different nodes. Restore the matching key, or empty the directory to start as a new node.`,
+  );
 }

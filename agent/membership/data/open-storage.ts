@@ -11,7 +11,7 @@ import type { Proposer } from "../../replica/member/proposer.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { BARRIER } from "../../replica/proposal.ts";
-import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
+import { type AskedLeader, type Asker, askLeaders, handleAsLeader } from "../ask-leaders.ts";
 import type { DataDirectory } from "./data-directory.ts";
 import type { Identity } from "./identity.ts";
 
@@ -95,7 +95,7 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Asker, "bus" | "signa
  * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
 export async function openSoundStorage(options: OpenOptions): Promise<Storage> {
-  const { open, data, bus, clock, random, logger, signal, onDamage } = options;
+  const { open, data, random, logger, onDamage } = options;
   // Each error code gets one attempt: if it comes back after its remedy, repeating the remedy would not help.
   for (const untried = new Map(REMEDIES); ; ) {
     try {
@@ -110,8 +110,7 @@ export async function openSoundStorage(options: OpenOptions): Promise<Storage> {
       logger.log("error", remedy.found, { reason: error.message });
       const onWait = (waitsFor: string): void => onDamage({ error, waitsFor });
       onWait("contacting the leader");
-      const { nodeId } = identity;
-      await untilExpendable({ bus, nodeId, clusterId, clock, signal, onWait }, memberId);
+      await untilExpendable({ ...options, nodeId: identity.nodeId, clusterId, onWait }, memberId);
       const quarantine = await remedy.apply(data, random);
       logger.log("warn", remedy.applied, { quarantine, member: data.memberId });
       onDamage(null);
@@ -147,8 +146,7 @@ interface QuorumTarget extends AskedLeader {
 
 /** Handles requests from nodes with damaged data. Returns a function that removes the handler. */
 export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarget): () => void {
-  return bus.handle(MAY_REJOIN, async (from, body) => {
-    readAsked(from, body, target);
+  return handleAsLeader(bus, target, MAY_REJOIN, async (from) => {
     // mark: rejoin: the leader confirms that a quorum of others holds the data
     await target.confirmQuorum(from, CONFIRM_TIMEOUT_MS);
     return new Uint8Array(0);

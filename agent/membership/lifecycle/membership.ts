@@ -12,7 +12,7 @@ import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
-import { isOtherThan, OtherClusters, reachableSuccessor } from "../cluster-merge.ts";
+import { isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
@@ -65,12 +65,14 @@ export class Membership {
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
   readonly #waiters: Waiters;
-  readonly #otherClusters: OtherClusters;
+  /** See `warnOfOtherClusters`. */
+  readonly #otherClustersMs = new Map<string, number | null>();
   /** Null without a cluster key. */
   readonly keys: KeyManager | null;
+  /** The recorded node names by node ID, needed because an offline node cannot announce its name. Empty until they are first read. */
+  names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<void> | null = null;
   #isAskingSuccessor = false;
-  #names: ReadonlyMap<string, string> = new Map();
 
   constructor(options: MembershipOptions) {
     this.#options = options;
@@ -81,7 +83,6 @@ export class Membership {
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = createServices(datastore, clock));
     const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
-    this.#otherClusters = new OtherClusters(options.logger);
     this.#lifecycle = new NodeLifecycle(options, () => {
       this.#waiters.changed();
       this.#announce();
@@ -129,22 +130,13 @@ export class Membership {
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
-      names: this.#names,
+      names: this.names,
       awayMs: (nodeId) => bus.awayMs(nodeId),
       decision: this.#present?.planner?.decision ?? [],
       links: bus.links(),
       unheard: bus.keyMismatches(),
       keys: this.keys?.status ?? null,
     });
-  }
-
-  /** The recorded node names by node ID, needed because an offline node cannot announce its name. Empty until they are first read. */
-  get names(): ReadonlyMap<string, string> {
-    return this.#names;
-  }
-
-  setNames(names: ReadonlyMap<string, string>): void {
-    this.#names = names;
   }
 
   /** Builds the score report from local knowledge, without waiting. */
@@ -155,7 +147,7 @@ export class Membership {
 
   /** Transfers leadership before the API closes, so that no write has to wait for an election. */
   async handOver(): Promise<void> {
-    await this.#lifecycle.handOver();
+    await this.#lifecycle.member?.handOver();
   }
 
   /**
@@ -298,10 +290,10 @@ export class Membership {
 
   /** Announces this node's state, and acts on the state of the others. */
   #tick(): void {
-    const { bus, data, scope, clock, logger } = this.#options;
+    const { bus, data, scope, logger } = this.#options;
     const { raft } = this.#announce();
     this.keys?.tick(raft.leader !== null);
-    this.#otherClusters.tick(bus.peers(), data.clusterId, clock.nowMs());
+    warnOfOtherClusters(this.#options, bus.peers(), data.clusterId, this.#otherClustersMs);
     this.#noteMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.
       logger.log("debug", "Failed to save the membership state.", { reason: error });

@@ -32,16 +32,11 @@ import {
   type Storage,
 } from "../data/open-storage.ts";
 import type { FoundingIntent } from "../founders.ts";
-import { allMembers, type PresentMembers } from "../member-sets.ts";
+import { allMembers } from "../member-sets.ts";
 import { replicaHolders } from "../view/presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
-
-/** Longest wait for another voter to take over when this one stops. */
-const HAND_OVER_MS = 2_000;
-
-const NOBODY: PresentMembers = { voters: [], outgoing: [], learners: [] };
 
 /** Longer than any election plus the time to discover the new leader. */
 const ORPHAN_MS = 15_000;
@@ -96,7 +91,7 @@ export class NodeLifecycle {
   #running: Running | null = null;
   #damage: Damage | null = null;
   /** The change in progress, if any. */
-  #changing: Promise<void> | null = null;
+  #changing: Promise<unknown> | null = null;
   #isLeaving = false;
   /** See `PATIENT_DISCOVERY_MS`. */
   #waitEndMs = Number.POSITIVE_INFINITY;
@@ -143,25 +138,21 @@ export class NodeLifecycle {
   }
 
   /**
-   * Stops the member, runs `change` with the storage closed, and restarts even if `change` fails. Settles like `change`. Does nothing while
-   * another change is in progress, because any remaining problem is detected again afterwards.
+   * Stops the member, runs `change` with the storage closed, and restarts even if `change` fails. Settles like `change`. Resolves with null
+   * while another change is in progress, because any remaining problem is detected again afterwards.
    */
-  async change(why: string, change: () => Promise<void>): Promise<void> {
-    if (this.#changing !== null || this.#options.scope.isClosed) return;
-    this.#options.logger.log("info", why);
-    const changed = this.#change(change);
+  async change<T>(why: string, change: () => Promise<T>): Promise<T | null> {
+    const { scope, logger } = this.#options;
+    if (this.#changing !== null || scope.isClosed) return null;
+    logger.log("info", why);
+    const changed = this.#end()
+      .then(change)
+      .finally(() => {
+        this.#changing = null;
+        if (!scope.isClosed) scope.spawn(this.begin());
+      });
     this.#changing = changed.catch(() => undefined);
-    await changed;
-  }
-
-  async #change(change: () => Promise<void>): Promise<void> {
-    try {
-      await this.#end();
-      await change();
-    } finally {
-      this.#changing = null;
-      if (!this.#options.scope.isClosed) this.#spawn(this.begin());
-    }
+    return changed;
   }
 
   /**
@@ -211,12 +202,7 @@ export class NodeLifecycle {
   /** This member's ID, and all member IDs in its latest configuration. */
   get #memberIds(): { readonly memberId: string; readonly members: readonly string[] } {
     const { memberId } = this.#options.data;
-    return { memberId, members: allMembers(this.member?.replica.raft.configuration ?? NOBODY) };
-  }
-
-  /** Transfers leadership before the API closes, so that no write has to wait for an election. */
-  async handOver(): Promise<void> {
-    await this.member?.replica.leadership.handOver(HAND_OVER_MS);
+    return { memberId, members: this.member ? allMembers(this.member.replica.raft.configuration) : [] };
   }
 
   async #end(): Promise<void> {
@@ -246,7 +232,7 @@ export class NodeLifecycle {
       this.#damage = damage;
     };
     const opened = await openSoundStorage({ ...this.#options, open, signal, onDamage });
-    if (isOver) this.#spawn(this.clusterEnded());
+    if (isOver) this.#options.scope.spawn(this.clusterEnded());
     else if (data.clusterId === null) await this.#findCluster(opened, attempt);
     else await this.#resume(opened, data.clusterId, signal);
   }
@@ -299,7 +285,7 @@ export class NodeLifecycle {
       discoveryMs: () => this.#discoveryMs,
       scope: attempt,
     });
-    if (found.kind === "retired") return this.#spawn(this.#retired());
+    if (found.kind === "retired") return this.#options.scope.spawn(this.#retired());
     if (found.kind === "invited") {
       const recovered = await (found.founders === null ? beginLog(log) : foundCluster(log, found.founders));
       await data.joinCluster(found.clusterId, true);
@@ -326,7 +312,7 @@ export class NodeLifecycle {
       session,
       isFounder,
       placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
-      onEnded: () => this.#spawn(this.clusterEnded()),
+      onEnded: () => this.#options.scope.spawn(this.clusterEnded()),
     });
     const others = new OtherNodes(context);
     // Announce a new leader immediately, because spares learn it from the members' presence.
@@ -337,7 +323,7 @@ export class NodeLifecycle {
       isLeaving: () => this.#isLeaving,
       isLed: () => member.replica.status().leader !== null,
       onJoined: () => this.#finishRejoin(),
-      onRetired: () => this.#spawn(this.#retired()),
+      onRetired: () => this.#options.scope.spawn(this.#retired()),
     });
     this.#running = { scope, member, others, check };
     this.#damage = null;
@@ -352,11 +338,6 @@ export class NodeLifecycle {
     });
   }
 
-  /** Starts a change that no caller waits for. */
-  #spawn(change: Promise<void>): void {
-    this.#options.scope.spawn(change);
-  }
-
   async #retired(): Promise<void> {
     const { data, random } = this.#options;
     const { clusterId } = data;
@@ -365,18 +346,14 @@ export class NodeLifecycle {
       clusterId !== null && (await this.isExpendable(clusterId)) && (await this.#isHeldByLeader(clusterId));
     const why =
       "This member was removed from the cluster. The node will rejoin as a new member, without data.";
-    await this.change(why, async () => {
-      await data.beginAnew(random, { isWorthless });
-    });
+    await this.change(why, () => data.beginAnew(random, { isWorthless }));
   }
 
   /** Asks the leader of `clusterId` once whether its cluster can do without this node's data. */
   isExpendable(clusterId: string): Promise<boolean> {
     const { bus, data, scope } = this.#options;
-    return isExpendable(
-      { bus, nodeId: data.identity.nodeId, clusterId, signal: scope.signal },
-      data.memberId,
-    );
+    const { identity, memberId } = data;
+    return isExpendable({ bus, nodeId: identity.nodeId, clusterId, signal: scope.signal }, memberId);
   }
 
   /** True if the leader confirms that it holds this member's whole log. */
@@ -389,7 +366,7 @@ export class NodeLifecycle {
   }
 
   /** Leaves a cluster that is blank as far as this node knows, in order to join or found another with the same name. */
-  clusterEnded(): Promise<void> {
+  async clusterEnded(): Promise<void> {
     const { data, random, bus } = this.#options;
     const { clusterId } = data;
     const peers = bus.peers();
@@ -401,9 +378,8 @@ export class NodeLifecycle {
     // Unless this member's own log proves that the cluster was empty, its data is quarantined.
     const isWorthless = this.member?.isBlank === true;
     const why = "Leaving an empty cluster to join another cluster with the same name.";
-    return this.change(why, async () => {
-      await data.beginAnew(random, { leavesCluster: true, follows, isWorthless, isKept: !isWorthless });
-    });
+    const renewal = { leavesCluster: true, follows, isWorthless, isKept: !isWorthless };
+    await this.change(why, () => data.beginAnew(random, renewal));
   }
 
   /** Handles a failure of the member or its storage. Several components may report the same failure. */
@@ -415,7 +391,7 @@ export class NodeLifecycle {
     }
     if (this.#damage !== null) return;
     this.#damage = { error, waitsFor: "closing the corrupt data" };
-    this.#spawn(this.#repair(member, error));
+    this.#options.scope.spawn(this.#repair(member, error));
   }
 
   /** True for damage that a restart would detect and repair without an operator. */
@@ -436,10 +412,7 @@ export class NodeLifecycle {
     } else {
       // mark: membership: damaged databases are replaced while the agent runs
       member.replica.leaveStore();
-      await Promise.all([
-        data.noteDamagedDatabases(message),
-        member.replica.leadership.handOver(HAND_OVER_MS),
-      ]);
+      await Promise.all([data.noteDamagedDatabases(message), member.handOver()]);
     }
     await this.change("This node's data is corrupt.", async () => undefined);
   }

@@ -1,20 +1,15 @@
-import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { Context } from "../../platform/async/context.ts";
 import { timeStampOf } from "../../platform/clock.ts";
 import { bool, struct, text, uint } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { DiskWatch } from "../../replica/disk-state.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import type { Transport } from "../../replica/ports.ts";
-import { leadersOf } from "../ask-leaders.ts";
+import { leadersOf, requireSameCluster } from "../ask-leaders.ts";
 import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
-import type { DataDirectory } from "../data/data-directory.ts";
 import { allMembers } from "../member-sets.ts";
 import { peersIn } from "../view/presence.ts";
 import type { LocalData } from "./member.ts";
-import type { NodeLifecycle } from "./node-lifecycle.ts";
+import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
 
 /**
  * `trivet recover` restores a cluster that has lost its quorum:
@@ -41,12 +36,7 @@ export interface Recovered {
   readonly backup: string;
 }
 
-interface RecoveryOptions extends Context {
-  readonly bus: Pick<Bus, "peers" | "duplicate" | "keyMismatches"> & Pick<Transport, "request" | "handle">;
-  readonly data: DataDirectory;
-  readonly lifecycle: NodeLifecycle;
-  readonly diskWatch: Pick<DiskWatch, "freeBytes" | "watermarkBytes">;
-}
+type RecoveryOptions = NodeLifecycleOptions & { readonly lifecycle: NodeLifecycle };
 
 export class Recovery {
   readonly #options: RecoveryOptions;
@@ -79,14 +69,14 @@ export class Recovery {
     try {
       if (!isChosen) await this.#assertNoAlternative(clusterId, own);
       const next = successorOf(clusterId, random);
-      let backup: string | null = null;
-      await lifecycle.change("Recovering the cluster with this node as its only voter.", async () => {
-        backup = await data.backUp(
-          (diskWatch.freeBytes ?? Number.POSITIVE_INFINITY) - diskWatch.watermarkBytes,
-        );
+      const why = "Recovering the cluster with this node as its only voter.";
+      const backup = await lifecycle.change(why, async () => {
+        const { freeBytes, watermarkBytes } = diskWatch;
+        const path = await data.backUp((freeBytes ?? Number.POSITIVE_INFINITY) - watermarkBytes);
         // Check again: the backup may have taken so long that the other nodes have continued without this one.
         if (!isChosen) await this.#assertNoAlternative(clusterId, own);
         await data.succeed(next);
+        return path;
       });
       if (backup === null) throw busyChanging();
       return { clusterId: next, backup };
@@ -99,10 +89,8 @@ export class Recovery {
   async giveWay(clusterId: string): Promise<Recovered> {
     const { lifecycle, data, random } = this.#options;
     if (!(await lifecycle.isExpendable(clusterId))) throw noOthers();
-    let backup: string | null = null;
-    await lifecycle.change("Replacing this node's diverged data with the other nodes' data.", async () => {
-      backup = await data.beginAnew(random, { isKept: true });
-    });
+    const why = "Replacing this node's diverged data with the other nodes' data.";
+    const backup = await lifecycle.change(why, () => data.beginAnew(random, { isKept: true }));
     if (backup === null) throw busyChanging();
     return { clusterId, backup };
   }
@@ -126,8 +114,7 @@ export class Recovery {
   async #answer(body: Uint8Array): Promise<Uint8Array> {
     const { data, lifecycle, clock } = this.#options;
     const { clusterId, term, index } = REQUEST.decode(body);
-    if (clusterId !== data.clusterId)
-      throw new TrivetError("other-cluster", "This node belongs to a different cluster with the same name.");
+    requireSameCluster(clusterId, data.clusterId);
     if (this.#isRunning) throw recovering();
     const { member, damage } = lifecycle;
     if (member === null && damage === null)

@@ -120,7 +120,7 @@ export class ScheduledBackups implements Service {
       this.#nothingIsDue();
       this.#hasData = false;
     }
-    if (isTrivetError(error, "not-serving") || isTrivetError(error, "no-leader")) return NO_DATA_RETRY_MS;
+    if (isTrivetError(error, "not-serving", "no-leader")) return NO_DATA_RETRY_MS;
     this.#hasData = true;
     // Errors from the store's thread lose their system error code, so probe the directory to get one.
     const code = isTrivetError(error) ? await this.#refusal() : systemErrorCode(error);
@@ -219,13 +219,8 @@ export class ScheduledBackups implements Service {
 /** Returns advice for an error that makes the directory unwritable, or null for any other error. */
 function adviceOn(directory: string, code: string | undefined): string | null {
   const user = process.getuid?.();
-  switch (code) {
-    case "EROFS":
-      return `${directory} is read-only for this agent. Mount the disk under /mnt, /media or /var/backups, or add the path to ReadWritePaths= (systemctl edit trivet).`;
-    case "EACCES":
-    case "EPERM":
-      return `The agent has no permission to write to ${directory}. Check that the disk is mounted, then run \`install -d -o ${user} ${directory}\`. For FAT, mount with -o uid=${user} instead.`;
-    default:
-      return null;
-  }
+  if (code === "EROFS")
+    return `${directory} is read-only for this agent. Mount the disk under /mnt, /media or /var/backups, or add the path to ReadWritePaths= (systemctl edit trivet).`;
+  if (code !== "EACCES" && code !== "EPERM") return null;
+  return `The agent has no permission to write to ${directory}. Check that the disk is mounted, then run \`install -d -o ${user} ${directory}\`. For FAT, mount with -o uid=${user} instead.`;
 }

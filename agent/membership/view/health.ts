@@ -41,14 +41,10 @@ export function assessHealth(input: HealthInput): Health {
   const failuresTolerated = hasQuorum ? Math.max(0, votersReachable - impaired - quorum) : -1;
   const count = `${votersReachable} of ${voters} ${voters === 1 ? "voter" : "voters"}`;
   const since = unreachableMs < 1_000 ? "" : ` (for ${describeTime(unreachableMs)})`;
-  const problems = unreachable.length === 0 ? [] : [`${subjectOf(unreachable)} unreachable${since}.`];
-  const summary = (health: string): Health => ({
-    health,
-    problems,
-    voters,
-    votersReachable,
-    failuresTolerated,
-  });
+  const subject = `${unreachable.join(" and ")} ${unreachable.length === 1 ? "is" : "are"}`;
+  const problems = unreachable.length === 0 ? [] : [`${subject} unreachable${since}.`];
+  const counts = { voters, votersReachable, failuresTolerated };
+  const summary = (health: string): Health => ({ health, problems, ...counts });
   if (!hasQuorum) {
     problems.push(...(cutOff ?? [RESTORE_QUORUM]));
     return summary(`no quorum: ${count}${forked === 0 ? "" : `, ${forked} of them with a conflicting log`}`);
@@ -63,10 +59,6 @@ export function assessHealth(input: HealthInput): Health {
 /** The summary and its problems as one paragraph, for an error message. */
 export function describeHealth({ health, problems }: Pick<Health, "health" | "problems">): string {
   return [`${health}.`, ...problems].join(" ");
-}
-
-function subjectOf(names: readonly string[]): string {
-  return `${names.join(" and ")} ${names.length === 1 ? "is" : "are"}`;
 }
 
 function more(failures: number): string {

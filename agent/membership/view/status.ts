@@ -68,22 +68,19 @@ export function buildStatus(known: StatusInput): AgentStatus {
   const others = isSpare && clusterId !== null ? (heard ?? lastHeardMembers(peers, clusterId)) : null;
   const announced = isSpare && others !== null ? { ...known.replica, ...others } : null;
   const input = announced === null ? known : { ...known, replica: announced };
-  const { version, name, api, https, etcd, broker } = input.node;
+  const { version, ...node } = input.node;
   const members = membersStatus(input);
   const { replica } = input;
-  const health = announced === null ? clusterHealth(input, members) : spareHealth(input, announced, members);
-  const cluster = withConditions(input, health, members);
+  const health = announced === null ? clusterHealth(input, members) : votersHealth(input, announced, members);
+  const suffix = announced === null ? "" : "; this node holds no data and forwards requests";
+  const cluster = withConditions(input, { ...health, health: health.health + suffix }, members);
   const leader = leaderStatus(replica?.leader ?? null, members);
   return {
     version,
     node: {
       ...input.identity,
-      name,
+      ...node,
       uptimeMs: Math.round(input.uptimeMs),
-      api,
-      https,
-      etcd,
-      broker,
       conditions: input.conditions.map(({ text }) => text),
     },
     cluster: {
@@ -183,11 +180,6 @@ function describeFounding({ identity, peers, expect }: StatusInput): string {
   return founder === self
     ? "this node will create a cluster unless it discovers one"
     : `${peers.get(founder.nodeId)?.presence?.name || founder.nodeId.slice(0, 8)} will create the cluster`;
-}
-
-function spareHealth(input: StatusInput, replica: ReplicaStatus, members: readonly MemberStatus[]): Health {
-  const health = votersHealth(input, replica, members);
-  return { ...health, health: `${health.health}; this node holds no data and forwards requests` };
 }
 
 function votersHealth(input: StatusInput, replica: ReplicaStatus, members: readonly MemberStatus[]): Health {

@@ -72,7 +72,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "discard damaged data without asking the other members",
     file: "membership/data/open-storage.ts",
-    find: "await untilExpendable({ bus, nodeId, clusterId, clock, signal, onWait }, memberId);",
+    find: "await untilExpendable({ ...options, nodeId: identity.nodeId, clusterId, onWait }, memberId);",
     replace: ";",
     seeds: 200,
   },
