@@ -1,5 +1,5 @@
 import { gunzipSync } from "node:zlib";
-import { type AgentScore, type AgentStatus, localApisOf } from "../membership/view/agent-status.ts";
+import { type AgentScore, type AgentStatus, localApiUrls } from "../membership/view/agent-status.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeSummary } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";
@@ -108,7 +108,7 @@ export class Observer {
     const now = status();
     return {
       status: now,
-      localApis: localApisOf(now),
+      localApis: localApiUrls(now),
       score: score(),
       nodes,
       events: journal.events,
@@ -176,7 +176,7 @@ function dashboardPage({ incoming }: ApiRequest, gzipped: Uint8Array): ApiRespon
 /** The response of `/overview`, to which each service adds its status. It has all that the dashboard shows, and no secrets. */
 export interface Overview {
   readonly status: AgentStatus;
-  /** See `localApisOf`. */
+  /** See `localApiUrls`. */
   readonly localApis: readonly string[];
   readonly score: AgentScore;
   readonly nodes: readonly NodeSummary[];

@@ -6,7 +6,7 @@ import { loadSettings, type RemoteSettings, type SettingsFound } from "../config
 import { type Machine, SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 import { readNodeRecord } from "../membership/data/node-record.ts";
 import { readRemoteSettings } from "../parts/live-settings.ts";
-import { namesOfKept } from "../platform/files/atomic-file.ts";
+import { namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isOpenToOthers } from "../platform/files/directory.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { decodeUtf8 } from "../platform/text.ts";
@@ -115,7 +115,7 @@ export function formatDefault(value: unknown): string {
 
 /** Whether the data directory contains cluster keys. If so, the node needs neither a key file nor a token. */
 function hasKeys(dataPath: string): boolean {
-  return namesOfKept(join(dataPath, KEYS_FILE)).some((path) => existsSync(path));
+  return namesWithBackup(join(dataPath, KEYS_FILE)).some((path) => existsSync(path));
 }
 
 function otherCluster(token: JoinToken, { cluster }: Settings): ConfigError {

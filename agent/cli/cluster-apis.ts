@@ -1,4 +1,4 @@
-import { type AgentStatus, localApisOf } from "../membership/view/agent-status.ts";
+import { type AgentStatus, localApiUrls } from "../membership/view/agent-status.ts";
 import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
 import type { CommandIo, ParsedArguments } from "./command.ts";
 import { fetchStatus } from "./format-status.ts";
@@ -32,13 +32,13 @@ export async function clusterApisOf(
   });
   const clusterId = status?.cluster.id;
   if (!status || !clusterId) return apis;
-  const urls = new Set([status.node.api ?? DEFAULT_API, ...localApisOf(status)]);
+  const urls = new Set([status.node.api ?? DEFAULT_API, ...localApiUrls(status)]);
   return urls.size > 1 ? [...urls].map((url) => ({ ...usual, url, clusterId })) : apis;
 }
 
 async function findNeighbour(url: string): Promise<AgentStatus> {
   const status = await fetchStatus(url, NEXT_TIMEOUT_MS);
-  if (localApisOf(status).includes(DEFAULT_API) || isUsualDev(status)) return status;
+  if (localApiUrls(status).includes(DEFAULT_API) || isUsualDev(status)) return status;
   throw new Error(`${url} belongs to another cluster`);
 }
 

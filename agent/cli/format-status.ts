@@ -1,7 +1,7 @@
 import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
-import { type AgentStatus, apiAlong, type MemberStatus } from "../membership/view/agent-status.ts";
+import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
@@ -88,7 +88,7 @@ function describeAbsence({ awayMs }: MemberStatus): string {
 /** Returns the member's API URL as reachable from the queried box. A local address is preferred to a network address. */
 function apiSeenFrom(status: AgentStatus, member: MemberStatus): string {
   const [here, network] = [false, true].map((isNetwork) =>
-    apiAlong(member, { isNetwork, host: "127.0.0.1" }, status),
+    apiUrlFor(member, { isNetwork, host: "127.0.0.1" }, status),
   );
   return here ?? network ?? "-";
 }

@@ -5,7 +5,7 @@ import type { ClusterKey, KeyRing } from "../bus/encryption/keys.ts";
 import { SETTINGS } from "../config/settings.ts";
 import { IDENTITY_FILE, parseIdentity } from "../membership/data/identity.ts";
 import { systemClock } from "../platform/clock.ts";
-import { firstValid, namesOfKept } from "../platform/files/atomic-file.ts";
+import { firstValid, namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { KEYS_FILE, parseStoredKeys } from "../security/keys/cluster-keys.ts";
 import { operatorToken } from "../security/keys/operator-token.ts";
@@ -77,7 +77,7 @@ export function readIdentity(dataPath: string): ReturnType<typeof parseIdentity>
 /** Reads the file and its backup copy, or whichever of them exists. */
 function read(path: string): readonly Buffer[] {
   try {
-    const there = namesOfKept(path).filter((each) => existsSync(each));
+    const there = namesWithBackup(path).filter((each) => existsSync(each));
     return (there.length > 0 ? there : [path]).map(readWithoutFollowing);
   } catch (error) {
     throw new TrivetError(

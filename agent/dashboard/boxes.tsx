@@ -1,4 +1,4 @@
-import { apiAlong } from "../membership/view/agent-status.ts";
+import { apiUrlFor } from "../membership/view/agent-status.ts";
 import { type NodeSummary, partOf } from "../membership/view/node-summaries.ts";
 import { describeBytes } from "../placement/score.ts";
 import type { Overview } from "./use-overview.ts";
@@ -90,7 +90,7 @@ function Name({
   const { status } = overview;
   const member = status.members.find(({ nodeId }) => nodeId === node.id);
   const way = { isNetwork: location.protocol === "https:", host: location.host };
-  const url = member === undefined || node.id === status.node.id ? null : apiAlong(member, way, status);
+  const url = member === undefined || node.id === status.node.id ? null : apiUrlFor(member, way, status);
   return url === null ? <span>{nameOf(node)}</span> : <a href={url}>{nameOf(node)}</a>;
 }
 

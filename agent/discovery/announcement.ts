@@ -17,7 +17,7 @@ export interface Announcement {
   readonly isGoodbye: boolean;
 }
 
-type Message = { readonly kind: "question" } | ({ readonly kind: "answer" } & Announcement);
+type Message = { readonly kind: "query" } | ({ readonly kind: "answer" } & Announcement);
 
 const SERVICE = "_trivet._tcp.local";
 /** The version of the bus's topics and datagrams. */
@@ -69,7 +69,7 @@ export function encodeAnnouncement(announcement: Announcement, hostName: string 
 
 /**
  * Returns null for other services, malformed packets, and agents with another protocol version. A query for the address of `hostName`,
- * which must be lower case, also counts as a question.
+ * which must be lower case, also counts as a query.
  */
 export function decodeMessage(bytes: Buffer, hostName: string | null = null): Message | null {
   const hasMark = bytes.includes(MARK);
@@ -86,7 +86,7 @@ export function decodeMessage(bytes: Buffer, hostName: string | null = null): Me
   if (type === "response") return hasMark ? parseAnswer([...answers, ...additionals]) : null;
   const asksFor = (wanted: string | null, kind: string): boolean =>
     questions.some(({ type, name }) => name.toLowerCase() === wanted && [kind, "ANY"].includes(type));
-  return (hasMark && asksFor(SERVICE, "PTR")) || asksFor(hostName, "A") ? { kind: "question" } : null;
+  return (hasMark && asksFor(SERVICE, "PTR")) || asksFor(hostName, "A") ? { kind: "query" } : null;
 }
 
 function parseAnswer(records: readonly Answer[]): Message | null {

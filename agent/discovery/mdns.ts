@@ -15,8 +15,8 @@ const JITTER_MS_MAX = 120;
 /** The minimum time between two answers (RFC 6762 6). */
 const ANSWER_INTERVAL_MS = 1_000;
 /** The interval between queries doubles each time (RFC 6762 5.2). */
-const QUESTION_INTERVAL_MS_MIN = 1_000;
-const QUESTION_INTERVAL_MS_MAX = 3_600_000;
+const QUERY_INTERVAL_MS_MIN = 1_000;
+const QUERY_INTERVAL_MS_MAX = 3_600_000;
 const GOODBYE_MS_MAX = 500;
 /** A discovered broker expires after this long without a new announcement, matching the record's TTL. */
 const EXPIRY_MS = 4_500_000;
@@ -49,9 +49,9 @@ export class Mdns {
   readonly #options: MdnsOptions;
   readonly #brokers = new Map<string, FoundBroker>();
   readonly #sockets: LinkSockets;
-  readonly #nextQuestion: Timeout;
+  readonly #nextQuery: Timeout;
   readonly #nextAnswer: Timeout;
-  #questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
+  #queryIntervalMs = QUERY_INTERVAL_MS_MIN;
   #answeredMs = Number.NEGATIVE_INFINITY;
   /** A new announcement is sent twice, because one may be lost (RFC 6762 8.3). */
   #mustRepeat = false;
@@ -61,7 +61,7 @@ export class Mdns {
   constructor(options: MdnsOptions) {
     this.#options = options;
     this.#sockets = new LinkSockets(options.logger, (bytes, link) => this.#receive(bytes, link));
-    this.#nextQuestion = options.scope.timeout();
+    this.#nextQuery = options.scope.timeout();
     this.#nextAnswer = options.scope.timeout();
     options.scope.defer(() => this.#sayGoodbye());
   }
@@ -79,8 +79,8 @@ export class Mdns {
 
   /** Restarts the queries at the shortest interval. */
   restartQueries(): void {
-    this.#questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
-    this.#nextQuestion.set(this.#jitterMs(), () => this.#ask());
+    this.#queryIntervalMs = QUERY_INTERVAL_MS_MIN;
+    this.#nextQuery.set(this.#jitterMs(), () => this.#query());
   }
 
   /** Also answers for `NAME.local` from now on. The name must be lower case, and unique in the cluster. */
@@ -118,17 +118,17 @@ export class Mdns {
     }
   }
 
-  #ask(): void {
+  #query(): void {
     void this.#sockets.send(() => QUERY);
-    this.#nextQuestion.set(this.#questionIntervalMs, () => this.#ask());
-    this.#questionIntervalMs = Math.min(2 * this.#questionIntervalMs, QUESTION_INTERVAL_MS_MAX);
+    this.#nextQuery.set(this.#queryIntervalMs, () => this.#query());
+    this.#queryIntervalMs = Math.min(2 * this.#queryIntervalMs, QUERY_INTERVAL_MS_MAX);
   }
 
   #receive(bytes: Buffer, link: ServedNetwork): void {
     const { nodeId, cluster, scope, clock, onChange } = this.#options;
     if (scope.isClosed) return;
     const message = decodeMessage(bytes, this.#hostName);
-    if (message?.kind === "question") this.#answerSoon();
+    if (message?.kind === "query") this.#answerSoon();
     if (message?.kind !== "answer" || message.cluster !== cluster || message.nodeId === nodeId) return;
     if (recordBroker(this.#brokers, message, link, clock.nowMs())) onChange();
   }

@@ -1,4 +1,4 @@
-import { type AgentStatus, apiAlong } from "../membership/view/agent-status.ts";
+import { type AgentStatus, apiUrlFor } from "../membership/view/agent-status.ts";
 import type { Message } from "../platform/protobuf.ts";
 import type { Random } from "../platform/random.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
@@ -139,7 +139,7 @@ function describeMembers(status: AgentStatus, origin: string): readonly EtcdMemb
     const { nodeId, name, role, etcd } = member;
     const alike = etcd?.startsWith(protocol) ? etcd : null;
     const url =
-      nodeId === status.node.id ? origin : apiAlong({ ...member, api: alike, https: alike }, way, status);
+      nodeId === status.node.id ? origin : apiUrlFor({ ...member, api: alike, https: alike }, way, status);
     return {
       id: toEtcdId(nodeId),
       name,

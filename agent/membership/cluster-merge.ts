@@ -85,7 +85,7 @@ export function isForgotten(
   return members.length > 0 && members.every((id) => id === memberId || hasForgotten(id));
 }
 
-/** Returns the ID of a reachable successor of this cluster (see `successorOf`), or null. Each node moves to it independently. */
+/** Returns the ID of a reachable successor of this cluster (see `newSuccessorId`), or null. Each node moves to it independently. */
 export function reachableSuccessor(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }
@@ -121,7 +121,7 @@ export function newClusterId(random: Random): string {
 }
 
 /** Returns a new ID for the cluster that replaces `clusterId` after a recovery. */
-export function successorOf(clusterId: string, random: Random): string {
+export function newSuccessorId(clusterId: string, random: Random): string {
   return (hex(random) + clusterId).slice(0, PARTS_MAX * PART_DIGITS);
 }
 

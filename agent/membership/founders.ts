@@ -6,12 +6,12 @@ export interface FoundingIntent {
   /** The number of nodes needed to found a cluster. */
   readonly expect: number;
   /** True while the node is waiting for a specific cluster. It then leaves founding to other nodes if possible. */
-  readonly isPatient: boolean;
+  readonly awaitsCluster: boolean;
 }
 
 const FOUNDING_INTENT = lenientObject<FoundingIntent>(
-  { expect: uint, isPatient: bool },
-  { expect: 1, isPatient: false },
+  { expect: uint, awaitsCluster: bool },
+  { expect: 1, awaitsCluster: false },
 );
 
 export interface Newcomer extends FoundingIntent {
@@ -19,16 +19,16 @@ export interface Newcomer extends FoundingIntent {
   readonly memberId: string;
 }
 
-export function newcomerOf({ nodeId, presence }: Peer): readonly Newcomer[] {
+export function parseNewcomer({ nodeId, presence }: Peer): readonly Newcomer[] {
   if (presence === null) return [];
   return [{ nodeId, memberId: presence.memberId, ...FOUNDING_INTENT.read(presence.extra?.["founding"]) }];
 }
 
-/** Picks the founder: the lowest node ID among the newcomers that are not waiting for more nodes. Patient newcomers come last. */
-export function founderAmong<T extends Omit<Newcomer, "memberId">>(newcomers: readonly T[]): T | undefined {
+/** Picks the lowest node ID among the newcomers that expect no further nodes. Those that await a specific cluster come last. */
+export function chooseFounder<T extends Omit<Newcomer, "memberId">>(newcomers: readonly T[]): T | undefined {
   const [founder] = newcomers
     .filter(({ expect }) => expect <= newcomers.length)
-    .sort((one, other) => Number(one.isPatient) - Number(other.isPatient) || byNodeId(one, other));
+    .sort((one, other) => Number(one.awaitsCluster) - Number(other.awaitsCluster) || byNodeId(one, other));
   return founder;
 }
 

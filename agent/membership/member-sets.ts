@@ -13,7 +13,7 @@ export interface PresentMembers extends Members {
 }
 
 /** Returns the member IDs of a node. There are two while a new incarnation is replacing the old one. */
-export function incarnationsOf(members: PresentMembers, nodeId: string): readonly string[] {
+export function findIncarnations(members: PresentMembers, nodeId: string): readonly string[] {
   return allMembers(members).filter((member) => nodeIdOf(member) === nodeId);
 }
 
@@ -23,7 +23,7 @@ export function allMembers({ voters, outgoing, learners }: PresentMembers): read
 }
 
 /** Adds a learner. A node has at most one, so this drops any earlier learner of that node that never caught up. */
-export function withReturner({ voters, learners }: Members, memberId: string): Members {
+export function withLearner({ voters, learners }: Members, memberId: string): Members {
   const nodeId = nodeIdOf(memberId);
   return { voters, learners: [...learners.filter((other) => nodeIdOf(other) !== nodeId), memberId] };
 }

@@ -18,7 +18,7 @@ const ROUTINE_KINDS: readonly string[] = [
 ];
 
 /** True if the cluster writes objects of this kind itself. Clients can only read them. */
-export function isOwnKind(kind: string): boolean {
+export function isInternalKind(kind: string): boolean {
   return isSecretKind(kind) || ROUTINE_KINDS.includes(kind);
 }
 
@@ -28,8 +28,8 @@ export function isSecretKind(kind: string): boolean {
 }
 
 /** True for a write to an internal object, regardless of who requested it. */
-export function isToOwnKind(write: ObjectWrite): boolean {
-  return write.kind !== "compact" && isOwnKind(write.key.kind);
+export function isInternalWrite(write: ObjectWrite): boolean {
+  return write.kind !== "compact" && isInternalKind(write.key.kind);
 }
 
 /**
@@ -37,7 +37,7 @@ export function isToOwnKind(write: ObjectWrite): boolean {
  * rotation requests come from an operator, and must not be lost. The same goes for a site's enrolment, unless the box also has it in a
  * file. Fleet documents can be fetched from the broker again.
  */
-export function isOwnWork(write: ObjectWrite): boolean {
+export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;
   if (ROUTINE_KINDS.includes(write.key.kind)) return true;
   if (write.key.kind === "fleet")

@@ -88,7 +88,7 @@ export class NodeStorage implements MemberStorage {
       // A node that is alone or has no cluster cannot have lost entries that it acknowledged to others.
       if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw logUnproven(error);
       if (!log.isWhole) throw error;
-      // mark: agent: damaged databases are made anew from the log
+      // mark: agent: damaged databases are rebuilt from the log
       const quarantine = await data.quarantineDatabases();
       logger.log("error", "Quarantined the corrupt databases. Rebuilding them from the log.", {
         reason: error.message,

@@ -12,7 +12,7 @@ import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import { Journal } from "../membership/view/journal.ts";
-import { answerLags, findLags, nodeSummaries } from "../membership/view/node-summaries.ts";
+import { findLags, handleLagRequests, nodeSummaries } from "../membership/view/node-summaries.ts";
 import type { Service } from "../membership/view/service.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
@@ -204,7 +204,7 @@ function observeNode(node: ServiceContext): Observer {
   const { membership, scoreCard, data, bus, diskWatch, services, scope, clock, status } = node;
   const journal = new Journal(clock);
   services.add("journal", journal);
-  answerLags(bus, status);
+  handleLagRequests(bus, status);
   return new Observer({
     status,
     score: () => membership.score(),

@@ -1,6 +1,6 @@
 import type { Clock } from "../platform/clock.ts";
 import type { Measures } from "./measure/measures.ts";
-import { describeBytes, type Score, scoreOf } from "./score.ts";
+import { computeScore, describeBytes, type Score } from "./score.ts";
 
 /** The part of a node's presence that the planner uses: its score, its eligibility and a description of the machine. */
 export interface ScoreNote {
@@ -84,7 +84,7 @@ const WATERMARKS_MIN = 2;
 const HYSTERESIS = 1.5;
 
 /** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */
-export function obstaclesOf(
+export function voteObstacles(
   measures: Measures,
   { voter, diskWatermarkBytes }: VoterPolicy,
   before: readonly ObstacleCode[],
@@ -153,10 +153,10 @@ export class ScoreCard {
     const { measures, policy } = this.#options;
     const found = measures();
     const before = this.#obstacles.map(({ code }) => code);
-    this.#obstacles = obstaclesOf(found, policy, before);
+    this.#obstacles = voteObstacles(found, policy, before);
     return {
       machine: found.machine,
-      ...scoreOf(found),
+      ...computeScore(found),
       mayVote: this.#obstacles.length === 0,
       obstacles: this.#obstacles,
       labels: policy.labels,

@@ -41,7 +41,7 @@ interface FigureScore {
 }
 
 /** A pure function of `measures`. */
-export function scoreOf(measures: Measures): Score {
+export function computeScore(measures: Measures): Score {
   const names = Object.keys(DIMENSION_WEIGHTS) as DimensionName[];
   const marks = FIGURES.map((figure) => {
     const value = figure.valueOf(measures);
@@ -179,7 +179,7 @@ const FIGURES: readonly FigureKind[] = [
     scale: { worst: 6 * HOUR_MS, best: 30 * DAY_MS, least: MARK_MIN },
     valueOf: betweenFailuresMs,
     describe: describeSpan,
-    explain: describeService,
+    explain: describeUptime,
     advice: "Use reliable power. The score peaks after 30 days without a crash.",
   },
   {
@@ -234,7 +234,7 @@ function betweenFailuresMs({ runningMs, uncleanRestarts, lostLinks }: Measures):
   return (CREDIT_MS + runningMs) / (1 + (uncleanRestarts ?? 0) + LOST_LINK_WEIGHT * (lostLinks ?? 0));
 }
 
-function describeService(measures: Measures): string {
+function describeUptime(measures: Measures): string {
   const { runningMs, uncleanRestarts, lostLinks } = measures;
   const parts = [`up ${describeSpan(runningMs ?? 0)}`];
   if (uncleanRestarts) parts.push(`${uncleanRestarts} ${uncleanRestarts === 1 ? "failure" : "failures"}`);

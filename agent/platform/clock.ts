@@ -58,11 +58,11 @@ export function nextTurn(clock: Clock): Promise<void> {
 }
 
 /** Formats a UTC time for file names, such as `20261219T180501Z`. Such names sort chronologically. */
-export function timeStampOf(wallMs: number): string {
+export function formatTimeStamp(wallMs: number): string {
   return `${new Date(wallMs).toISOString().slice(0, 19).replaceAll(/[-:]/g, "")}Z`;
 }
 
-/** Parses the output of `timeStampOf` into Unix milliseconds. Returns NaN for invalid input. */
+/** Parses the output of `formatTimeStamp` into Unix milliseconds. Returns NaN for invalid input. */
 export function parseTimeStamp(stamp: string): number {
   return Date.parse(stamp.replace(/^(\d{4})(\d\d)(\d\dT\d\d)(\d\d)(\d\dZ)$/, "$1-$2-$3:$4:$5"));
 }

@@ -1,6 +1,6 @@
 import type { AgentScore } from "../../agent/membership/view/agent-status.ts";
 import { NOTHING_MEASURED } from "../../agent/placement/measure/measures.ts";
-import { scoreOf } from "../../agent/placement/score.ts";
+import { computeScore } from "../../agent/placement/score.ts";
 
 /** The score of a good box. */
 export function sampleScore(): AgentScore {
@@ -14,6 +14,6 @@ export function sampleScore(): AgentScore {
   return {
     node: { id: "a1", name: "shop-1" },
     machine: "Raspberry Pi 4 Model B Rev 1.4",
-    ...{ ...scoreOf(measures), mayVote: true, obstacles: [], labels: { domain: "rack-2" } },
+    ...{ ...computeScore(measures), mayVote: true, obstacles: [], labels: { domain: "rack-2" } },
   };
 }

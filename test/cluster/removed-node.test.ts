@@ -1,8 +1,8 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { leadersOf } from "../../agent/membership/ask-leaders.ts";
-import { askToJoin } from "../../agent/membership/controller/join.ts";
+import { requestJoin } from "../../agent/membership/controller/join.ts";
+import { announcedLeaders } from "../../agent/membership/leader-requests.ts";
 import { KEYS_FILE, parseStoredKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { eventually, openBus } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
@@ -41,14 +41,14 @@ t.test("a removed node cannot rejoin with its old credentials", { timeout: 180_0
     seeds: [met.broker ?? ""],
   });
   t.teardown(() => thief.close());
-  await eventually("the thief sees who leads", () => leadersOf(thief.peers(), clusterId).length > 0);
+  await eventually("the thief sees who leads", () => announcedLeaders(thief.peers(), clusterId).length > 0);
 
   await until("it is removed", DEADLINE_MS, async () => {
     const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
     return status === 200 ? true : null;
   });
   const asker = { bus: thief, nodeId: disguise.nodeId, clusterId, signal: AbortSignal.timeout(DEADLINE_MS) };
-  const answer = await askToJoin(asker, `${disguise.nodeId}.00000001`);
+  const answer = await requestJoin(asker, `${disguise.nodeId}.00000001`);
   t.match(answer, { kind: "refused", reason: /is being rotated/ }, "nor under a new name");
   await untilOneKey([first, second], before + 1);
   t.notMatch(await operate(first, "token", "list"), /of 9/, "nor with a token that may be on its disk");

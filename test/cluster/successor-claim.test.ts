@@ -1,6 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { successorOf } from "../../agent/membership/cluster-merge.ts";
+import { newSuccessorId } from "../../agent/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
@@ -30,7 +30,7 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
   t.teardown(() => bus.close());
   bus.announce({
     ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
-    ...{ clusterId: successorOf(cluster.id ?? "", random), role: "voter" },
+    ...{ clusterId: newSuccessorId(cluster.id ?? "", random), role: "voter" },
     ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
   });
   await agent.untilStatus("it has seen the claim", ({ cluster: { problems } }) =>

@@ -23,7 +23,7 @@ const announced: Announcement = {
 };
 
 t.test("decodeMessage() decodes the agents' messages, and nothing else", async (t) => {
-  t.strictSame(decodeMessage(QUERY), { kind: "question" });
+  t.strictSame(decodeMessage(QUERY), { kind: "query" });
   for (const each of [
     announced,
     { ...announced, address: "::1" },

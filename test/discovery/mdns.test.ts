@@ -61,7 +61,7 @@ t.test("queries and responses do not flood the network", { skip }, async (t) => 
     listener.close();
     await mdns.close();
   });
-  const heard = (kind: "question" | "answer") =>
+  const heard = (kind: "query" | "answer") =>
     hear(listener, (bytes) => {
       const message = decodeMessage(bytes);
       if (message?.kind === "answer" && message.cluster !== cluster) return null;
@@ -70,7 +70,7 @@ t.test("queries and responses do not flood the network", { skip }, async (t) => 
 
   await t.test("it queries immediately, and then at doubling intervals", async () => {
     for (const waitMs of [120, 1_000, 2_000, 4_000, 8_000]) {
-      const asked = heard("question");
+      const asked = heard("query");
       clock.advance(waitMs);
       await asked;
     }

@@ -27,7 +27,7 @@ import {
   withRetired,
 } from "../../agent/kubernetes/node/roster.ts";
 import type { BoxState } from "../../agent/kubernetes/report.ts";
-import { successorOf } from "../../agent/membership/cluster-merge.ts";
+import { newSuccessorId } from "../../agent/membership/cluster-merge.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -220,7 +220,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const spec: BoxSpec = {
     ...{
       ...place,
-      clusterId: successorOf(A, systemRandom),
+      clusterId: newSuccessorId(A, systemRandom),
       secret,
       certificates: { root, frontProxy, crossSigned: [root] },
     },

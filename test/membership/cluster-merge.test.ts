@@ -5,7 +5,7 @@ import {
   isOutranked,
   type OpenCluster,
 } from "../../agent/membership/cluster-merge.ts";
-import { isOwnWork } from "../../agent/membership/own-kinds.ts";
+import { isAutomaticWrite } from "../../agent/membership/own-kinds.ts";
 import { hasQuorum } from "../../agent/raft/quorum.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
@@ -89,25 +89,28 @@ t.test("isOutranked() makes the smaller of two empty clusters yield", async (t) 
   );
 });
 
-t.test("isOwnWork() distinguishes an operator's writes from the cluster's automatic ones", async (t) => {
-  const put = (kind: string, name = "x", body: Uint8Array = Buffer.from("{}")) =>
-    isOwnWork({ kind: "put", key: { kind, namespace: "", name }, body, revision: null });
-  const keys = (isDue: boolean): Uint8Array =>
-    KEY_RECORD_BODY.encode({ clusterId: "a", keys: [], inUse: 1, nodes: new Map(), revoked: [], isDue });
-  for (const kind of ["access", "token", "setting", "anything"]) t.notOk(put(kind), kind);
-  t.notOk(put("cluster", KEY_RECORD.name, keys(true)), "a request to rotate the cluster key");
-  t.notOk(isOwnWork({ kind: "compact", revision: 1 }));
-  t.ok(put("cluster", KEY_RECORD.name, keys(false)));
-  t.ok(put("cluster", "dissolved", Buffer.from('{"index":3}')));
-  t.ok(put("node"));
-  t.notOk(put("fleet", "enrolment"), "an operator has enrolled the site in a fleet");
-  t.ok(
-    put("fleet", "enrolment", Buffer.from('{"isFromFile":true}')),
-    "the box can enrol again from its file",
-  );
-  t.ok(put("fleet", "fleet") && put("fleet-app"), "the broker has them");
-  t.ok(isOwnWork({ kind: "delete", key: { kind: "node", namespace: "", name: "x" }, revision: 3 }));
-});
+t.test(
+  "isAutomaticWrite() distinguishes an operator's writes from the cluster's automatic ones",
+  async (t) => {
+    const put = (kind: string, name = "x", body: Uint8Array = Buffer.from("{}")) =>
+      isAutomaticWrite({ kind: "put", key: { kind, namespace: "", name }, body, revision: null });
+    const keys = (isDue: boolean): Uint8Array =>
+      KEY_RECORD_BODY.encode({ clusterId: "a", keys: [], inUse: 1, nodes: new Map(), revoked: [], isDue });
+    for (const kind of ["access", "token", "setting", "anything"]) t.notOk(put(kind), kind);
+    t.notOk(put("cluster", KEY_RECORD.name, keys(true)), "a request to rotate the cluster key");
+    t.notOk(isAutomaticWrite({ kind: "compact", revision: 1 }));
+    t.ok(put("cluster", KEY_RECORD.name, keys(false)));
+    t.ok(put("cluster", "dissolved", Buffer.from('{"index":3}')));
+    t.ok(put("node"));
+    t.notOk(put("fleet", "enrolment"), "an operator has enrolled the site in a fleet");
+    t.ok(
+      put("fleet", "enrolment", Buffer.from('{"isFromFile":true}')),
+      "the box can enrol again from its file",
+    );
+    t.ok(put("fleet", "fleet") && put("fleet-app"), "the broker has them");
+    t.ok(isAutomaticWrite({ kind: "delete", key: { kind: "node", namespace: "", name: "x" }, revision: 3 }));
+  },
+);
 
 t.test("a cluster whose voters have come back as new members", async (t) => {
   t.notOk(isOutnumberedBy({ 2: null, 3: null }, [1, 2, 3]), "with their original member IDs, they will join");

@@ -107,7 +107,7 @@ t.test("a member that has lost its log or its record cannot continue as the same
   t.equal(await readFile(log, "utf8"), "x", "the log is left alone");
 });
 
-t.test("beginAnew() quarantines the damaged data and gives the node a new member ID", async (t) => {
+t.test("beginIncarnation() quarantines the damaged data and gives the node a new member ID", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -116,7 +116,7 @@ t.test("beginAnew() quarantines the damaged data and gives the node a new member
   await first.joinCluster("c", true);
   await first.promiseTo("f".repeat(32));
   const old = first.memberId;
-  const slot = await first.beginAnew(systemRandom);
+  const slot = await first.beginIncarnation(systemRandom);
   t.not(first.memberId, old);
   t.equal(first.promisedTo, null, "the old member's promise does not prevent the new one from being named");
   t.equal(first.memberId.slice(0, 32), old.slice(0, 32), "on the same node");
@@ -196,7 +196,7 @@ t.test("the data of a cluster that a node has left for another is kept permanent
   for (const clusterId of ["a", "b"]) {
     await makeLog(path);
     await data.joinCluster(clusterId, false);
-    left.push(await data.beginAnew(systemRandom, { leavesCluster: true, follows: "c" }));
+    left.push(await data.beginIncarnation(systemRandom, { leavesCluster: true, follows: "c" }));
   }
   for (const slot of [1, 2, 3]) await moveToQuarantine(path, slot, []);
   await pruneQuarantine(path);

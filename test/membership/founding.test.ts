@@ -1,7 +1,11 @@
 import { EventEmitter, once } from "node:events";
 import { type Test, t } from "tap";
 import type { FoundingIntent } from "../../agent/membership/founders.ts";
-import { answerNewcomers, type Founded, foundOrJoin } from "../../agent/membership/lifecycle/founding.ts";
+import {
+  type Founded,
+  foundOrJoin,
+  handleNewcomerRequests,
+} from "../../agent/membership/lifecycle/founding.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
@@ -22,7 +26,7 @@ class Newcomer {
   /** The promise that the previous process left on disk. */
   promisedTo: string | null = null;
   readonly #scope = testScope();
-  intent: FoundingIntent = { expect: 1, isPatient: false };
+  intent: FoundingIntent = { expect: 1, awaitsCluster: false };
 
   private constructor(bus: TestBus, letter: string) {
     this.bus = bus;
@@ -56,8 +60,8 @@ class Newcomer {
   }
 
   /** Resolves with how it founded or joined a cluster. */
-  found(expect: number, isPatient = false): Promise<Founded> {
-    this.intent = { expect, isPatient };
+  found(expect: number, awaitsCluster = false): Promise<Founded> {
+    this.intent = { expect, awaitsCluster };
     this.announce(null, this.intent);
     const { bus, nodeId, memberId } = this;
     const log = (level: string, message: string): void => {
@@ -114,7 +118,7 @@ t.test(
     const founded = await a.found(3);
     t.match(founded, { kind: "founder", voters: [a.memberId, b.memberId, c.memberId], endMs: Number });
     const voters = founded.kind === "founder" ? founded.voters : [];
-    answerNewcomers(a.bus, { id: "one", membersOn: () => voters, founders: () => voters });
+    handleNewcomerRequests(a.bus, { id: "one", membersOn: () => voters, founders: () => voters });
     a.announce("one");
     for (const way of invited)
       t.strictSame(await way, { kind: "invited", clusterId: "one", founders: voters });
@@ -130,7 +134,7 @@ t.test(
     await a.untilUp([b]);
     const founded = a.found(1, true);
     await a.untilLogged("Waiting for another node to create the cluster.");
-    a.intent = { expect: 1, isPatient: false };
+    a.intent = { expect: 1, awaitsCluster: false };
     t.match(await founded, { kind: "founder", voters: [a.memberId] });
   },
 );
@@ -146,7 +150,7 @@ t.test("foundOrJoin(): a node that one founder has named is not named by another
   await a.untilUp([b, c, d]);
   const late = a.found(3);
   await a.untilLogged("Cannot create the cluster yet.");
-  answerNewcomers(b.bus, {
+  handleNewcomerRequests(b.bus, {
     id: "two",
     membersOn: (nodeId) => (nodeId === a.nodeId ? [] : [memberIdOf(nodeId, "00000001")]),
     founders: () => null,

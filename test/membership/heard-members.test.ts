@@ -1,8 +1,8 @@
 import { t } from "tap";
 import {
-  heardLeader,
-  heardMembers,
+  announcedMembers,
   isMember,
+  reachableLeader,
   replicaHolders,
   routeReads,
 } from "../../agent/membership/view/presence.ts";
@@ -18,9 +18,9 @@ const [A, B, C, D] = ["a", "b", "c", "d"].map((letter) => letter.repeat(32)) as 
 const idOf = (nodeId: string): string => memberIdOf(nodeId, "00000001");
 const members = { voters: [A, B, C].map(idOf), learners: [] };
 
-t.test("heardLeader() returns the leader of the newest term, as long as it is up", async (t) => {
+t.test("reachableLeader() returns the leader of the newest term, as long as it is up", async (t) => {
   const leader = (announced: Readonly<Record<string, PeerOverrides>>) =>
-    heardLeader(peersOf(announced), "one");
+    reachableLeader(peersOf(announced), "one");
   t.strictSame(leader({ [A]: {}, [B]: {} }), { member: idOf(A), term: 5 });
   t.strictSame(leader({ [A]: {}, [B]: { leader: B, term: 6 } }), { member: idOf(B), term: 6 });
   t.equal(leader({ [A]: { up: false }, [B]: {} }), null, "the others have not noticed yet");
@@ -28,9 +28,9 @@ t.test("heardLeader() returns the leader of the newest term, as long as it is up
   t.equal(leader({ [A]: { memberId: "" } }), null, "it takes no part");
 });
 
-t.test("heardMembers() accepts only valid members", async (t) => {
+t.test("announcedMembers() accepts only valid members", async (t) => {
   const heard = (announced: unknown) =>
-    heardMembers(peersOf({ [A]: { extra: { members: announced } } }), "one");
+    announcedMembers(peersOf({ [A]: { extra: { members: announced } } }), "one");
   t.strictSame(heard(members), { ...members, outgoing: [], leader: idOf(A), term: 5 });
   for (const announced of [null, "a", {}, { voters: ["x"], learners: [] }, { voters: members.voters }])
     t.equal(heard(announced), null);

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { lagsOf, nodeSummaries } from "../../agent/membership/view/node-summaries.ts";
+import { computeLags, nodeSummaries } from "../../agent/membership/view/node-summaries.ts";
 
 const CLUSTER = "c0ffee";
 const NOTE = { score: 50, labels: {} } as Parameters<typeof nodeSummaries>[2];
@@ -36,7 +36,7 @@ t.test("nodeSummaries() shows no lag for a node that is down", async (t) => {
   t.match(nodes, [{ id: "a" }, { id: "dead", behind: null }, { id: "alive", behind: 0 }]);
 });
 
-t.test("lagsOf() does not guess the lag of a node that this leader has never heard from", async (t) => {
+t.test("computeLags() does not guess the lag of a node that this leader has never heard from", async (t) => {
   const fed = { state: "probe", isResting: false, rttMs: null } as const;
   const status = buildStatus([
     { nodeId: "away", replication: { ...fed, matchIndex: 0, isActive: false } },
@@ -44,7 +44,7 @@ t.test("lagsOf() does not guess the lag of a node that this leader has never hea
     { nodeId: "gone", replication: { ...fed, matchIndex: 999_990, isActive: false } },
   ]);
   t.strictSame(
-    [...lagsOf(status)],
+    [...computeLags(status)],
     [
       ["new", 1_000_000],
       ["gone", 10],

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { isSuccessor, newClusterId, successorOf } from "../../agent/membership/cluster-merge.ts";
+import { isSuccessor, newClusterId, newSuccessorId } from "../../agent/membership/cluster-merge.ts";
 import {
   type ClusterNode,
   nextRecordChange,
@@ -138,8 +138,8 @@ t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", as
 t.test("a recovered cluster continues under an ID that fences off the old one", async (t) => {
   const first = newClusterId(random);
   t.match(first, /^[0-9a-f]{32}$/);
-  const second = successorOf(first, random);
-  const third = successorOf(second, random);
+  const second = newSuccessorId(first, random);
+  const third = newSuccessorId(second, random);
   t.match(third, /^[0-9a-f]+$/);
   // Members recognize each other by a prefix of the ID.
   t.not(second.slice(0, 16), first.slice(0, 16));
@@ -152,14 +152,14 @@ t.test("a recovered cluster continues under an ID that fences off the old one", 
     ],
     [true, true, false, false],
   );
-  t.notOk(isSuccessor(successorOf(newClusterId(random), random), first), "a different lineage");
-  const beside = successorOf(first, random);
+  t.notOk(isSuccessor(newSuccessorId(newClusterId(random), random), first), "a different lineage");
+  const beside = newSuccessorId(first, random);
   t.notOk(
     isSuccessor(beside, second),
     "neither of two clusters that were recovered in parallel succeeds the other",
   );
   t.notOk(isSuccessor(third, beside), "even if one of them is recovered again");
   let last = first;
-  for (let nth = 0; nth < 100; nth++) last = successorOf(last, random);
+  for (let nth = 0; nth < 100; nth++) last = newSuccessorId(last, random);
   t.ok(last.length <= 200, "the ID does not grow forever");
 });

@@ -5,7 +5,11 @@ import { type Test, t } from "tap";
 import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
 import { exitCodeOf } from "../../agent/cli/command.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
-import { answerDamaged, type Damage, openSoundStorage } from "../../agent/membership/data/open-storage.ts";
+import {
+  type Damage,
+  handleRejoinRequests,
+  openOrRepairStorage,
+} from "../../agent/membership/data/open-storage.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
@@ -108,7 +112,7 @@ async function reopen(t: Test, path: string) {
   leader.announce({ ...known, name: "leader", memberId: "", raft });
   bus.announce(presenceOf("damaged", null));
   const state: { hasQuorum: boolean; damage: Damage | null } = { hasQuorum: false, damage: null };
-  answerDamaged(leader, {
+  handleRejoinRequests(leader, {
     clusterId: "one",
     leadsIn: () => true,
     confirmQuorum: async () => {
@@ -117,7 +121,7 @@ async function reopen(t: Test, path: string) {
   });
   const storage = new NodeStorage({ data, logger, clock });
   const stop = new AbortController();
-  const opening = openSoundStorage({
+  const opening = openOrRepairStorage({
     open: () => storage.open(),
     ...{ data, bus, clock, random, logger, signal: stop.signal },
     onDamage: (damage) => {

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { type PlannerViewInput, plannedNodes } from "../../agent/membership/controller/planner-view.ts";
-import { AttendanceList } from "../../agent/placement/plan/roster.ts";
+import { PresenceHistory } from "../../agent/placement/plan/roster.ts";
 import { NO_NOTE } from "../../agent/placement/score-note.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 
@@ -18,7 +18,7 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
     ...{ nodes, clusterId: "one", replica: replica as PlannerViewInput["replica"], reports: new Map() },
     ...{ isRetired: () => false, isAvoided: () => false },
     self: { name: "a", note: NO_NOTE, upMs: 1_000 },
-    attendance: new AttendanceList(),
+    history: new PresenceHistory(),
     peers: new Map([[B, gone]]),
     heardMs: new Map([[B, 5_000]]),
     nowMs: 5_000,

@@ -1,18 +1,18 @@
 import { type Test, t } from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
-import { leadersOf } from "../../agent/membership/ask-leaders.ts";
-import { answerJoiners, askToJoin, type Joining } from "../../agent/membership/controller/join.ts";
+import { handleJoinRequests, type Joining, requestJoin } from "../../agent/membership/controller/join.ts";
 import { nextRepair } from "../../agent/membership/controller/membership-controller.ts";
 import {
-  answerDamaged,
-  type DamagedAsker,
+  type DamagedRequester,
+  handleRejoinRequests,
   untilExpendable,
 } from "../../agent/membership/data/open-storage.ts";
+import { announcedLeaders } from "../../agent/membership/leader-requests.ts";
 import {
-  incarnationsOf,
+  findIncarnations,
   type Members,
   type PresentMembers,
-  withReturner,
+  withLearner,
 } from "../../agent/membership/member-sets.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -64,14 +64,14 @@ t.test(
     let isTooOld = true;
     const admitted: string[] = [];
     const asking = { clusterId: "one", leadsIn: (term: number) => term === leadsInTerm };
-    answerDamaged(leader, {
+    handleRejoinRequests(leader, {
       ...asking,
       confirmQuorum: async (withoutNode) => {
         t.equal(withoutNode, C, "the requesting node does not count");
         if (quorum !== null) throw quorum;
       },
     });
-    answerJoiners(leader, {
+    handleJoinRequests(leader, {
       ...asking,
       members: () => members,
       isActive: (member) => active.has(member),
@@ -97,7 +97,7 @@ t.test(
         check();
       });
     let onReason = (): void => undefined;
-    const options: DamagedAsker = {
+    const options: DamagedRequester = {
       bus: node,
       nodeId: C,
       clusterId: "one",
@@ -127,14 +127,14 @@ t.test(
     t.strictSame(asked, [], "the request has changed nothing");
 
     const join = (memberId: string, clusterId = "one"): Promise<Joining> =>
-      askToJoin({ ...options, clusterId }, memberId);
+      requestJoin({ ...options, clusterId }, memberId);
     const bus = {
       peers: () => node.peers(),
       request: node.request.bind(node),
       duplicate: { name: "copy", address: null },
     };
     const refused = { kind: "refused", reason: /another agent has this node's identity key/ };
-    t.match(await askToJoin({ ...options, bus }, c2), refused, "the live node may be the real member");
+    t.match(await requestJoin({ ...options, bus }, c2), refused, "the live node may be the real member");
     t.match(await join(c2), { kind: "refused", reason: /still an active member/ });
     t.strictSame(asked, [], "a node with a copy of the key cannot evict a live member");
     active.clear();
@@ -166,7 +166,7 @@ t.test(
   },
 );
 
-t.test("leadersOf() only considers nodes that are up and in the cluster", async (t) => {
+t.test("announcedLeaders() only considers nodes that are up and in the cluster", async (t) => {
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {
     const raft = { term, commit: 1, leader };
     const presence = {
@@ -186,17 +186,20 @@ t.test("leadersOf() only considers nodes that are up and in the cluster", async 
     { leader: B, term: 5 },
     { leader: A, term: 4 },
   ];
-  t.strictSame(leadersOf(peers, "one"), leaders, "each with its term, the newest first");
+  t.strictSame(announcedLeaders(peers, "one"), leaders, "each with its term, the newest first");
 });
 
-t.test("withReturner() keeps one learner per node, and incarnationsOf() finds all its members", async (t) => {
-  const once = withReturner({ voters: [a, b, c], learners: [] }, c2);
-  t.strictSame(withReturner(once, c3), { voters: [a, b, c], learners: [c3] });
-  t.strictSame(incarnationsOf({ ...once, outgoing: [] }, C), [c, c2]);
-  t.strictSame(incarnationsOf({ ...once, outgoing: [] }, "d".repeat(32)), []);
-  const swapping = { voters: [a, b, c2], outgoing: [a, b, c], learners: [] };
-  t.strictSame(incarnationsOf(swapping, C), [c2, c], "the old one has its vote until the swap is done");
-});
+t.test(
+  "withLearner() keeps one learner per node, and findIncarnations() finds all its members",
+  async (t) => {
+    const once = withLearner({ voters: [a, b, c], learners: [] }, c2);
+    t.strictSame(withLearner(once, c3), { voters: [a, b, c], learners: [c3] });
+    t.strictSame(findIncarnations({ ...once, outgoing: [] }, C), [c, c2]);
+    t.strictSame(findIncarnations({ ...once, outgoing: [] }, "d".repeat(32)), []);
+    const swapping = { voters: [a, b, c2], outgoing: [a, b, c], learners: [] };
+    t.strictSame(findIncarnations(swapping, C), [c2, c], "the old one has its vote until the swap is done");
+  },
+);
 
 t.test("nextRepair() swaps a node's new member for its old one once it has caught up", async (t) => {
   const reported = { isBehind: false, isStuck: false, digests: [{ index: 4_900, hash: new Uint8Array(1) }] };

@@ -4,7 +4,7 @@ import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { Damage } from "../../agent/membership/data/open-storage.ts";
 import { type ConditionCode, findConditions } from "../../agent/membership/view/conditions.ts";
 import { describeHealth } from "../../agent/membership/view/health.ts";
-import { buildPresence, formatOf } from "../../agent/membership/view/presence.ts";
+import { announcedFormat, buildPresence } from "../../agent/membership/view/presence.ts";
 import { buildStatus, type StatusInput } from "../../agent/membership/view/status.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
@@ -76,7 +76,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
     decision: [],
     names: new Map(),
     links: [],
-    unheard: [],
+    keyMismatches: [],
   };
 }
 
@@ -273,10 +273,10 @@ t.test("findConditions() reports a wrong clock, which does not stop a node from 
 });
 
 t.test("buildStatus() names nodes that are unreachable because their cluster key differs", async (t) => {
-  const unheard = ["1", "2", "3", "4", "5"].map((digit) => {
+  const keyMismatches = ["1", "2", "3", "4", "5"].map((digit) => {
     return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
   });
-  const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), unheard }).cluster;
+  const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches }).cluster;
   t.match(health, /^HA: yes/);
   t.match(problems, [
     /11111111, 22222222, 33333333 and 1 more: .* another cluster key/,
@@ -287,9 +287,14 @@ t.test("buildStatus() names nodes that are unreachable because their cluster key
 t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
   const { replica, ...rest } = input([]);
   if (replica === null) throw new Error("a replica");
-  const unheard = [{ nodeId: B, fault: "wrong-key" }] as const;
+  const keyMismatches = [{ nodeId: B, fault: "wrong-key" }] as const;
   const keys = { inUse: 1, isChanging: false, lacking: [] };
-  const outcast = buildStatus({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
+  const outcast = buildStatus({
+    ...rest,
+    keys,
+    keyMismatches,
+    replica: { ...replica, leader: null, peers: null },
+  });
   t.match(
     describeHealth(outcast.cluster),
     /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
@@ -300,14 +305,16 @@ t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
     "the cluster is healthy, so there is nothing to recover",
   );
   const alone = { ...replica, voters: [a] };
-  const apart = describeHealth(buildStatus({ ...rest, keys, unheard, replica: alone }).cluster);
+  const apart = describeHealth(buildStatus({ ...rest, keys, keyMismatches, replica: alone }).cluster);
   t.match(
     apart,
     /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
   );
   const lost = { ...replica, leader: null, peers: null };
   const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
-  const stranded = describeHealth(buildStatus({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
+  const stranded = describeHealth(
+    buildStatus({ ...rest, keys, keyMismatches: strangers, replica: lost }).cluster,
+  );
   t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
   const keyless = describeHealth(buildStatus({ ...rest, replica: alone }).cluster);
   t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
@@ -416,8 +423,8 @@ t.test("buildPresence() does not announce a damaged member", async (t) => {
   t.match(reported, { memberId: "", clusterId: "one", extra: { conditions: ["damaged"] } });
   const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
   t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
-  t.ok(formatOf(low));
-  t.notOk(formatOf(null), "a node that was never seen has none");
+  t.ok(announcedFormat(low));
+  t.notOk(announcedFormat(null), "a node that was never seen has none");
 });
 
 t.test("buildStatus() reports the state of a new member before it knows the membership", async (t) => {

@@ -117,7 +117,7 @@ function status(): AgentStatus {
     decision: [],
     names: new Map(),
     links: bus.links(),
-    unheard: bus.keyMismatches(),
+    keyMismatches: bus.keyMismatches(),
     keys: null,
   });
 }

@@ -2,10 +2,10 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import {
-  askCpuTimes,
   cpuLeftBetween,
   MachineWatch,
   measureCpuSpeed,
+  osCpuTimes,
   readCpuTimes,
   readIsOnBattery,
   readMedium,
@@ -124,11 +124,11 @@ t.test("cpuLeftBetween() does not count the agent's own CPU time against the box
 });
 
 t.test("without /proc, Node provides the CPU times", async (t) => {
-  const before = askCpuTimes();
+  const before = osCpuTimes();
   if (before === null) throw new Error("this machine has a CPU");
   await measureCpuSpeed(systemClock);
   const after = await until("10 ms of CPU time", 5_000, async () => {
-    const times = askCpuTimes();
+    const times = osCpuTimes();
     return times !== null && times.total >= before.total + 10 ? times : null;
   });
   t.equal(after.cores, (await readCpuTimes(systemFilesAt("")))?.cores);

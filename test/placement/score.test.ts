@@ -1,13 +1,13 @@
 import fc from "fast-check";
 import { t } from "tap";
 import { type Measures, NOTHING_MEASURED } from "../../agent/placement/measure/measures.ts";
-import { describeBytes, describeMs, describeSpan, scoreOf } from "../../agent/placement/score.ts";
+import { computeScore, describeBytes, describeMs, describeSpan } from "../../agent/placement/score.ts";
 import {
   describeObstacle,
   NO_NOTE,
   type ObstacleCode,
-  obstaclesOf,
   parseScoreNote,
+  voteObstacles,
 } from "../../agent/placement/score-note.ts";
 
 const HOUR_MS = 3_600_000;
@@ -24,7 +24,7 @@ const PI_5: Measures = {
   ...{ roundTripMs: 1.5, memoryBytes: 6 * GIB, isOnBattery: null },
 };
 
-t.test("scoreOf() ranks boxes as a person would", async (t) => {
+t.test("computeScore() ranks boxes as a person would", async (t) => {
   const table: readonly (readonly [string, Partial<Measures>, number])[] = [
     ["a Pi 5 with NVMe, a month old", {}, 93],
     ["the same without other nodes", { roundTripMs: null }, 94],
@@ -43,7 +43,7 @@ t.test("scoreOf() ranks boxes as a person would", async (t) => {
   ];
   const found = table.map(([name, change]) => [
     name,
-    Math.round(scoreOf({ ...PI_5, ...change }).score ?? -1),
+    Math.round(computeScore({ ...PI_5, ...change }).score ?? -1),
   ]);
   t.strictSame(
     found,
@@ -51,31 +51,34 @@ t.test("scoreOf() ranks boxes as a person would", async (t) => {
   );
 });
 
-t.test("scoreOf() explains each figure: its value, scale and mark, and what would improve it", async (t) => {
-  const { score, dimensions } = scoreOf({ ...PI_5, syncMs: 40, uncleanRestarts: 2, lostLinks: 1 });
-  const [disk, uptime] = dimensions;
-  t.match(disk, { name: "disk", weight: 0.35 });
-  t.match(disk?.figures[0], {
-    ...{ name: "write latency (4 KiB, p95)", value: 40, shown: "40 ms", worst: "500 ms", best: "0.5 ms" },
-    advice: /faster disk/,
-  });
-  t.match(uptime?.figures[0], { shown: "10 days (up 30 days, 2 failures, disconnected once)" });
-  const gain = disk?.figures[0]?.gain ?? 0;
-  t.equal(
-    Math.round((score ?? 0) + gain),
-    Math.round(scoreOf({ ...PI_5, syncMs: 0.1, uncleanRestarts: 2, lostLinks: 1 }).score ?? 0),
-  );
-});
+t.test(
+  "computeScore() explains each figure: its value, scale and mark, and what would improve it",
+  async (t) => {
+    const { score, dimensions } = computeScore({ ...PI_5, syncMs: 40, uncleanRestarts: 2, lostLinks: 1 });
+    const [disk, uptime] = dimensions;
+    t.match(disk, { name: "disk", weight: 0.35 });
+    t.match(disk?.figures[0], {
+      ...{ name: "write latency (4 KiB, p95)", value: 40, shown: "40 ms", worst: "500 ms", best: "0.5 ms" },
+      advice: /faster disk/,
+    });
+    t.match(uptime?.figures[0], { shown: "10 days (up 30 days, 2 failures, disconnected once)" });
+    const gain = disk?.figures[0]?.gain ?? 0;
+    t.equal(
+      Math.round((score ?? 0) + gain),
+      Math.round(computeScore({ ...PI_5, syncMs: 0.1, uncleanRestarts: 2, lostLinks: 1 }).score ?? 0),
+    );
+  },
+);
 
-t.test("scoreOf() leaves out an unknown dimension, and gives no score without the disk", async (t) => {
-  const alone = scoreOf({ ...PI_5, roundTripMs: null });
+t.test("computeScore() leaves out an unknown dimension, and gives no score without the disk", async (t) => {
+  const alone = computeScore({ ...PI_5, roundTripMs: null });
   t.strictSame(
     alone.dimensions.map(({ weight }) => weight),
     [0.412, 0.353, 0.235, 0],
   );
   t.match(alone.dimensions.at(-1), { mark: null, figures: [{ shown: "unknown", gain: 0, advice: null }] });
-  t.equal(scoreOf({ ...PI_5, syncMs: null }).score, null);
-  t.equal(scoreOf(NOTHING_MEASURED).score, null);
+  t.equal(computeScore({ ...PI_5, syncMs: null }).score, null);
+  t.equal(computeScore(NOTHING_MEASURED).score, null);
 });
 
 const share = fc.double({ min: 0, max: 1, noNaN: true });
@@ -100,9 +103,9 @@ const anyMeasures: fc.Arbitrary<Measures> = fc.record({
   isOnBattery: orNull(fc.boolean()),
 });
 
-t.test("scoreOf() stays between 0 and 100, whatever was measured", async (t) => {
+t.test("computeScore() stays between 0 and 100, whatever was measured", async (t) => {
   const isWithin = (measures: Measures): boolean => {
-    const { score, dimensions } = scoreOf(measures);
+    const { score, dimensions } = computeScore(measures);
     const marks = dimensions.flatMap(({ mark, figures }) => [mark, ...figures.map((figure) => figure.mark)]);
     const gains = dimensions.flatMap(({ figures }) => figures.map(({ gain }) => gain));
     return (
@@ -127,14 +130,14 @@ const BETTER_WITH = [
 ] as const;
 const WORSE_WITH = ["syncMs", "uncleanRestarts", "lostLinks", "roundTripMs"] as const;
 
-t.test("scoreOf() never falls when one measure gets better", async (t) => {
+t.test("computeScore() never falls when one measure gets better", async (t) => {
   for (const [keys, sign] of [[BETTER_WITH, 1] as const, [WORSE_WITH, -1] as const]) {
     for (const key of keys) {
       const isMonotone = (measures: Measures, factor: number): boolean => {
         const value = measures[key];
         if (value === null) return true;
-        const before = scoreOf(measures).score ?? 0;
-        const after = scoreOf({ ...measures, [key]: value * factor + 0.01 }).score ?? 0;
+        const before = computeScore(measures).score ?? 0;
+        const after = computeScore({ ...measures, [key]: value * factor + 0.01 }).score ?? 0;
         return sign * (after - before) >= 0;
       };
       const property = fc.property(anyMeasures, fc.double({ min: 1, max: 1_000, noNaN: true }), isMonotone);
@@ -143,31 +146,34 @@ t.test("scoreOf() never falls when one measure gets better", async (t) => {
   }
 });
 
-t.test("scoreOf() changes little when all measures are off by 5 %", async (t) => {
+t.test("computeScore() changes little when all measures are off by 5 %", async (t) => {
   const noise = fc.array(fc.double({ min: 0.95, max: 1.05, noNaN: true }), { minLength: 14, maxLength: 14 });
   const isSteady = (measures: Measures, factors: readonly number[]): boolean => {
     const noisy = Object.entries(measures).map(([key, value], nth) => [
       key,
       typeof value === "number" ? value * (factors[nth] ?? 1) : value,
     ]);
-    const [a, b] = [scoreOf(measures).score ?? 0, scoreOf(Object.fromEntries(noisy) as Measures).score ?? 0];
+    const [a, b] = [
+      computeScore(measures).score ?? 0,
+      computeScore(Object.fromEntries(noisy) as Measures).score ?? 0,
+    ];
     return Math.abs(a - b) <= 3;
   };
   t.doesNotThrow(() => fc.assert(fc.property(anyMeasures, noise, isSteady), { numRuns: 3_000 }));
 });
 
-t.test("obstaclesOf() says why a box must not vote, and what to do", async (t) => {
+t.test("voteObstacles() says why a box must not vote, and what to do", async (t) => {
   const policy = { voter: "auto", diskWatermarkBytes: 64 * MIB } as const;
   const codes = (change: Partial<Measures>, before: readonly ObstacleCode[] = []): readonly string[] =>
-    obstaclesOf({ ...PI_5, ...change }, policy, before).map(({ code }) => code);
+    voteObstacles({ ...PI_5, ...change }, policy, before).map(({ code }) => code);
   t.strictSame(codes({}), []);
-  t.strictSame(obstaclesOf(NOTHING_MEASURED, policy, []), [], "an unknown value is no obstacle");
+  t.strictSame(voteObstacles(NOTHING_MEASURED, policy, []), [], "an unknown value is no obstacle");
   t.strictSame(codes({ memoryBytes: 50 * MIB, isOnBattery: true }), ["memory-low", "on-battery"]);
   t.strictSame(codes({ fileSystem: "read-only", freeBytes: 0 }), ["disk-fault", "disk-nearly-full"]);
-  t.match(obstaclesOf({ ...PI_5, freeBytes: 100 * MIB }, policy, []), [
+  t.match(voteObstacles({ ...PI_5, freeBytes: 100 * MIB }, policy, []), [
     { text: "Disk nearly full: 100 MiB free, but a voter needs 128 MiB. Free some space." },
   ]);
-  const [returning] = obstaclesOf({ ...PI_5, freeBytes: 141 * MIB }, policy, ["disk-nearly-full"]);
+  const [returning] = voteObstacles({ ...PI_5, freeBytes: 141 * MIB }, policy, ["disk-nearly-full"]);
   t.ok(Number(returning?.text.match(/needs (\d+)/)?.[1]) > 141, "it names what a box needs to vote again");
   t.strictSame(codes({ memoryBytes: 70 * MIB }), []);
   t.strictSame(
@@ -175,8 +181,8 @@ t.test("obstaclesOf() says why a box must not vote, and what to do", async (t) =
     ["memory-low"],
     "a little more is not enough",
   );
-  t.match(obstaclesOf(PI_5, { ...policy, voter: "never" }, []), [{ code: "voter-never" }]);
-  t.strictSame(obstaclesOf({ ...PI_5, freeBytes: 1 }, { ...policy, diskWatermarkBytes: 0 }, []), []);
+  t.match(voteObstacles(PI_5, { ...policy, voter: "never" }, []), [{ code: "voter-never" }]);
+  t.strictSame(voteObstacles({ ...PI_5, freeBytes: 1 }, { ...policy, diskWatermarkBytes: 0 }, []), []);
 });
 
 t.test("parseScoreNote() tolerates any note from another version", async (t) => {

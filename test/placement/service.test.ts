@@ -9,13 +9,13 @@ import { t } from "tap";
 import { LostLinks } from "../../agent/placement/measure/meter.ts";
 import {
   addIncident,
-  beginService,
-  NEW_SERVICE,
-  SERVICE_HISTORY,
-  ServiceRecord,
+  NEW_HISTORY,
+  recordStart,
   summaryOf,
-} from "../../agent/placement/measure/service-record.ts";
-import { AttendanceList } from "../../agent/placement/plan/roster.ts";
+  UPTIME_HISTORY,
+  UptimeRecord,
+} from "../../agent/placement/measure/uptime-record.ts";
+import { PresenceHistory } from "../../agent/placement/plan/roster.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -24,7 +24,7 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 const DAY_MS = 86_400_000;
 const CHILD = fileURLToPath(new URL("./service-child.js", import.meta.url));
 
-t.test("ServiceRecord distinguishes a kill -9 from a clean stop", async (t) => {
+t.test("UptimeRecord distinguishes a kill -9 from a clean stop", async (t) => {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(path, { recursive: true, force: true }));
   const run = async (signal: NodeJS.Signals): Promise<string> => {
@@ -41,7 +41,7 @@ t.test("ServiceRecord distinguishes a kill -9 from a clean stop", async (t) => {
   t.equal(await run("SIGTERM"), "2 failures");
   t.equal(await run("SIGTERM"), "2 failures");
 
-  const record = await ServiceRecord.open(() => NodeDirectory.open(path), systemClock);
+  const record = await UptimeRecord.open(() => NodeDirectory.open(path), systemClock);
   await record.close(false);
   t.match(
     await readFile(join(path, "service.json"), "utf8"),
@@ -49,15 +49,15 @@ t.test("ServiceRecord distinguishes a kill -9 from a clean stop", async (t) => {
     "a failure is not recorded as a clean stop",
   );
   await writeFile(join(path, "service.json"), "{torn");
-  const anew = await ServiceRecord.open(() => NodeDirectory.open(path), systemClock);
+  const anew = await UptimeRecord.open(() => NodeDirectory.open(path), systemClock);
   t.match(anew.summary, { uncleanRestarts: 0 }, "an unreadable record is reset");
   await anew.close(true);
 });
 
-t.test("ServiceRecord counts the running time, and writes six times a day", async (t) => {
+t.test("UptimeRecord counts the running time, and writes six times a day", async (t) => {
   const clock = new ManualClock();
   const disk = new MemoryDirectory();
-  const open = () => ServiceRecord.open(async () => disk, clock);
+  const open = () => UptimeRecord.open(async () => disk, clock);
   const first = await open();
   const writesBefore = disk.count("write");
   for (let minute = 0; minute < 1_440; minute += 1) {
@@ -77,24 +77,24 @@ t.test("ServiceRecord counts the running time, and writes six times a day", asyn
 t.test("the record stays in memory if the disk refuses writes", async (t) => {
   const clock = new ManualClock();
   const refuse = () => Promise.reject(Object.assign(new Error("full"), { code: "ENOSPC" }));
-  const record = await ServiceRecord.open(refuse, clock);
+  const record = await UptimeRecord.open(refuse, clock);
   clock.jump(5_000);
   t.match(record.summary, { runningMs: 5_000 });
   await record.close(true);
 });
 
 t.test("incidents are forgotten after 30 days of running", async (t) => {
-  const begun = beginService({ ...NEW_SERVICE, isRunning: true });
+  const begun = recordStart({ ...NEW_HISTORY, isRunning: true });
   t.match(summaryOf(begun), { uncleanRestarts: 1 });
   const later = addIncident({ ...begun, runMs: 29.5 * DAY_MS }, { lostLinks: 2 });
   t.match(summaryOf(later), { uncleanRestarts: 1, lostLinks: 2 });
   const end = { ...later, runMs: 30 * DAY_MS };
   t.strictSame(summaryOf(end), { uncleanRestarts: 0, lostLinks: 2, runningMs: 30 * DAY_MS });
-  t.strictSame(SERVICE_HISTORY.decode(SERVICE_HISTORY.encode(end)), end);
+  t.strictSame(UPTIME_HISTORY.decode(UPTIME_HISTORY.encode(end)), end);
 });
 
-t.test("SERVICE_HISTORY tolerates any file content", async (t) => {
-  const read = (text: string) => SERVICE_HISTORY.tryDecode(Buffer.from(text));
+t.test("UPTIME_HISTORY tolerates any file content", async (t) => {
+  const read = (text: string) => UPTIME_HISTORY.tryDecode(Buffer.from(text));
   const isSafe = (text: string): boolean => {
     const found = read(text);
     return found === null || Number.isFinite(summaryOf(found).runningMs + summaryOf(found).uncleanRestarts);
@@ -133,8 +133,8 @@ t.test("LostLinks counts when this node was cut off, but not when others went do
   t.equal(run(["", 0], ["", 1]), 0);
 });
 
-t.test("AttendanceList distinguishes steady nodes from flapping ones", async (t) => {
-  const list = new AttendanceList();
+t.test("PresenceHistory distinguishes steady nodes from flapping ones", async (t) => {
+  const list = new PresenceHistory();
   t.strictSame(list.of("a", 5), { presentMs: 0, returns: 0 });
   list.note("a", true, 0);
   for (let nowMs = 0; nowMs < 600_000; nowMs += 20_000) {

@@ -5,7 +5,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 export interface ApiRequest {
   readonly incoming: Incoming;
   readonly outgoing: Outgoing;
-  readonly target: RequestTarget;
+  readonly target: LeaderRole;
   readonly listener: ListenerKind;
 }
 
@@ -65,7 +65,7 @@ export function parseHost({ incoming, target }: ApiRequest): string | undefined 
 }
 
 /** The target of a request (RFC 9112 3.2). It is parsed once, so that the router, the host check and the handlers all see the same path. */
-export interface RequestTarget {
+export interface LeaderRole {
   /** The host and port of an absolute-form target, which override the Host header (RFC 9112 3.2.2). Null for other targets. */
   readonly authority: string | null;
   /** The decoded path segments. */
@@ -82,7 +82,7 @@ const SHAPE = /^(?:https?:\/\/(?<authority>[^/?#@]+))?(?<path>\/[^?#]*)?(?:\?(?<
 const PLAIN_TARGET = /^((?:\/[\w-][\w.-]*)+)(?:\?([!"$-~]*))?$/;
 
 /** Parses the target from the request line. Throws `bad-request`, or `bad-parameter` for an invalid path segment. */
-export function parseRequestTarget(text: string): RequestTarget {
+export function parseRequestTarget(text: string): LeaderRole {
   const [, plain, plainQuery = ""] = PLAIN_TARGET.exec(text) ?? [];
   if (plain !== undefined)
     return { authority: null, segments: plain.slice(1).split("/"), path: plain, query: plainQuery };

@@ -1,5 +1,5 @@
 import type { IncomingHttpHeaders } from "node:http";
-import { isOwnKind } from "../../membership/own-kinds.ts";
+import { isInternalKind } from "../../membership/own-kinds.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectFilter, ObjectReadOptions } from "../../replica/objects-service.ts";
 import { READ_LEVELS } from "../../replica/sql-service.ts";
@@ -10,7 +10,7 @@ import type {
   ObjectWrite,
   StoredObject,
 } from "../../store/data/objects.ts";
-import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from "../http/api-request.ts";
+import { type ApiRequest, decodePathPart, type LeaderRole, readBody } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "../http/api-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
@@ -82,7 +82,7 @@ export function writeObject(
 ): Promise<ApiResponse> {
   const parameters = new QueryString(target.query);
   const key = parseObjectKey(target);
-  if (isOwnKind(key.kind)) throw ownKind(key.kind);
+  if (isInternalKind(key.kind)) throw ownKind(key.kind);
   const session = parameters.session();
   const revision = parsePrecondition(incoming.headers, parameters);
   const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
@@ -159,7 +159,7 @@ function refuse(reason: string): TrivetError {
 const NO_NAMESPACE = "-";
 
 /** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */
-export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
+export function parseObjectPath({ segments }: LeaderRole): ObjectFilter {
   const [kind, namespace, name] = segments.slice(1);
   return {
     ...(kind === undefined ? {} : { kind }),
@@ -169,7 +169,7 @@ export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
 }
 
 /** Parses a path that includes the name. Throws `bad-parameter` for a shorter one. */
-function parseObjectKey(target: RequestTarget): ObjectKey {
+function parseObjectKey(target: LeaderRole): ObjectKey {
   const { kind, namespace, name } = parseObjectPath(target);
   if (kind !== undefined && namespace !== undefined && name !== undefined) return { kind, namespace, name };
   throw new TrivetError("bad-parameter", "The object path must be /objects/KIND/NAMESPACE/NAME.");

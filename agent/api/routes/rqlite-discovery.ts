@@ -1,4 +1,4 @@
-import { type AgentStatus, apiAlong, type MemberStatus } from "../../membership/view/agent-status.ts";
+import { type AgentStatus, apiUrlFor, type MemberStatus } from "../../membership/view/agent-status.ts";
 import { describeHealth } from "../../membership/view/health.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiRequest, parseHost } from "../http/api-request.ts";
@@ -92,9 +92,9 @@ export function redirectToLeader(request: ApiRequest, status: () => AgentStatus)
   return { status: 301, headers: { ...JSON_HEADERS, location }, body: "" };
 }
 
-/** Returns the API URL at which the sender of `request` can reach `member`. See `apiAlong`. */
+/** Returns the API URL at which the sender of `request` can reach `member`. See `apiUrlFor`. */
 export function apiFor(member: MemberStatus, request: ApiRequest, status: AgentStatus): string | null {
-  return apiAlong(
+  return apiUrlFor(
     member,
     { isNetwork: request.listener === "network", host: parseHost(request) ?? "" },
     status,

@@ -1,7 +1,7 @@
 import { open, rm, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline/promises";
-import { timeStampOf } from "../../platform/clock.ts";
+import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
@@ -85,7 +85,7 @@ export const restoreCommand: Command = {
       given,
       io,
     );
-    const replaced = join(dirname(path), `replaced-${timeStampOf(Date.now())}.db`);
+    const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
     const isKept = !given.has("no-backup");
     if (isKept) await fetchBackup(apis, { isSql: false, isOwn: false, hasKeys: true }, replaced, io);
     const sent = { purpose: "replace", path, only } as const;

@@ -18,7 +18,7 @@ import { IDENTITY_FILE, parseIdentity } from "../../membership/data/identity.ts"
 import { readMedium } from "../../placement/measure/machine-watch.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { isClockSynchronized } from "../../platform/clock-sync.ts";
-import { namesOfKept, readKept } from "../../platform/files/atomic-file.ts";
+import { namesWithBackup, readWithBackup } from "../../platform/files/atomic-file.ts";
 import { isOpenToOthers, systemErrorCode, unlessMissing } from "../../platform/files/directory.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
@@ -100,14 +100,14 @@ async function checkKeys({ config, dataPath }: Box): Promise<Finding[]> {
     if (config.clusterKey?.isOpenToOthers) problems.push(describeExposed(`${config.settings.key}`));
   }
   const names = (await unlessMissing(readdir(dataPath))) ?? [];
-  const files = [IDENTITY_FILE, KEYS_FILE].flatMap(namesOfKept).filter((name) => names.includes(name));
+  const files = [IDENTITY_FILE, KEYS_FILE].flatMap(namesWithBackup).filter((name) => names.includes(name));
   if (files.length === 0) return problemsOr(problems, skipped(`${dataPath} has no keys yet.`));
   for (const path of files.map((name) => join(dataPath, name)))
     if (isOpenToOthers((await lstat(path)).mode)) problems.push(describeExposed(path));
   const directory = await NodeDirectory.open(dataPath);
   const failures = await Promise.all(
     [
-      readKept(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)),
+      readWithBackup(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)),
       readStoredKeys(directory),
     ].map((reading) => reading.then(() => [], findingsOfError)),
   );

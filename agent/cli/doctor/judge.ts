@@ -3,7 +3,7 @@ import type { AgentScore, LinkStatus } from "../../membership/view/agent-status.
 import { describeHealth, NO_CLUSTER_KEY } from "../../membership/view/health.ts";
 import { type Measures, NOTHING_MEASURED } from "../../placement/measure/measures.ts";
 import { describeBytes } from "../../placement/score.ts";
-import { obstaclesOf } from "../../placement/score-note.ts";
+import { voteObstacles } from "../../placement/score-note.ts";
 import type { StatusResponse } from "../format-status.ts";
 
 /** Pure functions that turn the measurements of `trivet doctor` into findings. */
@@ -47,7 +47,11 @@ export function judgeDisk(
   disk: Pick<Measures, "fileSystem" | "lifeLeftPercent"> & { readonly freeBytes: number },
   { diskWatermarkBytes }: Pick<Settings, "diskWatermarkBytes">,
 ): Finding[] {
-  const obstacles = obstaclesOf({ ...NOTHING_MEASURED, ...disk }, { voter: "auto", diskWatermarkBytes }, []);
+  const obstacles = voteObstacles(
+    { ...NOTHING_MEASURED, ...disk },
+    { voter: "auto", diskWatermarkBytes },
+    [],
+  );
   const problems = obstacles.map(({ text }) => text);
   if (disk.fileSystem === "errors") problems.push("The file system has recorded errors. Run fsck on it.");
   if (disk.lifeLeftPercent !== null && disk.lifeLeftPercent <= LIFE_LEFT_PERCENT_MIN)

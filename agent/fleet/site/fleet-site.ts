@@ -209,7 +209,7 @@ export class FleetSite {
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // An enrolment from a file need not be preserved if this cluster is abandoned for another one. See `isOwnWork`.
+      // An enrolment from a file need not be preserved if this cluster is abandoned for another one. See `isAutomaticWrite`.
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
       // Another node has already enrolled the site.

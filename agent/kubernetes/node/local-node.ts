@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
-import { mountOf } from "../../placement/measure/machine-watch.ts";
+import { findMount } from "../../placement/measure/machine-watch.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
@@ -206,7 +206,7 @@ export class LocalNode {
   async #checkDisk(): Promise<void> {
     const mounts = await readFile("/proc/self/mountinfo", "utf8");
     const paths = await Promise.all(DIRECTORIES.map((path) => unlessMissing(realpath(path))));
-    this.#isDiskReadOnly = paths.some((path) => path !== null && mountOf(path, mounts)?.isShut);
+    this.#isDiskReadOnly = paths.some((path) => path !== null && findMount(path, mounts)?.isFsReadOnly);
   }
 
   /** Why the Node is not ready; null if it is. */

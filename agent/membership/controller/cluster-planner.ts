@@ -1,14 +1,14 @@
 import type { Bus } from "../../bus/bus.ts";
 import { plan } from "../../placement/plan/plan.ts";
 import type { PlacementPolicy, PlannerMemory, PlanStep } from "../../placement/plan/plan-types.ts";
-import { AttendanceList } from "../../placement/plan/roster.ts";
+import { PresenceHistory } from "../../placement/plan/roster.ts";
 import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { allMembers, incarnationsOf } from "../member-sets.ts";
+import { allMembers, findIncarnations } from "../member-sets.ts";
 import { type ClusterNode, type ClusterNodes, dayOf, nextRecordChange } from "./cluster-nodes.ts";
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
@@ -33,8 +33,8 @@ export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
   /** When each node was last known to be alive. */
   readonly #heardMs = new Map<string, number>();
-  /** Every node tracks attendance, because any node may become the leader. */
-  readonly #attendance = new AttendanceList();
+  /** Every node tracks presence, because any node may become the leader. */
+  readonly #history = new PresenceHistory();
   #memory: PlannerMemory | null = null;
   #decision: readonly string[] = [];
   /** Null while this node does not lead. */
@@ -57,12 +57,12 @@ export class ClusterPlanner {
   }
 
   /** Every node must call this on each tick. */
-  noteAttendance(): void {
+  trackPresence(): void {
     const { bus, clusterId, clock } = this.#options;
     const peers = bus.peers();
-    this.#attendance.forget((nodeId) => peers.has(nodeId));
+    this.#history.forget((nodeId) => peers.has(nodeId));
     for (const { nodeId, up, presence } of peers.values())
-      this.#attendance.note(nodeId, up && presence?.clusterId === clusterId, clock.nowMs());
+      this.#history.note(nodeId, up && presence?.clusterId === clusterId, clock.nowMs());
   }
 
   /** Drops the planning state when this node is not the leader, because that state would be stale in its next term. */
@@ -112,7 +112,7 @@ export class ClusterPlanner {
     const { nodes, clusterId, bus, replica, logger } = this.#options;
     const known = await nodes.get(nodeId);
     const status = replica.status();
-    const isReleased = incarnationsOf(status, nodeId).length === 0;
+    const isReleased = findIncarnations(status, nodeId).length === 0;
     if (known === null) return isReleased;
     const seen = { replica: status, clusterId, peers: bus.peers() };
     const others = (await this.#list()).filter(
@@ -196,7 +196,7 @@ export class ClusterPlanner {
         isAvoided: (memberId) => replica.leadership.isAvoided(memberId),
         self: self(),
         format: this.#options.store.format,
-        attendance: this.#attendance,
+        history: this.#history,
         heardMs: this.#heardMs,
       }),
       configuration: { ...status, isChanging: status.outgoing.length > 0 },

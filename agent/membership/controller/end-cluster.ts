@@ -10,7 +10,7 @@ import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { isOutranked } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import type { MemberStorage } from "../data/open-storage.ts";
-import { isOwnWork } from "../own-kinds.ts";
+import { isAutomaticWrite } from "../own-kinds.ts";
 
 /**
  * The leader of a blank cluster writes this object to dissolve the cluster, so that its nodes join another with the same name. The body
@@ -55,7 +55,8 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
-    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isOwnWork).existUpTo(revision)
+    Buffer.from(body).equals(bodyAt(revision)) &&
+    !new ClientWrites(() => log, isAutomaticWrite).existUpTo(revision)
   );
 }
 
@@ -82,8 +83,8 @@ export async function maybeFollowToken(options: FollowTokenOptions): Promise<voi
   const { recovered } = await storage.open({});
   await storage.close();
   const lastIndex = recovered.entries.at(-1)?.index ?? recovered.base.index;
-  if (new ClientWrites(() => logOf(recovered), isOwnWork).existUpTo(lastIndex)) return;
-  await data.beginAnew(random, { leavesCluster: true, isWorthless: true });
+  if (new ClientWrites(() => logOf(recovered), isAutomaticWrite).existUpTo(lastIndex)) return;
+  await data.beginIncarnation(random, { leavesCluster: true, isWorthless: true });
   const message = "Leaving an empty single-node cluster to join the cluster that issued the join token.";
   logger.log("info", message, { cluster: token.cluster, left: clusterName });
 }

@@ -3,8 +3,14 @@ import type { Scope } from "../../platform/async/scope.ts";
 import { oneOf } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
-import { type AskedLeader, type Asker, askLeaders, handleAsLeader, leadersOf } from "../ask-leaders.ts";
-import { incarnationsOf, type Members, type PresentMembers, withReturner } from "../member-sets.ts";
+import {
+  announcedLeaders,
+  handleAsLeader,
+  type LeaderRole,
+  type Requester,
+  sendToLeader,
+} from "../leader-requests.ts";
+import { findIncarnations, type Members, type PresentMembers, withLearner } from "../member-sets.ts";
 
 /**
  * A node sends `cluster/join` to the leader to join a running cluster, or to rejoin as a new member. The leader does one of these:
@@ -22,11 +28,11 @@ const JOIN = "cluster/join";
  * - `joined`: the node belongs to the cluster.
  * - `retired`: this incarnation was removed permanently, but the node may join as a new one.
  */
-const WELCOMES = ["returned", "joined", "retired"] as const;
-type Welcome = (typeof WELCOMES)[number];
-const WELCOME = oneOf(WELCOMES);
+const JOIN_RESULTS = ["returned", "joined", "retired"] as const;
+type JoinResult = (typeof JOIN_RESULTS)[number];
+const JOIN_RESULT = oneOf(JOIN_RESULTS);
 
-interface JoinTarget extends AskedLeader {
+interface JoinTarget extends LeaderRole {
   readonly members: () => PresentMembers;
   /** True if the member has responded to the leader within the last election timeout. */
   readonly isActive: (member: string) => boolean;
@@ -41,18 +47,18 @@ interface JoinTarget extends AskedLeader {
 }
 
 /** Handles join requests. Returns a function that removes the handler. */
-export function answerJoiners(bus: Pick<Transport, "handle">, target: JoinTarget): () => void {
+export function handleJoinRequests(bus: Pick<Transport, "handle">, target: JoinTarget): () => void {
   return handleAsLeader(bus, target, JOIN, async (from, id) =>
-    WELCOME.encode(await welcome(from, id, target)),
+    JOIN_RESULT.encode(await handleJoin(from, id, target)),
   );
 }
 
-async function welcome(from: string, memberId: string, target: JoinTarget): Promise<Welcome> {
+async function handleJoin(from: string, memberId: string, target: JoinTarget): Promise<JoinResult> {
   if (target.isRetired(memberId)) return "retired";
   const members = target.members();
-  const known = incarnationsOf(members, from);
+  const known = findIncarnations(members, from);
   if (known.length === 0) {
-    // mark: join: a new node is taken in
+    // mark: join: a new node is admitted
     await target.admit(from);
     return "joined";
   }
@@ -66,17 +72,17 @@ async function welcome(from: string, memberId: string, target: JoinTarget): Prom
   const isVoter = members.voters.includes(memberId);
   // mark: join: a new incarnation becomes a learner
   // Request the change even if the node already appears to be a member: that entry may be uncommitted, and could be rolled back.
-  await target.changeMembers(isVoter ? members : withReturner(members, memberId));
+  await target.changeMembers(isVoter ? members : withLearner(members, memberId));
   return "returned";
 }
 
-export type Joining = { readonly kind: Welcome } | { readonly kind: "refused"; readonly reason: string };
+export type Joining = { readonly kind: JoinResult } | { readonly kind: "refused"; readonly reason: string };
 
 /** Makes one attempt to join the cluster. Idempotent. `refused` means that the leader declined for now, or that none is reachable. */
-export async function askToJoin(options: Asker, memberId: string): Promise<Joining> {
-  const answer = await askLeaders(options, JOIN, memberId);
-  if (answer.kind === "refused") return answer;
-  const kind = WELCOME.tryDecode(answer.body);
+export async function requestJoin(options: Requester, memberId: string): Promise<Joining> {
+  const response = await sendToLeader(options, JOIN, memberId);
+  if (response.kind === "refused") return response;
+  const kind = JOIN_RESULT.tryDecode(response.body);
   return kind === null
     ? { kind: "refused", reason: "the leader's response is from an incompatible version" }
     : { kind };
@@ -91,18 +97,18 @@ function stillActive(): TrivetError {
 
 const CHECK_MS = 1_000;
 /** Longer than any election. If a reachable leader is silent for this long, it is not replicating to this member. */
-const UNLED_MS = 3_000;
+const LEADERLESS_MS = 3_000;
 /** The interval at which a spare confirms that it still belongs to the cluster. */
-const ASSURANCE_MS = 30_000;
+const RECHECK_MS = 30_000;
 
-interface MembershipCheckOptions extends Omit<Asker, "signal">, Omit<Context, "random"> {
+interface MembershipCheckOptions extends Omit<Requester, "signal">, Omit<Context, "random"> {
   readonly memberId: string;
   /** True while this incarnation is waiting to replace an earlier one. */
-  readonly isReturning: () => boolean;
+  readonly isRejoining: () => boolean;
   /** True while the node is leaving, when it must not send join requests. */
   readonly isLeaving: () => boolean;
   /** True if a leader is replicating to this member. */
-  readonly isLed: () => boolean;
+  readonly hasLeader: () => boolean;
   /** Called when the node has joined and there is no earlier incarnation to replace. */
   readonly onJoined: () => Promise<void>;
   /** Called once if this incarnation was removed from the cluster permanently. */
@@ -118,31 +124,32 @@ export class MembershipCheck {
   /** Closes early if the member is retired. */
   readonly #scope: Scope;
   /** The time at which this member lost contact with a leader; null while it has one. */
-  #unledSinceMs: number | null = null;
-  #assuredMs = Number.NEGATIVE_INFINITY;
+  #leaderlessSinceMs: number | null = null;
+  #confirmedMs = Number.NEGATIVE_INFINITY;
   #isAccepted = false;
 
   constructor(options: MembershipCheckOptions) {
     this.#options = options;
     this.#scope = options.scope.child();
-    this.#scope.every(CHECK_MS, () => this.#maybeAsk(), 0);
+    this.#scope.every(CHECK_MS, () => this.#maybeRequestJoin(), 0);
   }
 
   /** The time since this member lost contact with a leader. */
-  get unledMs(): number {
-    return this.#unledSinceMs === null ? 0 : this.#options.clock.nowMs() - this.#unledSinceMs;
+  get leaderlessMs(): number {
+    return this.#leaderlessSinceMs === null ? 0 : this.#options.clock.nowMs() - this.#leaderlessSinceMs;
   }
 
-  async #maybeAsk(): Promise<void> {
+  async #maybeRequestJoin(): Promise<void> {
     const { bus, clusterId, memberId, clock, logger, isLeaving, onJoined, onRetired } = this.#options;
-    if (!this.#isInDoubt() || isLeaving() || leadersOf(bus.peers(), clusterId).length === 0) return;
-    const answer = await askToJoin({ ...this.#options, signal: this.#scope.signal }, memberId);
+    if (!this.#isInDoubt() || isLeaving() || announcedLeaders(bus.peers(), clusterId).length === 0) return;
+    const response = await requestJoin({ ...this.#options, signal: this.#scope.signal }, memberId);
     if (this.#scope.isClosed) return;
-    if (answer.kind === "refused") return logger.log("debug", "Not a member yet.", { reason: answer.reason });
-    this.#assuredMs = clock.nowMs();
-    if (answer.kind === "joined") return onJoined();
-    if (answer.kind === "retired") {
-      // mark: membership: a member hears that it was put out
+    if (response.kind === "refused")
+      return logger.log("debug", "Not a member yet.", { reason: response.reason });
+    this.#confirmedMs = clock.nowMs();
+    if (response.kind === "joined") return onJoined();
+    if (response.kind === "retired") {
+      // mark: membership: a member learns that it was removed
       void this.#scope.close();
       return onRetired();
     }
@@ -151,16 +158,16 @@ export class MembershipCheck {
   }
 
   #isInDoubt(): boolean {
-    const { clock, isReturning, isLed } = this.#options;
+    const { clock, isRejoining, hasLeader } = this.#options;
     const nowMs = clock.nowMs();
-    if (isLed()) {
-      this.#unledSinceMs = null;
-      this.#assuredMs = Number.NEGATIVE_INFINITY;
+    if (hasLeader()) {
+      this.#leaderlessSinceMs = null;
+      this.#confirmedMs = Number.NEGATIVE_INFINITY;
       return false;
     }
-    this.#unledSinceMs ??= nowMs;
+    this.#leaderlessSinceMs ??= nowMs;
     // A confirmation stays valid for a while, but a rejoining member must keep asking until the leader accepts it.
-    if (isReturning() && !this.#isAccepted) return true;
-    return nowMs - this.#unledSinceMs >= UNLED_MS && nowMs - this.#assuredMs >= ASSURANCE_MS;
+    if (isRejoining() && !this.#isAccepted) return true;
+    return nowMs - this.#leaderlessSinceMs >= LEADERLESS_MS && nowMs - this.#confirmedMs >= RECHECK_MS;
   }
 }

@@ -3,9 +3,8 @@ import { type Clock, pause } from "../../platform/clock.ts";
 import { bool } from "../../platform/codec.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Leadership } from "../../replica/member/leadership.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
-import { type Asker, askLeaders } from "../ask-leaders.ts";
+import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
 import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
 
@@ -21,9 +20,7 @@ export const LEAVE = "cluster/leave";
 
 const RETRY_MS = 500;
 
-interface LeaverOptions extends Asker {
-  readonly memberId: string;
-  readonly leadership: Pick<Leadership, "isLeader">;
+interface LeaverOptions extends MemberRequester {
   /** This node's planner, which is used while this node is the leader. */
   readonly planner: ClusterPlanner | null;
   /** False once this member has stopped for another reason. */
@@ -37,7 +34,7 @@ interface LeaverOptions extends Asker {
  */
 export async function untilReleased(options: LeaverOptions): Promise<void> {
   const { leadership, clock, signal, isPresent } = options;
-  while (!(await (leadership.isLeader ? releaseHere(options) : askToLeave(options)))) {
+  while (!(await (leadership.isLeader ? releaseHere(options) : requestLeave(options)))) {
     await pause(clock, RETRY_MS, signal);
     if (!isPresent())
       throw new TrivetError("no-cluster", "This node's membership changed while it was leaving. Try again.");
@@ -54,14 +51,14 @@ async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean>
   }
 }
 
-async function askToLeave(options: LeaverOptions): Promise<boolean> {
-  const answer = await askLeaders(options, LEAVE, options.memberId);
-  if (answer.kind === "refused") {
-    const { code, reason } = answer;
+async function requestLeave(options: LeaverOptions): Promise<boolean> {
+  const response = await sendToLeader(options, LEAVE, options.memberId);
+  if (response.kind === "refused") {
+    const { code, reason } = response;
     if (code !== null && isFinal(code)) throw new TrivetError(code, reason);
     return false;
   }
-  return bool.decode(answer.body);
+  return bool.decode(response.body);
 }
 
 /** True if the leader will never release this node. Any other refusal may be temporary. */

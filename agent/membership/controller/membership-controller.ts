@@ -2,17 +2,16 @@ import type { PlanStep } from "../../placement/plan/plan-types.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { bool } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Leadership } from "../../replica/member/leadership.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { KeyRotation } from "../../security/keys/key-rotation.ts";
-import { type Asker, askLeaders, handleAsLeader } from "../ask-leaders.ts";
+import { handleAsLeader, type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import { allMembers, type PresentMembers } from "../member-sets.ts";
-import { formatOf } from "../view/presence.ts";
+import { announcedFormat } from "../view/presence.ts";
 import { type ClusterPlanner, logFailure, requirePlanner } from "./cluster-planner.ts";
 import { type ClusterEndOptions, maybeEndCluster } from "./end-cluster.ts";
-import { answerJoiners } from "./join.ts";
+import { handleJoinRequests } from "./join.ts";
 import { LEAVE } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
@@ -55,17 +54,17 @@ export function controlMembership(options: ControllerOptions): void {
 }
 
 function handleRequests({ replica, store, planner, keys, bus, clusterId, scope }: ControllerOptions): void {
-  const asked = { clusterId, leadsIn: (term: number) => replica.leadership.leadsIn(term) };
+  const target = { clusterId, leadsIn: (term: number) => replica.leadership.leadsIn(term) };
   scope.defer(
-    answerJoiners(bus, {
-      ...asked,
+    handleJoinRequests(bus, {
+      ...target,
       members: () => replica.status(),
       isActive: (member) =>
         replica.status().peers?.some((peer) => peer.member === member && peer.isActive) === true,
       isRetired: (member) => replica.members.isRetired(member),
       isTooOld: (nodeId) => {
         const presence = bus.peers().get(nodeId)?.presence;
-        return presence ? formatOf(presence) < store.format : false;
+        return presence ? announcedFormat(presence) < store.format : false;
       },
       changeMembers: (members) => replica.members.change(members, JOIN_TIMEOUT_MS),
       admit: async (nodeId) => {
@@ -74,14 +73,14 @@ function handleRequests({ replica, store, planner, keys, bus, clusterId, scope }
       },
     }),
   );
-  scope.defer(handleAsLeader(bus, asked, LEAD, (_, memberId) => giveLead(replica, memberId)));
+  scope.defer(handleAsLeader(bus, target, LEAD, (_, memberId) => giveLead(replica, memberId)));
   const release = async (nodeId: string) => bool.encode(await requirePlanner(planner).release(nodeId));
-  scope.defer(handleAsLeader(bus, asked, LEAVE, release));
+  scope.defer(handleAsLeader(bus, target, LEAVE, release));
 }
 
 async function takeNextStep(options: ControllerOptions): Promise<void> {
   const { replica, reports, planner, scope, logger } = options;
-  planner?.noteAttendance();
+  planner?.trackPresence();
   if (!replica.leadership.isLeader) return planner?.forget();
   if (planner !== null) await maybeEndCluster(options, planner.size);
   // A failed key update, such as on a full disk, must not block membership changes.
@@ -117,15 +116,15 @@ export function nextRepair(input: RepairInput): PlanStep | null {
   const { voters, outgoing, learners, peers } = input;
   // Only one change may be in progress at a time.
   if (peers === null || outgoing.length > 0) return null;
-  const returner = learners.find(
+  const rejoined = learners.find(
     (learner) => voters.some((voter) => isSameNode(voter, learner)) && hasCaughtUp(learner, input),
   );
-  if (returner === undefined) return null;
+  if (rejoined === undefined) return null;
   return {
     kind: "change-members",
     why: "a node becomes a voter again after rejoining and catching up",
-    voters: voters.map((voter) => (isSameNode(voter, returner) ? returner : voter)),
-    learners: learners.filter((learner) => learner !== returner),
+    voters: voters.map((voter) => (isSameNode(voter, rejoined) ? rejoined : voter)),
+    learners: learners.filter((learner) => learner !== rejoined),
   };
 }
 
@@ -148,13 +147,11 @@ async function giveLead(replica: Replica, memberId: string): Promise<Uint8Array>
 }
 
 /** Resolves once this node is the leader. Rejects with `not-elected`, which includes the reason. */
-export async function takeLead(
-  options: Asker & { readonly memberId: string; readonly leadership: Pick<Leadership, "isLeader" | "wait"> },
-): Promise<void> {
+export async function takeLead(options: MemberRequester): Promise<void> {
   const { leadership, memberId } = options;
   if (leadership.isLeader) return;
-  const answer = await askLeaders(options, LEAD, memberId);
-  if (answer.kind === "refused") throw notElected(answer.reason);
+  const response = await sendToLeader(options, LEAD, memberId);
+  if (response.kind === "refused") throw notElected(response.reason);
   await leadership
     .wait(() => leadership.isLeader, TAKE_LEAD_MS)
     .catch((cause: unknown) => {

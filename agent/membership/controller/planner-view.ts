@@ -1,12 +1,12 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PlannedNode } from "../../placement/plan/plan-types.ts";
-import type { AttendanceList } from "../../placement/plan/roster.ts";
+import type { PresenceHistory } from "../../placement/plan/roster.ts";
 import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import type { MemberReport } from "../../replica/health/member-reports.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { incarnationsOf } from "../member-sets.ts";
-import { formatOf } from "../view/presence.ts";
+import { findIncarnations } from "../member-sets.ts";
+import { announcedFormat } from "../view/presence.ts";
 import type { ClusterNode } from "./cluster-nodes.ts";
 
 export interface PlannerViewInput {
@@ -20,7 +20,7 @@ export interface PlannerViewInput {
   readonly isAvoided: (memberId: string) => boolean;
   /** The leader's own name, score and uptime. */
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
-  readonly attendance: Pick<AttendanceList, "of">;
+  readonly history: Pick<PresenceHistory, "of">;
   readonly peers: ReadonlyMap<string, Peer>;
   /** When a node was last known to be alive and not forked, on the clock of `nowMs`. */
   readonly heardMs: ReadonlyMap<string, number>;
@@ -49,23 +49,23 @@ export function isForked(nodeId: string, { peers }: Pick<ReplicaStatus, "peers">
 
 /** Builds the planner's view of the nodes. Pure. */
 export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
-  const { nodes, replica, reports, self, attendance, peers, heardMs, nowMs } = input;
+  const { nodes, replica, reports, self, history, peers, heardMs, nowMs } = input;
   const leader = nodeIdOf(replica.memberId);
   return nodes.map(({ nodeId, name, isLeaving }) => {
     const peer = peers.get(nodeId);
-    const ours = incarnationsOf(replica, nodeId);
+    const ours = findIncarnations(replica, nodeId);
     // A member ID that the node announces for another cluster does not count here.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
     const announced = isOurs ? peer.presence?.memberId : undefined;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
-    const isTooOld = isOurs && formatOf(peer.presence) < input.format;
+    const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
     // An ineligible node may still get the only second copy. One that cannot read the data must not.
     const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
     const [obstacle] = note.ineligible.map(describeObstacle);
-    const hindrance = isTooOld ? "needs an upgrade to read this cluster's data" : obstacle;
-    const { presentMs, returns } = attendance.of(nodeId, nowMs);
+    const reason = isTooOld ? "needs an upgrade to read this cluster's data" : obstacle;
+    const { presentMs, returns } = history.of(nodeId, nowMs);
     const hasOtherHistory = isForked(nodeId, replica);
     const isLost = hasOtherHistory || !isAlive(nodeId, input);
     return {
@@ -81,7 +81,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       presentMs: nodeId === leader ? self.upMs : presentMs,
       absences: returns,
       score: note.score,
-      ineligible: hindrance === undefined ? null : `it ${hindrance}`,
+      ineligible: reason === undefined ? null : `it ${reason}`,
       isLeaving,
       domain: note.labels["domain"] ?? null,
     };

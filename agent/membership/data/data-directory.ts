@@ -35,7 +35,7 @@ import {
   removeSlot,
 } from "./quarantine.ts";
 
-/** Options for `DataDirectory.beginAnew`. */
+/** Options for `DataDirectory.beginIncarnation`. */
 export interface Renewal {
   /** The node also leaves its cluster, and starts like a new node. */
   readonly leavesCluster?: boolean;
@@ -183,11 +183,11 @@ export class DataDirectory {
     return this.#record.hasOtherMembers;
   }
 
-  async noteOtherMembers(hasOtherMembers: boolean): Promise<void> {
+  async recordOtherMembers(hasOtherMembers: boolean): Promise<void> {
     if (hasOtherMembers !== this.#record.hasOtherMembers) await this.#write({ hasOtherMembers });
   }
 
-  /** True from `beginAnew` until `finishRejoin`: the cluster may not know this incarnation yet. */
+  /** True from `beginIncarnation` until `finishRejoin`: the cluster may not know this incarnation yet. */
   get isRejoining(): boolean {
     return this.#record.rejoin !== null;
   }
@@ -203,7 +203,7 @@ export class DataDirectory {
    *
    * The node record is written first. That retires the old member, and lets the next `open` finish the job after a crash.
    */
-  async beginAnew(random: Random, renewal: Renewal = {}): Promise<string> {
+  async beginIncarnation(random: Random, renewal: Renewal = {}): Promise<string> {
     const { leavesCluster = false, follows = null, isWorthless = false } = renewal;
     const { isKept = follows !== null && !isWorthless } = renewal;
     const slot = await this.#newSlot();
@@ -269,12 +269,12 @@ export class DataDirectory {
   }
 
   /** Records for the next start that the databases were found to be corrupt while in use. */
-  async noteDamagedDatabases(reason: string): Promise<void> {
+  async recordDamagedDatabases(reason: string): Promise<void> {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
   }
 
   /** Records for the next start that the log has lost its tail, as detected through the leader. */
-  async noteLostLog(reason: string): Promise<void> {
+  async recordLostLog(reason: string): Promise<void> {
     this.#lostLog = await writeDamageNote(this.#directory, LOG_LOST, reason);
   }
 
@@ -331,10 +331,10 @@ async function checkLogFiles(
   return known.rejoin?.stage === "empty" ? null : logLost(directory.path, "the log in raft/ is missing");
 }
 
-/** Finishes a `beginAnew` that a crash interrupted. */
+/** Finishes a `beginIncarnation` that a crash interrupted. */
 async function finishEmptying(path: string, found: NodeRecord | null): Promise<NodeRecord | null> {
   if (found?.rejoin?.stage !== "emptying") return found;
-  // mark: data directory: a move to quarantine that was cut off is finished
+  // mark: data directory: a move to quarantine is finished after a crash
   await emptyInto(path, found.rejoin);
   return { ...found, rejoin: found.clusterId === null ? null : { ...found.rejoin, stage: "empty" } };
 }

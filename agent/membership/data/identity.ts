@@ -1,5 +1,5 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
-import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import { readWithBackup, writeWithBackup } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -19,7 +19,7 @@ export interface Identity {
  * `identity-mismatch` if neither holds the key of `owner`.
  */
 export async function openIdentity(directory: Directory, owner: string | null = null): Promise<Identity> {
-  const found = await readKept(directory, IDENTITY_FILE, (pem) => {
+  const found = await readWithBackup(directory, IDENTITY_FILE, (pem) => {
     const identity = parseIdentity(pem, directory.path);
     if (owner !== null && identity.nodeId !== owner) throw foreignRecord(directory.path);
     return identity;
@@ -27,7 +27,7 @@ export async function openIdentity(directory: Directory, owner: string | null = 
   if (found === null && owner !== null) throw foreignRecord(directory.path);
   const identity = found ?? identityOf(generateKeyPairSync("ed25519").privateKey);
   const pem = identity.privateKey.export({ type: "pkcs8", format: "pem" });
-  await keepTwice(directory, IDENTITY_FILE, Buffer.from(pem));
+  await writeWithBackup(directory, IDENTITY_FILE, Buffer.from(pem));
   return identity;
 }
 

@@ -3,10 +3,10 @@ import { bool, int, literal, nullable, object, optional, text, where } from "../
 import type { ErrorCode } from "../../platform/errors.ts";
 import {
   checksummedJson,
-  keepTwice,
-  readKept,
   readWholeFile,
+  readWithBackup,
   replaceWholeFile,
+  writeWithBackup,
 } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -73,7 +73,7 @@ const NODE_RECORD = checksummedJson(
 
 /** Resolves with null if there is no record. Rejects with `data-unreadable` if both the file and its copy are corrupt. */
 export function readNodeRecord(directory: Directory): Promise<NodeRecord | null> {
-  return readKept(directory, RECORD_FILE, (bytes) => {
+  return readWithBackup(directory, RECORD_FILE, (bytes) => {
     const record = NODE_RECORD.tryDecode(bytes);
     if (record !== null) return record;
     throw new TrivetError(
@@ -85,7 +85,7 @@ export function readNodeRecord(directory: Directory): Promise<NodeRecord | null>
 
 /** Resolves once the record is durable. */
 export function writeNodeRecord(directory: Directory, record: NodeRecord): Promise<void> {
-  return keepTwice(directory, RECORD_FILE, NODE_RECORD.encode(record));
+  return writeWithBackup(directory, RECORD_FILE, NODE_RECORD.encode(record));
 }
 
 /**

@@ -11,7 +11,7 @@ import type { Proposer } from "../../replica/member/proposer.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { BARRIER } from "../../replica/proposal.ts";
-import { type AskedLeader, type Asker, askLeaders, handleAsLeader } from "../ask-leaders.ts";
+import { handleAsLeader, type LeaderRole, type Requester, sendToLeader } from "../leader-requests.ts";
 import type { DataDirectory } from "./data-directory.ts";
 import type { Identity } from "./identity.ts";
 
@@ -40,7 +40,7 @@ export interface Damage {
 export interface DamagedData
   extends Pick<
     DataDirectory,
-    "clusterId" | "hasOtherMembers" | "memberId" | "beginAnew" | "quarantineDatabases"
+    "clusterId" | "hasOtherMembers" | "memberId" | "beginIncarnation" | "quarantineDatabases"
   > {
   readonly identity: Pick<Identity, "nodeId">;
 }
@@ -58,7 +58,7 @@ interface Remedy {
 /** The old member must stay silent, because it may have forgotten its votes and acknowledgements. */
 const ANOTHER_MEMBER: Remedy = {
   found: "This node has stopped voting: its log is corrupt or cannot be verified.",
-  apply: (data, random) => data.beginAnew(random),
+  apply: (data, random) => data.beginIncarnation(random),
   applied: "A quorum of other nodes has the data. Rejoining as a new member.",
   restoreWith: "the old app.db, which may lack the last few seconds of writes",
 };
@@ -80,7 +80,7 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
   ["store-damaged", ANOTHER_REPLICA],
 ]);
 
-interface OpenOptions extends Omit<Context, "scope">, Pick<Asker, "bus" | "signal"> {
+interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "signal"> {
   readonly open: () => Promise<Storage>;
   readonly data: DamagedData;
   /** Called with null once the damage is resolved. */
@@ -94,7 +94,7 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Asker, "bus" | "signa
  *
  * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
-export async function openSoundStorage(options: OpenOptions): Promise<Storage> {
+export async function openOrRepairStorage(options: OpenOptions): Promise<Storage> {
   const { open, data, random, logger, onDamage } = options;
   // Each error code gets one attempt: if it comes back after its remedy, repeating the remedy would not help.
   for (const untried = new Map(REMEDIES); ; ) {
@@ -120,8 +120,8 @@ export async function openSoundStorage(options: OpenOptions): Promise<Storage> {
 
 /** Builds the error for a single-node cluster, where no other node has the data. */
 function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
-  const wayOut = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
-  return new TrivetError(error.code, `${error.message} ${wayOut}`, { cause: error });
+  const advice = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
+  return new TrivetError(error.code, `${error.message} ${advice}`, { cause: error });
 }
 
 /**
@@ -136,16 +136,16 @@ function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
 const MAY_REJOIN = "cluster/may-rejoin";
 
 const RETRY_MS = 1_000;
-/** Shorter than the timeout of `askLeaders`, so that the node receives the reason for a failure. */
+/** Shorter than the timeout of `sendToLeader`, so that the node receives the reason for a failure. */
 const CONFIRM_TIMEOUT_MS = 8_000;
 
-interface QuorumTarget extends AskedLeader {
+interface QuorumTarget extends LeaderRole {
   /** Resolves once a quorum without this node confirms that it holds all entries committed so far. Rejects within `timeoutMs` otherwise. */
   readonly confirmQuorum: (withoutNode: string, timeoutMs: number) => Promise<void>;
 }
 
 /** Handles requests from nodes with damaged data. Returns a function that removes the handler. */
-export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarget): () => void {
+export function handleRejoinRequests(bus: Pick<Transport, "handle">, target: QuorumTarget): () => void {
   return handleAsLeader(bus, target, MAY_REJOIN, async (from) => {
     // mark: rejoin: the leader confirms that a quorum of others holds the data
     await target.confirmQuorum(from, CONFIRM_TIMEOUT_MS);
@@ -153,23 +153,23 @@ export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarg
   });
 }
 
-export interface DamagedAsker extends Asker {
+export interface DamagedRequester extends Requester {
   readonly clock: Clock;
   /** Called with the reason after each refusal. */
   readonly onWait: (reason: string) => void;
 }
 
 /** Asks the leader once whether the cluster can do without the data of `memberId`. */
-export async function isExpendable(options: Asker, memberId: string): Promise<boolean> {
-  return (await askLeaders(options, MAY_REJOIN, memberId)).kind === "granted";
+export async function isExpendable(options: Requester, memberId: string): Promise<boolean> {
+  return (await sendToLeader(options, MAY_REJOIN, memberId)).kind === "granted";
 }
 
 /** Resolves once the leader has confirmed that the cluster can do without the data of `memberId`. Rejects when aborted. */
-export async function untilExpendable(options: DamagedAsker, memberId: string): Promise<void> {
+export async function untilExpendable(options: DamagedRequester, memberId: string): Promise<void> {
   await retry(options, RETRY_MS, async () => {
-    const answer = await askLeaders(options, MAY_REJOIN, memberId);
-    if (answer.kind === "granted") return answer;
-    options.onWait(answer.reason);
+    const response = await sendToLeader(options, MAY_REJOIN, memberId);
+    if (response.kind === "granted") return response;
+    options.onWait(response.reason);
     return AGAIN;
   });
 }

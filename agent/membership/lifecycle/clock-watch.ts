@@ -8,8 +8,8 @@ const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
 const TICK_MS = 5_000;
 /** Polling can be rare: a node notices when its own clock jumps, and its requests then carry the new time to the others. */
-const ASK_MS = 300_000;
-const LEAP_MS_MIN = 1_000;
+const POLL_MS = 300_000;
+const JUMP_MS_MIN = 1_000;
 /** Synchronized clocks differ by far less than this. */
 const OFF_MS_MIN = 60_000;
 
@@ -20,13 +20,13 @@ interface ClockWatchOptions extends Omit<Context, "random"> {
   readonly others: () => readonly string[];
 }
 
-interface Asked {
+interface Poll {
   readonly atMs: number;
   /** The peer's wall clock minus this node's monotonic clock; null until the peer has responded. */
   aheadMs: number | null;
 }
 
-const NEVER_ASKED: Asked = { atMs: Number.NEGATIVE_INFINITY, aheadMs: null };
+const NEVER_POLLED: Poll = { atMs: Number.NEGATIVE_INFINITY, aheadMs: null };
 
 interface KnownClock {
   readonly id: string;
@@ -36,7 +36,7 @@ interface KnownClock {
 /** Compares the wall clocks of the nodes. The time of the majority is considered correct. */
 export class ClockWatch {
   readonly #options: ClockWatchOptions;
-  readonly #others = new Map<string, Asked>();
+  readonly #others = new Map<string, Poll>();
   /** This node's wall clock minus its monotonic clock. */
   #ownMs: number;
   #isOff = false;
@@ -91,7 +91,7 @@ export class ClockWatch {
     const { logger } = this.#options;
     const offMs = this.offMs();
     // Poll often while this clock is off, because the other clocks may have been changed too.
-    this.#askOthers(offMs === 0 ? ASK_MS : TICK_MS);
+    this.#pollOthers(offMs === 0 ? POLL_MS : TICK_MS);
     if (this.#isOff === (offMs !== 0) || this.#known.length === 0) return;
     this.#isOff = offMs !== 0;
     if (this.#isOff)
@@ -103,34 +103,34 @@ export class ClockWatch {
   #followOwn(): void {
     const { clock } = this.#options;
     const ownMs = clock.wallMs() - clock.nowMs();
-    const hasLeapt = Math.abs(ownMs - this.#ownMs) >= LEAP_MS_MIN;
+    const hasJumped = Math.abs(ownMs - this.#ownMs) >= JUMP_MS_MIN;
     this.#ownMs = ownMs;
-    if (!hasLeapt) return;
+    if (!hasJumped) return;
     this.#others.clear();
-    this.#askOthers(0);
+    this.#pollOthers(0);
   }
 
   /**
    * Polls the nodes that were last polled at least `ms` ago. A node with an unknown time is retried sooner, in case its response was lost.
    */
-  #askOthers(ms: number): void {
+  #pollOthers(ms: number): void {
     const { clock, others } = this.#options;
     const present = others();
     for (const nodeId of this.#others.keys()) if (!present.includes(nodeId)) this.#others.delete(nodeId);
     for (const nodeId of present) {
-      const { atMs, aheadMs } = this.#others.get(nodeId) ?? NEVER_ASKED;
-      if (clock.nowMs() - atMs >= (aheadMs === null ? Math.min(ms, TICK_MS) : ms)) void this.#ask(nodeId);
+      const { atMs, aheadMs } = this.#others.get(nodeId) ?? NEVER_POLLED;
+      if (clock.nowMs() - atMs >= (aheadMs === null ? Math.min(ms, TICK_MS) : ms)) void this.#poll(nodeId);
     }
   }
 
-  async #ask(nodeId: string): Promise<void> {
+  async #poll(nodeId: string): Promise<void> {
     const { bus, scope, clock } = this.#options;
-    const asked: Asked = { atMs: clock.nowMs(), aheadMs: this.#others.get(nodeId)?.aheadMs ?? null };
-    this.#others.set(nodeId, asked);
+    const poll: Poll = { atMs: clock.nowMs(), aheadMs: this.#others.get(nodeId)?.aheadMs ?? null };
+    this.#others.set(nodeId, poll);
     const options = { timeoutMs: TIMEOUT_MS, signal: scope.signal };
     try {
-      const answer = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
-      asked.aheadMs = uint.decode(answer) - clock.nowMs();
+      const response = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
+      poll.aheadMs = uint.decode(response) - clock.nowMs();
     } catch (error) {
       // The node may be gone.
       if (!isTrivetError(error)) throw error;

@@ -5,7 +5,7 @@ import { Deadline } from "../../replica/deadline.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { allMembers } from "../member-sets.ts";
-import { formatOf, peersIn } from "../view/presence.ts";
+import { announcedFormat, peersIn } from "../view/presence.ts";
 
 const TICKS_PER_DELAY = 60;
 const TICK_MS_MIN = 1_000;
@@ -37,7 +37,7 @@ function doAllAgree({ bus, replica, clusterId, memberId }: ClusterFormatOptions)
   const present = peersIn(bus.peers(), clusterId);
   const reachable = new Set([nodeIdOf(memberId), ...present.map(({ nodeId }) => nodeId)]);
   return (
-    present.every(({ presence }) => formatOf(presence) >= FORMAT) &&
+    present.every(({ presence }) => announcedFormat(presence) >= FORMAT) &&
     allMembers(replica.raft.configuration).every((member) => reachable.has(nodeIdOf(member)))
   );
 }

@@ -7,11 +7,11 @@ import type { ConsensusOptions } from "../../replica/consensus/consensus.ts";
 import { foundCluster } from "../../replica/consensus/log-startup.ts";
 import { isMemberId } from "../../replica/member-id.ts";
 import type { ReplicaLog, Transport } from "../../replica/ports.ts";
-import { clustersLed } from "../ask-leaders.ts";
 import { newClusterId } from "../cluster-merge.ts";
-import { askToJoin } from "../controller/join.ts";
+import { requestJoin } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
-import { byNodeId, type FoundingIntent, founderAmong, type Newcomer, newcomerOf } from "../founders.ts";
+import { byNodeId, chooseFounder, type FoundingIntent, type Newcomer, parseNewcomer } from "../founders.ts";
+import { clustersWithLeader } from "../leader-requests.ts";
 import { announcedConditions } from "../view/conditions.ts";
 
 /** Asks a member of a cluster whether this node belongs to it. The request is its member ID, as `text`. */
@@ -25,7 +25,7 @@ const MAY_NAME = "cluster/may-name";
 
 /** Newcomers retry at this interval, and whenever a peer changes. */
 const RETRY_MS = 500;
-const ASK_TIMEOUT_MS = 2_000;
+const REQUEST_TIMEOUT_MS = 2_000;
 
 /**
  * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
@@ -60,7 +60,7 @@ interface FoundingOptions extends Omit<Context, "random"> {
 /**
  * Joins an existing cluster, or founds one together with other newcomers (`bootstrap-expect: N`).
  *
- * The founder (see `founderAmong`) acts when it sees N newcomers and no cluster. Nodes may see different sets of peers, so each chosen
+ * The founder (see `chooseFounder`) acts when it sees N newcomers and no cluster. Nodes may see different sets of peers, so each chosen
  * voter must first promise not to join another founder. The founder then writes the configuration as the first entry of its log. The others
  * learn that they are included from the founder or from each other, and begin their logs with the same entry. From then on any majority of
  * them can run the cluster, even without the founder.
@@ -104,13 +104,13 @@ class Founding {
     }
     const up = [...bus.peers().values()].filter((peer) => peer.up);
     const members = up.filter((peer) => typeof peer.presence?.clusterId === "string");
-    if (members.length > 0) return this.#askMembers(members);
+    if (members.length > 0) return this.#queryMembers(members);
 
     // Agents that share an identity neither found nor join a cluster, so do not wait for them.
     const others = up.filter((peer) => !announcedConditions(peer).includes("identity-shared"));
     const self = { nodeId, memberId, ...this.#options.intent() };
     const { expect } = self;
-    const newcomers = [self, ...others.flatMap(newcomerOf).sort(byNodeId)];
+    const newcomers = [self, ...others.flatMap(parseNewcomer).sort(byNodeId)];
     if (newcomers.length < expect) {
       this.#logOnce("info", "Waiting for more nodes before creating a cluster.", {
         found: newcomers.length,
@@ -121,7 +121,7 @@ class Founding {
     // A cluster may already exist and not have been discovered yet.
     const { clock, discoveryMs } = this.#options;
     if (clock.nowMs() < this.#startedMs + discoveryMs()) return null;
-    const founder = founderAmong(newcomers);
+    const founder = chooseFounder(newcomers);
     if (founder !== self) {
       this.#logOnce("info", "Waiting for another node to create the cluster.", { founder: founder?.nodeId });
       return null;
@@ -193,7 +193,7 @@ class Founding {
     return new Uint8Array(0);
   }
 
-  async #askMembers(members: readonly Peer[]): Promise<Founded | null> {
+  async #queryMembers(members: readonly Peer[]): Promise<Founded | null> {
     const reasons: string[] = [];
     for (const { nodeId } of members) {
       try {
@@ -216,11 +216,11 @@ class Founding {
    */
   async #join(reasons: string[]): Promise<Founded | null> {
     const { bus, nodeId, memberId, scope } = this.#options;
-    for (const clusterId of clustersLed(bus.peers())) {
-      const answer = await askToJoin({ bus, nodeId, clusterId, signal: scope.signal }, memberId);
-      if (answer.kind === "retired") return { kind: "retired" };
-      if (answer.kind !== "refused") return { kind: "invited", clusterId, founders: null };
-      reasons.push(answer.reason);
+    for (const clusterId of clustersWithLeader(bus.peers())) {
+      const response = await requestJoin({ bus, nodeId, clusterId, signal: scope.signal }, memberId);
+      if (response.kind === "retired") return { kind: "retired" };
+      if (response.kind !== "refused") return { kind: "invited", clusterId, founders: null };
+      reasons.push(response.reason);
     }
     return null;
   }
@@ -228,7 +228,7 @@ class Founding {
   #request(nodeId: string, method: string, memberId: string): Promise<Uint8Array> {
     const { bus, scope } = this.#options;
     return bus.request(nodeId, method, text.encode(memberId), {
-      timeoutMs: ASK_TIMEOUT_MS,
+      timeoutMs: REQUEST_TIMEOUT_MS,
       signal: scope.signal,
     });
   }
@@ -243,7 +243,7 @@ class Founding {
 }
 
 /** A cluster whose configuration may include newcomers. */
-interface NamingCluster {
+interface InvitingCluster {
   readonly id: string;
   /** Returns the member IDs of a node in this cluster. */
   readonly membersOn: (nodeId: string) => readonly string[];
@@ -252,7 +252,7 @@ interface NamingCluster {
 }
 
 /** Handles newcomers' requests to check whether they are in the configuration. Returns a function that removes the handler. */
-export function answerNewcomers(bus: Pick<Transport, "handle">, cluster: NamingCluster): () => void {
+export function handleNewcomerRequests(bus: Pick<Transport, "handle">, cluster: InvitingCluster): () => void {
   return bus.handle(WHICH_CLUSTER, async (from, body) => {
     const memberId = text.decode(body);
     const known = cluster.membersOn(from);

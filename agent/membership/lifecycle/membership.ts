@@ -18,11 +18,11 @@ import { requirePlanner } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
-import { allMembers, incarnationsOf } from "../member-sets.ts";
+import { allMembers, findIncarnations } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
 import { type Condition, findConditions } from "../view/conditions.ts";
 import { describeHealth } from "../view/health.ts";
-import { buildPresence, resourcesOf } from "../view/presence.ts";
+import { announcedResources, buildPresence } from "../view/presence.ts";
 import type { Services } from "../view/service.ts";
 import { buildStatus } from "../view/status.ts";
 import type { Member } from "./member.ts";
@@ -72,7 +72,7 @@ export class Membership {
   /** The recorded node names by node ID, needed because an offline node cannot announce its name. Empty until they are first read. */
   names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<void> | null = null;
-  #isAskingSuccessor = false;
+  #isCheckingSuccessor = false;
 
   constructor(options: MembershipOptions) {
     this.#options = options;
@@ -81,7 +81,7 @@ export class Membership {
     scope.defer(() => this.#waiters.fail(stopping()));
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = createServices(datastore, clock));
-    const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
+    const others = () => announcedResources(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
     this.#lifecycle = new NodeLifecycle(options, () => {
       this.#waiters.changed();
@@ -134,7 +134,7 @@ export class Membership {
       awayMs: (nodeId) => bus.awayMs(nodeId),
       decision: this.#present?.planner?.decision ?? [],
       links: bus.links(),
-      unheard: bus.keyMismatches(),
+      keyMismatches: bus.keyMismatches(),
       keys: this.keys?.status ?? null,
     });
   }
@@ -199,7 +199,7 @@ export class Membership {
     if (clusterId === null || this.#present === null) throw noCluster();
     if (this.#present.replica.state.fault === "forked") {
       if (kept === null) throw this.#recovery.twoHistories();
-      return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.giveWay(clusterId);
+      return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.adoptOthers(clusterId);
     }
     const { failuresTolerated, health } = this.status().cluster;
     if (failuresTolerated >= 0 || kept === "others") throw notLost(health);
@@ -215,7 +215,7 @@ export class Membership {
     const isPresent = (): boolean => this.#present === member;
     const release = () => untilReleased({ ...requester, planner, isPresent, clock });
     const quarantineData = async (): Promise<void> => {
-      const quarantine = await data.beginAnew(random, { leavesCluster: true });
+      const quarantine = await data.beginIncarnation(random, { leavesCluster: true });
       const message = "This node has left its cluster. Stopping the agent.";
       logger.log("info", message, { cluster: clusterId, quarantine });
     };
@@ -239,7 +239,7 @@ export class Membership {
     const host = keys?.host ?? null;
     if (host === null || !isOtherThan(data.clusterId, host)) return;
     const left = data.clusterId;
-    const quarantine = await data.beginAnew(random, { leavesCluster: true, follows: host });
+    const quarantine = await data.beginIncarnation(random, { leavesCluster: true, follows: host });
     const message =
       "Switching to the cluster that issued the join token. This node's old data was quarantined.";
     logger.log("warn", message, { cluster: host, left, quarantine });
@@ -248,18 +248,18 @@ export class Membership {
   /** Moves this node to another cluster with the same name if its own was superseded by a recovery, or if the node is an orphan. */
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
-    if (data.clusterId === null || this.#isAskingSuccessor) return;
+    if (data.clusterId === null || this.#isCheckingSuccessor) return;
     const successor = reachableSuccessor(bus.peers(), data.clusterId);
     if (successor !== null) {
       // Presence may be stale, so a quorum of the successor must respond before this node quarantines its data.
-      this.#isAskingSuccessor = true;
+      this.#isCheckingSuccessor = true;
       const hasQuorum = await this.#lifecycle.isExpendable(successor).finally(() => {
-        this.#isAskingSuccessor = false;
+        this.#isCheckingSuccessor = false;
       });
       if (!hasQuorum) return;
       const why = "The cluster was recovered on another node. Joining the recovered cluster.";
       await this.#lifecycle.change(why, async () => {
-        const quarantine = await data.beginAnew(random, { leavesCluster: true, follows: successor });
+        const quarantine = await data.beginIncarnation(random, { leavesCluster: true, follows: successor });
         logger.log("warn", "Quarantined this node's old data.", { successor, quarantine });
       });
     } else if (this.#lifecycle.isOrphan) await this.#lifecycle.clusterEnded();
@@ -294,7 +294,7 @@ export class Membership {
     const { raft } = this.#announce();
     this.keys?.tick(raft.leader !== null);
     warnOfOtherClusters(this.#options, bus.peers(), data.clusterId, this.#otherClustersMs);
-    this.#noteMembers().catch((error: unknown) => {
+    this.#recordMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.
       logger.log("debug", "Failed to save the membership state.", { reason: error });
     });
@@ -302,15 +302,15 @@ export class Membership {
   }
 
   /** Saves the facts that the next start needs if the log is unreadable, and prunes the quarantine. */
-  async #noteMembers(): Promise<void> {
+  async #recordMembers(): Promise<void> {
     const { data } = this.#options;
     const { member } = this.#lifecycle;
     const status = member?.replica.status();
     if (status === undefined) return;
     const members = allMembers(status);
-    if (members.length > 0) await data.noteOtherMembers(members.some((each) => each !== data.memberId));
+    if (members.length > 0) await data.recordOtherMembers(members.some((each) => each !== data.memberId));
     // The rejoin is complete once the old member has left the configuration.
-    const ours = incarnationsOf(status, data.identity.nodeId);
+    const ours = findIncarnations(status, data.identity.nodeId);
     if (ours.length === 1 && ours[0] === data.memberId) await data.finishRejoin();
     if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.pruneQuarantine();
   }

@@ -13,7 +13,6 @@ import {
   recoverCluster,
 } from "../../replica/consensus/log-startup.ts";
 import type { Servers } from "../../replica/datastore.ts";
-import { leadersOf } from "../ask-leaders.ts";
 import {
   clusterToFollow,
   isForgotten,
@@ -28,10 +27,11 @@ import {
   type Damage,
   isExpendable,
   type MemberStorage,
-  openSoundStorage,
+  openOrRepairStorage,
   type Storage,
 } from "../data/open-storage.ts";
 import type { FoundingIntent } from "../founders.ts";
+import { announcedLeaders } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
 import { replicaHolders } from "../view/presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
@@ -44,7 +44,7 @@ const ORPHAN_MS = 15_000;
 /** A node that could found a cluster alone first searches this long for an existing one. */
 const DISCOVERY_MS = 3_000;
 /** The search time of a node that is waiting for a specific cluster, which may be restarting or temporarily unreachable. */
-const PATIENT_DISCOVERY_MS = 600_000;
+const LONG_DISCOVERY_MS = 600_000;
 
 /** These options are passed on to each member unchanged. */
 type SharedOptions = Pick<
@@ -93,7 +93,7 @@ export class NodeLifecycle {
   /** The change in progress, if any. */
   #changing: Promise<unknown> | null = null;
   #isLeaving = false;
-  /** See `PATIENT_DISCOVERY_MS`. */
+  /** See `LONG_DISCOVERY_MS`. */
   #waitEndMs = Number.POSITIVE_INFINITY;
   /** The members of the cluster that this node has left but is still searching for. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
@@ -191,9 +191,10 @@ export class NodeLifecycle {
     const { clusterId } = data;
     if (clusterId === null || !this.#running?.member.isBlank) return false;
     const { member, check } = this.#running;
-    if (check.unledMs < ORPHAN_MS || leadersOf(bus.peers(), clusterId).length > 0) return false;
+    if (check.leaderlessMs < ORPHAN_MS || announcedLeaders(bus.peers(), clusterId).length > 0) return false;
     if (isOpenClusterReachable(bus.peers())) return true;
-    if (member.isUnborn) return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
+    if (member.hasReceivedNothing)
+      return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
     const { leadership } = member.replica;
     const couldElect = leadership.couldElect.bind(leadership);
     return isOutnumbered(bus.peers(), { id: clusterId, ...this.#memberIds, couldElect });
@@ -231,7 +232,7 @@ export class NodeLifecycle {
     const onDamage = (damage: Damage | null): void => {
       this.#damage = damage;
     };
-    const opened = await openSoundStorage({ ...this.#options, open, signal, onDamage });
+    const opened = await openOrRepairStorage({ ...this.#options, open, signal, onDamage });
     if (isOver) this.#options.scope.spawn(this.clusterEnded());
     else if (data.clusterId === null) await this.#findCluster(opened, attempt);
     else await this.#resume(opened, data.clusterId, signal);
@@ -263,19 +264,19 @@ export class NodeLifecycle {
     // All former members are reachable, and none has data of that cluster.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
     const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
-    return { expect, isPatient: hasHost && clock.nowMs() < this.#waitEndMs };
+    return { expect, awaitsCluster: hasHost && clock.nowMs() < this.#waitEndMs };
   }
 
   get #discoveryMs(): number {
     const { hasSeeds, expect } = this.#options;
-    if (this.#intent().isPatient) return PATIENT_DISCOVERY_MS;
+    if (this.#intent().awaitsCluster) return LONG_DISCOVERY_MS;
     return hasSeeds && expect === 1 ? DISCOVERY_MS : 0;
   }
 
   async #findCluster({ log, store }: Storage, attempt: Scope): Promise<void> {
     const { signal } = attempt;
     const { data, clock, logger } = this.#options;
-    this.#waitEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
+    this.#waitEndMs = clock.nowMs() + LONG_DISCOVERY_MS;
     const found = await foundOrJoin({
       ...this.#options,
       nodeId: data.identity.nodeId,
@@ -319,9 +320,9 @@ export class NodeLifecycle {
     member.replica.leadership.onChange(this.#onChange);
     const check = new MembershipCheck({
       ...context,
-      isReturning: () => data.isRejoining,
+      isRejoining: () => data.isRejoining,
       isLeaving: () => this.#isLeaving,
-      isLed: () => member.replica.status().leader !== null,
+      hasLeader: () => member.replica.status().leader !== null,
       onJoined: () => this.#finishRejoin(),
       onRetired: () => this.#options.scope.spawn(this.#retired()),
     });
@@ -346,7 +347,7 @@ export class NodeLifecycle {
       clusterId !== null && (await this.isExpendable(clusterId)) && (await this.#isHeldByLeader(clusterId));
     const why =
       "This member was removed from the cluster. The node will rejoin as a new member, without data.";
-    await this.change(why, () => data.beginAnew(random, { isWorthless }));
+    await this.change(why, () => data.beginIncarnation(random, { isWorthless }));
   }
 
   /** Asks the leader of `clusterId` once whether its cluster can do without this node's data. */
@@ -359,7 +360,7 @@ export class NodeLifecycle {
   /** True if the leader confirms that it holds this member's whole log. */
   async #isHeldByLeader(clusterId: string): Promise<boolean> {
     const peers = this.#options.bus.peers();
-    const [led] = leadersOf(peers, clusterId);
+    const [led] = announcedLeaders(peers, clusterId);
     const leader = led && peers.get(led.leader)?.presence?.memberId;
     if (leader === undefined) return false;
     return (await this.member?.isHeldBy(leader)) ?? false;
@@ -379,7 +380,7 @@ export class NodeLifecycle {
     const isWorthless = this.member?.isBlank === true;
     const why = "Leaving an empty cluster to join another cluster with the same name.";
     const renewal = { leavesCluster: true, follows, isWorthless, isKept: !isWorthless };
-    await this.change(why, () => data.beginAnew(random, renewal));
+    await this.change(why, () => data.beginIncarnation(random, renewal));
   }
 
   /** Handles a failure of the member or its storage. Several components may report the same failure. */
@@ -408,11 +409,11 @@ export class NodeLifecycle {
     this.#onChange();
     if (code === "log-lost") {
       // mark: membership: a log that has lost its end is replaced while the agent runs
-      await data.noteLostLog(message);
+      await data.recordLostLog(message);
     } else {
       // mark: membership: damaged databases are replaced while the agent runs
       member.replica.leaveStore();
-      await Promise.all([data.noteDamagedDatabases(message), member.handOver()]);
+      await Promise.all([data.recordDamagedDatabases(message), member.handOver()]);
     }
     await this.change("This node's data is corrupt.", async () => undefined);
   }

@@ -8,10 +8,10 @@ import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
 import {
-  type HeardMembers,
-  heardLeader,
-  heardMembers,
+  type AnnouncedMembers,
+  announcedMembers,
   isMember,
+  reachableLeader,
   replicaHolders,
   routeReads,
 } from "../view/presence.ts";
@@ -36,7 +36,7 @@ export class OtherNodes implements LeaderTracker {
   constructor(options: OtherNodesOptions) {
     const { bus, clusterId, scope, clock } = options;
     this.#options = options;
-    this.#current = heardLeader(bus.peers(), clusterId);
+    this.#current = reachableLeader(bus.peers(), clusterId);
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     scope.defer(bus.onPeer(() => this.#refresh()));
@@ -49,10 +49,10 @@ export class OtherNodes implements LeaderTracker {
     return this.#holders.some(({ isSound }) => isSound);
   }
 
-  /** See `heardMembers`. */
-  get members(): HeardMembers | null {
+  /** See `announcedMembers`. */
+  get members(): AnnouncedMembers | null {
     const { bus, clusterId } = this.#options;
-    return heardMembers(bus.peers(), clusterId);
+    return announcedMembers(bus.peers(), clusterId);
   }
 
   get #holders(): readonly ReplicaHolder[] {
@@ -75,7 +75,7 @@ export class OtherNodes implements LeaderTracker {
 
   #refresh(): void {
     const before = this.#current;
-    const current = heardLeader(this.#options.bus.peers(), this.#options.clusterId);
+    const current = reachableLeader(this.#options.bus.peers(), this.#options.clusterId);
     this.#current = current;
     if (current?.member === before?.member && current?.term === before?.term) return;
     this.#waiters.changed();
@@ -95,13 +95,13 @@ export class OtherNodes implements LeaderTracker {
 export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
   const { raft, state } = member.replica;
   const { id: memberId, leader, configuration } = raft;
-  const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
-  const isSound = hasPart && state.fault === null;
+  const isInConfiguration = isMember({ memberId, leader, ...configuration }, () => others.members);
+  const isSound = isInConfiguration && state.fault === null;
   // The short circuit saves most requests from scanning the peers.
   const othersHaveReplica = !isSound && others.haveReplica;
-  const reads = routeReads({ isMember: hasPart, replicaFault: state.fault, othersHaveReplica });
+  const reads = routeReads({ isMember: isInConfiguration, replicaFault: state.fault, othersHaveReplica });
   return {
-    writer: hasPart || leader !== null ? member.datastore : others.datastore,
+    writer: isInConfiguration || leader !== null ? member.datastore : others.datastore,
     reader: reads === "here" ? member.datastore : others.datastore,
   };
 }

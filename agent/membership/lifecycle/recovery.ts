@@ -1,11 +1,11 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import { timeStampOf } from "../../platform/clock.ts";
+import { formatTimeStamp } from "../../platform/clock.ts";
 import { bool, struct, text, uint } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { leadersOf, requireSameCluster } from "../ask-leaders.ts";
-import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
+import { newSuccessorId, reachableSuccessor } from "../cluster-merge.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
+import { announcedLeaders, requireSameCluster } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
 import { peersIn } from "../view/presence.ts";
 import type { LocalData } from "./member.ts";
@@ -20,7 +20,7 @@ import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
  */
 const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
-const ASK_TIMEOUT_MS = 3_000;
+const REQUEST_TIMEOUT_MS = 3_000;
 /** The wait after startup. The network may come up late, and the nodes need time to find each other and elect a leader. */
 const STARTUP_MS = 30_000;
 /** Longer than the other node needs to recover and announce its new cluster. Two independently recovered clusters would never merge. */
@@ -45,7 +45,7 @@ export class Recovery {
 
   constructor(options: RecoveryOptions) {
     this.#options = options;
-    options.scope.defer(options.bus.handle(MAY_RECOVER, (_from, body) => this.#answer(body)));
+    options.scope.defer(options.bus.handle(MAY_RECOVER, (_from, body) => this.#respond(body)));
   }
 
   /**
@@ -68,7 +68,7 @@ export class Recovery {
     this.#isRunning = true;
     try {
       if (!isChosen) await this.#assertNoAlternative(clusterId, own);
-      const next = successorOf(clusterId, random);
+      const next = newSuccessorId(clusterId, random);
       const why = "Recovering the cluster with this node as its only voter.";
       const backup = await lifecycle.change(why, async () => {
         const { freeBytes, watermarkBytes } = diskWatch;
@@ -86,11 +86,11 @@ export class Recovery {
   }
 
   /** Quarantines this node's data and rejoins as a new member. Rejects with `no-quorum` or `busy` without changing anything. */
-  async giveWay(clusterId: string): Promise<Recovered> {
+  async adoptOthers(clusterId: string): Promise<Recovered> {
     const { lifecycle, data, random } = this.#options;
     if (!(await lifecycle.isExpendable(clusterId))) throw noOthers();
     const why = "Replacing this node's diverged data with the other nodes' data.";
-    const backup = await lifecycle.change(why, () => data.beginAnew(random, { isKept: true }));
+    const backup = await lifecycle.change(why, () => data.beginIncarnation(random, { isKept: true }));
     if (backup === null) throw busyChanging();
     return { clusterId, backup };
   }
@@ -99,19 +99,19 @@ export class Recovery {
   twoHistories(): TrivetError {
     const { bus, lifecycle, data } = this.#options;
     const { member } = lifecycle;
-    const [led] = data.clusterId === null ? [] : leadersOf(bus.peers(), data.clusterId);
+    const [led] = data.clusterId === null ? [] : announcedLeaders(bus.peers(), data.clusterId);
     const presence = led && bus.peers().get(led.leader)?.presence;
     const others = presence
       ? `The leader${presence.name && ` (${presence.name})`} is at entry ${presence.raft.commit}`
       : "The other nodes have no leader";
-    const until = timeStampOf(member?.localData.wallMs ?? 0);
+    const until = formatTimeStamp(member?.localData.wallMs ?? 0);
     return new TrivetError(
       "two-histories",
       `The logs conflict because a disk lost writes. This node is at entry ${member?.localData.index ?? 0}, written at ${until}. ${others}. Nothing was changed. Run \`trivet recover\` with --keep own or --keep others. The data that you do not keep is quarantined.`,
     );
   }
 
-  async #answer(body: Uint8Array): Promise<Uint8Array> {
+  async #respond(body: Uint8Array): Promise<Uint8Array> {
     const { data, lifecycle, clock } = this.#options;
     const { clusterId, term, index } = REQUEST.decode(body);
     requireSameCluster(clusterId, data.clusterId);
@@ -129,19 +129,19 @@ export class Recovery {
   async #assertNoAlternative(clusterId: string, own: LocalData): Promise<void> {
     const { bus, lifecycle } = this.#options;
     if (reachableSuccessor(bus.peers(), clusterId) !== null) throw recovering();
-    if (leadersOf(bus.peers(), clusterId).length > 0) throw isLed();
+    if (announcedLeaders(bus.peers(), clusterId).length > 0) throw stillHasLeader();
     // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
     const { member } = lifecycle;
     const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
-    const unheard = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
-    if (unheard !== undefined) throw cannotHear(unheard.nodeId);
+    const mismatch = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
+    if (mismatch !== undefined) throw keyMismatch(mismatch.nodeId);
     const body = REQUEST.encode({ clusterId, term: own.term, index: own.index });
     await Promise.all(peersIn(bus.peers(), clusterId).map((peer) => this.#assertNoBetter(peer, body)));
   }
 
   async #assertNoBetter({ nodeId, presence }: Peer, body: Uint8Array): Promise<void> {
     const name = presence?.name || nodeId.slice(0, 8);
-    const options = { timeoutMs: ASK_TIMEOUT_MS, signal: this.#options.scope.signal };
+    const options = { timeoutMs: REQUEST_TIMEOUT_MS, signal: this.#options.scope.signal };
     try {
       const hasMore = bool.decode(await this.#options.bus.request(nodeId, MAY_RECOVER, body, options));
       if (hasMore) throw betterReplica(name, presence?.api ?? null);
@@ -180,14 +180,14 @@ function justStarted(): TrivetError {
   );
 }
 
-function isLed(): TrivetError {
+function stillHasLeader(): TrivetError {
   return new TrivetError(
     "not-lost",
     "The cluster still has a leader. Nothing was changed. Run `trivet status` on the leader.",
   );
 }
 
-function cannotHear(nodeId: string): TrivetError {
+function keyMismatch(nodeId: string): TrivetError {
   return new TrivetError(
     "unheard-nodes",
     `Node ${nodeId.slice(0, 8)} uses a different cluster key. Nothing was changed. If \`trivet status\` on that node shows a healthy cluster, this node was removed: run \`trivet token create\` there to rejoin. Otherwise, give all nodes the same key.`,

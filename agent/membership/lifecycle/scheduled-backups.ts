@@ -1,7 +1,7 @@
 import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { Context } from "../../platform/async/context.ts";
-import { parseTimeStamp, timeStampOf } from "../../platform/clock.ts";
+import { formatTimeStamp, parseTimeStamp } from "../../platform/clock.ts";
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
@@ -61,11 +61,11 @@ export class ScheduledBackups implements Service {
   /** The reason why the last attempt failed; null if it did not fail. */
   #reason: string | null = null;
   /** The last time at which no backup was due. */
-  #soundMs: number;
+  #upToDateMs: number;
 
   constructor(options: ScheduledBackupsOptions) {
     this.#options = options;
-    this.#soundMs = options.clock.nowMs();
+    this.#upToDateMs = options.clock.nowMs();
     // A stop abandons a backup that is being written. The next start removes it.
     options.scope.every(SLEEP_MS_MAX, () => this.#run(), "now");
   }
@@ -73,7 +73,7 @@ export class ScheduledBackups implements Service {
   get report(): BackupReport {
     const { clock, directory } = this.#options;
     // If the disk hangs, the attempt neither succeeds nor fails.
-    const isLate = clock.nowMs() - this.#soundMs > 2 * this.#intervalMs;
+    const isLate = clock.nowMs() - this.#upToDateMs > 2 * this.#intervalMs;
     const reason =
       this.#reason ??
       (isLate
@@ -82,7 +82,7 @@ export class ScheduledBackups implements Service {
     const newest =
       this.#newestMs === null
         ? `there is no backup in ${directory}`
-        : `the latest backup is ${this.#pathOf(timeStampOf(this.#newestMs))}`;
+        : `the latest backup is ${this.#pathOf(formatTimeStamp(this.#newestMs))}`;
     const fault = reason && `${newest}. ${reason}`;
     // Without a replica, other nodes make the backups, and an alert on the age of this node's newest file would never clear.
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
@@ -135,7 +135,7 @@ export class ScheduledBackups implements Service {
 
   /** Writes a test file to the directory. Resolves with the system error code, or undefined on success. */
   async #refusal(): Promise<string | undefined> {
-    const path = `${this.#pathOf(timeStampOf(this.#options.clock.wallMs()))}.part`;
+    const path = `${this.#pathOf(formatTimeStamp(this.#options.clock.wallMs()))}.part`;
     try {
       await writeFile(path, "");
       await rm(path);
@@ -173,12 +173,12 @@ export class ScheduledBackups implements Service {
 
   #nothingIsDue(): void {
     this.#reason = null;
-    this.#soundMs = this.#options.clock.nowMs();
+    this.#upToDateMs = this.#options.clock.nowMs();
   }
 
   async #backUp(): Promise<void> {
     const { database, directory, schedule, clock, logger } = this.#options;
-    const stamp = timeStampOf(clock.wallMs());
+    const stamp = formatTimeStamp(clock.wallMs());
     const path = this.#pathOf(stamp);
     const startMs = clock.nowMs();
     await database.backUp(`${path}.part`, {

@@ -169,7 +169,7 @@ export interface AgentScore extends ScoreReport {
 }
 
 /** Describes how a client reached this node. */
-interface Way {
+interface ClientPath {
   readonly isNetwork: boolean;
   /** The host and optional port that the client used. */
   readonly host: string;
@@ -184,9 +184,9 @@ const HOST = /(?<=^\w+:\/\/)(?:\[.*\]|[^:/]+)/;
  * Returns the base URL at which this client can reach a member's API, or null if there is none or it is unknown. The URL leads to the same
  * kind of listener that the client used, because the client may lack a token or a trusted CA for the other kind.
  */
-export function apiAlong(
+export function apiUrlFor(
   { nodeId, api, https }: MemberStatus,
-  { isNetwork, host }: Way,
+  { isNetwork, host }: ClientPath,
   { node, links }: Pick<AgentStatus, "node" | "links">,
 ): string | null {
   const here = `https://${host}`;
@@ -201,9 +201,9 @@ export function apiAlong(
 }
 
 /** Returns the API URLs of the members on this machine, for a local client. The boxes of `trivet dev --kubernetes` count as local. */
-export function localApisOf(status: AgentStatus): readonly string[] {
+export function localApiUrls(status: AgentStatus): readonly string[] {
   const way = { isNetwork: false, host: "127.0.0.1" };
   return status.members
-    .flatMap((member) => (status.cluster.name === "dev" ? member.api : apiAlong(member, way, status)) ?? [])
+    .flatMap((member) => (status.cluster.name === "dev" ? member.api : apiUrlFor(member, way, status)) ?? [])
     .filter((url) => LOOPBACK.test(url));
 }

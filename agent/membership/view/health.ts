@@ -82,7 +82,7 @@ const GET_TOKEN =
   "To get a join token, run `trivet token create` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
 
 /** Advice for a node whose cluster may have removed it; null if no other node has a different key. */
-export function describeOutcast(nodes: readonly KeyMismatch[]): readonly string[] | null {
+export function describeRemoved(nodes: readonly KeyMismatch[]): readonly string[] | null {
   if (!nodes.some(({ fault }) => fault === "wrong-key")) return null;
   return [
     "The other nodes use another cluster key. This node should receive that key within a minute. If not, this node was removed and needs a join token.",
@@ -103,7 +103,7 @@ export const HOW_TO_MOVE = [
 ];
 
 /** One sentence for each kind of key mismatch, with the nodes whose messages are dropped because of it. */
-export function describeUnheard(nodes: readonly KeyMismatch[]): readonly string[] {
+export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly string[] {
   const faults = [...new Set(nodes.map(({ fault }) => fault))];
   return faults.map((fault) => {
     const ids = nodes.filter((node) => node.fault === fault).map(({ nodeId }) => nodeId.slice(0, 8));

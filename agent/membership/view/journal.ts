@@ -52,7 +52,7 @@ export class Journal {
   /** Call this with each new status. */
   onStatus(now: Seen): void {
     for (const { nodeId, name } of now.members) if (name !== "") this.#names.set(nodeId, name);
-    this.#noteLeader(now.raft);
+    this.#trackLeader(now.raft);
     const before = this.#before;
     this.#before = { raft: now.raft, members: now.members };
     // The first status with members is the baseline, not a change.
@@ -82,7 +82,7 @@ export class Journal {
       this.#names.delete(oldest.nodeId);
   }
 
-  #noteLeader({ leader, term }: Seen["raft"]): void {
+  #trackLeader({ leader, term }: Seen["raft"]): void {
     if (leader === null) return;
     const { nodeId } = leader;
     if (this.#leader?.nodeId === nodeId && this.#leader.term === term) return;

@@ -94,7 +94,7 @@ export function partOf({ isUp, isLeader, role, awayMs = null }: NodeSummary): st
 const LAG = "cluster/lag";
 const LAG_RESPONSE = mapOf(uint);
 /** Short, because the rest of the overview waits for this response. */
-const ASK_TIMEOUT_MS = 500;
+const REQUEST_TIMEOUT_MS = 500;
 
 /** The number of the leader's log entries that each node has not stored yet, by node ID. */
 type Lags = ReadonlyMap<string, number>;
@@ -102,7 +102,7 @@ type Lags = ReadonlyMap<string, number>;
 type LagSource = Pick<AgentStatus, "raft" | "members">;
 
 /** Returns the locally known lags, which are empty unless this node is the leader. */
-export function lagsOf({ raft, members }: LagSource): Lags {
+export function computeLags({ raft, members }: LagSource): Lags {
   const fed = members.flatMap(({ nodeId, replication }) =>
     // The position of a node that has been offline since before the election is unknown.
     replication && (replication.isActive || replication.matchIndex > 0) ? [{ nodeId, ...replication }] : [],
@@ -111,18 +111,18 @@ export function lagsOf({ raft, members }: LagSource): Lags {
 }
 
 /** Handles lag requests. Returns a function that removes the handler. */
-export function answerLags(bus: Pick<Transport, "handle">, status: () => LagSource): () => void {
-  return bus.handle(LAG, async () => LAG_RESPONSE.encode(lagsOf(status())));
+export function handleLagRequests(bus: Pick<Transport, "handle">, status: () => LagSource): () => void {
+  return bus.handle(LAG, async () => LAG_RESPONSE.encode(computeLags(status())));
 }
 
 /** Gets the lags from the leader. The result is empty if the leader does not respond in time. */
 export async function findLags(bus: Pick<Transport, "request">, status: LagSource): Promise<Lags> {
   const { role, leader } = status.raft;
-  if (role === "leader" || leader === null) return lagsOf(status);
-  const options = { timeoutMs: ASK_TIMEOUT_MS, signal: new AbortController().signal };
+  if (role === "leader" || leader === null) return computeLags(status);
+  const options = { timeoutMs: REQUEST_TIMEOUT_MS, signal: new AbortController().signal };
   try {
-    const answer = await bus.request(leader.nodeId, LAG, new Uint8Array(0), options);
-    return LAG_RESPONSE.decode(answer);
+    const response = await bus.request(leader.nodeId, LAG, new Uint8Array(0), options);
+    return LAG_RESPONSE.decode(response);
   } catch (error) {
     if (isTrivetError(error)) return new Map();
     throw error;

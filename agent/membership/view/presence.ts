@@ -9,9 +9,9 @@ import { isMemberId, nodeIdOf } from "../../replica/member-id.ts";
 import { SQL_MEMORY_BYTES } from "../../replica/proposal.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { KeyReport } from "../../security/keys/cluster-keys.ts";
-import { leadersOf } from "../ask-leaders.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import type { FoundingIntent } from "../founders.ts";
+import { announcedLeaders } from "../leader-requests.ts";
 import { isAmong, type Members, type PresentMembers } from "../member-sets.ts";
 import type { AgentStatus, MemberStatus } from "./agent-status.ts";
 import { announcedConditions, type Condition, mayStandIn } from "./conditions.ts";
@@ -28,7 +28,7 @@ interface PresenceExtras {
 }
 
 /** The `FORMAT` that the node has announced; 0 if it has announced none. */
-export function formatOf(presence: PresenceBody | null | undefined): number {
+export function announcedFormat(presence: PresenceBody | null | undefined): number {
   return Number(presence?.extra?.["format"]) || 0;
 }
 
@@ -36,7 +36,7 @@ export function formatOf(presence: PresenceBody | null | undefined): number {
  * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. Every replica must be able
  * to apply every entry. Nodes that are down are ignored, because they may never return.
  */
-export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
+export function announcedResources(peers: Iterable<Peer>, clusterId: string | null) {
   return [...peers].flatMap(({ up, presence }) => {
     if (!up || presence?.clusterId !== clusterId || presence.role === "spare") return [];
     const { placement, sqlMemoryBytes } = presence.extra ?? {};
@@ -70,7 +70,7 @@ export function buildPresence(
     ...(cluster && { cluster }),
     ...(keys && { keys }),
     ...(founding && { founding }),
-    // Spares learn the configuration only from this field; see `heardMembers`.
+    // Spares learn the configuration only from this field; see `announcedMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),
   };
   return {
@@ -117,8 +117,8 @@ export function peersIn(peers: Peers, clusterId: string): readonly AnnouncedPeer
 }
 
 /** Returns the announced leader, or null if there is none or it is unreachable. */
-export function heardLeader(peers: Peers, clusterId: string): Leader | null {
-  const [newest] = leadersOf(peers, clusterId);
+export function reachableLeader(peers: Peers, clusterId: string): Leader | null {
+  const [newest] = announcedLeaders(peers, clusterId);
   const peer = newest && peers.get(newest.leader);
   if (newest === undefined || !isUpIn(peer, clusterId)) return null;
   const { memberId } = peer.presence;
@@ -127,20 +127,20 @@ export function heardLeader(peers: Peers, clusterId: string): Leader | null {
 }
 
 /** The configuration that the leader announces in its presence. */
-export interface HeardMembers extends PresentMembers {
+export interface AnnouncedMembers extends PresentMembers {
   readonly leader: string;
   readonly term: number;
 }
 
 /** Returns null if no reachable leader announces a configuration. */
-export function heardMembers(peers: Peers, clusterId: string): HeardMembers | null {
-  const leader = heardLeader(peers, clusterId);
+export function announcedMembers(peers: Peers, clusterId: string): AnnouncedMembers | null {
+  const leader = reachableLeader(peers, clusterId);
   const announced = leader && membersAnnouncedBy(peers.get(nodeIdOf(leader.member)));
   return announced && { leader: leader.member, term: leader.term, ...announced };
 }
 
 /** Returns the configuration announced with the highest term, even if that leader is down; null if there is none. */
-export function lastHeardMembers(peers: Peers, clusterId: string): PresentMembers | null {
+export function lastAnnouncedMembers(peers: Peers, clusterId: string): PresentMembers | null {
   const announcers = [...peers.values()]
     .filter(({ presence }) => presence?.clusterId === clusterId)
     .sort((one, other) => (other.presence?.raft.term ?? 0) - (one.presence?.raft.term ?? 0));
@@ -183,7 +183,7 @@ function isUpIn(peer: Peer | undefined, clusterId: string): peer is AnnouncedPee
  */
 export function isMember(
   replica: PresentMembers & { readonly memberId: string; readonly leader: string | null },
-  heard: () => HeardMembers | null,
+  heard: () => AnnouncedMembers | null,
 ): boolean {
   const { memberId, leader } = replica;
   if (!isAmong(memberId, replica)) return false;

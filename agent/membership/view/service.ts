@@ -5,7 +5,7 @@ import type { Condition } from "./conditions.ts";
 
 /**
  * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members
- * that it needs. The methods that describe it answer from memory, and are called about once a second.
+ * that it needs. The methods that describe it read from memory, and are called about once a second.
  */
 export interface Service {
   /** The base URLs that the service listens on, for `AgentStatus.node`. */

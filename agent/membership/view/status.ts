@@ -4,7 +4,7 @@ import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
 import { isOfAnotherCluster } from "../cluster-merge.ts";
-import { founderAmong, newcomerOf } from "../founders.ts";
+import { chooseFounder, parseNewcomer } from "../founders.ts";
 import { allMembers } from "../member-sets.ts";
 import type { AgentStatus, LinkStatus, MemberStatus } from "./agent-status.ts";
 import {
@@ -17,8 +17,8 @@ import {
 import {
   assessHealth,
   describeCutOff,
-  describeOutcast,
-  describeUnheard,
+  describeKeyMismatches,
+  describeRemoved,
   findObstacles,
   type Health,
   HOW_TO_JOIN,
@@ -26,7 +26,7 @@ import {
   NO_CLUSTER_KEY,
 } from "./health.ts";
 import { hostOf } from "./node-summaries.ts";
-import { heardMembers, isMember, lastHeardMembers, replicaHolders, routeReads } from "./presence.ts";
+import { announcedMembers, isMember, lastAnnouncedMembers, replicaHolders, routeReads } from "./presence.ts";
 
 export interface StatusInput {
   readonly node: Pick<AgentStatus["node"], "name" | "api" | "https" | "etcd" | "broker"> & {
@@ -52,7 +52,7 @@ export interface StatusInput {
   readonly decision: readonly string[];
   readonly links: readonly LinkStatus[];
   /** See `Bus.keyMismatches`. */
-  readonly unheard: readonly KeyMismatch[];
+  readonly keyMismatches: readonly KeyMismatch[];
   /** Null without a cluster key. */
   readonly keys: KeyStatus | null;
 }
@@ -60,12 +60,12 @@ export interface StatusInput {
 /** Assembles the agent's status. Pure. */
 export function buildStatus(known: StatusInput): AgentStatus {
   const { clusterId, peers } = known;
-  const heard = clusterId === null ? null : heardMembers(peers, clusterId);
+  const heard = clusterId === null ? null : announcedMembers(peers, clusterId);
   const holders = clusterId === null ? [] : replicaHolders(peers, clusterId, known.identity.id);
-  const hasPart = known.replica !== null && isMember(known.replica, () => heard);
-  const isSpare = !hasPart && known.replica !== null && known.replica.leader === null;
+  const isInConfiguration = known.replica !== null && isMember(known.replica, () => heard);
+  const isSpare = !isInConfiguration && known.replica !== null && known.replica.leader === null;
   // A spare does not receive the log, so it relies on the configuration that the leader announces.
-  const others = isSpare && clusterId !== null ? (heard ?? lastHeardMembers(peers, clusterId)) : null;
+  const others = isSpare && clusterId !== null ? (heard ?? lastAnnouncedMembers(peers, clusterId)) : null;
   const announced = isSpare && others !== null ? { ...known.replica, ...others } : null;
   const input = announced === null ? known : { ...known, replica: announced };
   const { version, ...node } = input.node;
@@ -113,7 +113,7 @@ export function buildStatus(known: StatusInput): AgentStatus {
     unready: findObstacles({
       replica,
       reads: routeReads({
-        isMember: hasPart,
+        isMember: isInConfiguration,
         replicaFault: replica?.replicaFault ?? null,
         othersHaveReplica: holders.some(({ isSound }) => isSound),
       }),
@@ -140,12 +140,14 @@ function withConditions(input: StatusInput, health: Health, members: readonly Me
   for (const { nodeId, presence } of strangers) {
     problems.push(`${presence?.name || nodeId.slice(0, 8)} is in another cluster with the same name.`);
   }
-  problems.push(...describeUnheard(input.unheard));
-  const hasOthers = strangers.length > 0 || input.unheard.some(({ fault }) => fault === "wrong-key");
+  problems.push(...describeKeyMismatches(input.keyMismatches));
+  const hasOthers = strangers.length > 0 || input.keyMismatches.some(({ fault }) => fault === "wrong-key");
   if (members.length === 1 && hasOthers && input.keys !== null) problems.push(...HOW_TO_JOIN);
   // A member with another key may belong to a healthy cluster that removed this node: then there is nothing to recover.
-  const isOutcast = input.unheard.some(({ nodeId }) => members.some((member) => member.nodeId === nodeId));
-  const isStranded = members.length > 1 && health.failuresTolerated < 0 && !isOutcast;
+  const mayBeRemoved = input.keyMismatches.some(({ nodeId }) =>
+    members.some((member) => member.nodeId === nodeId),
+  );
+  const isStranded = members.length > 1 && health.failuresTolerated < 0 && !mayBeRemoved;
   if (isStranded && hasOthers && input.keys !== null) problems.push(...HOW_TO_MOVE);
   if (members.length <= 1 && input.keys === null && input.peers.size === 0) problems.push(NO_CLUSTER_KEY);
   return { ...health, problems: [...new Set(problems)] };
@@ -155,7 +157,7 @@ function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): He
   const { replica } = input;
   if (replica === null || !knowsMembers(replica)) {
     const isDamaged = input.conditions.some(({ code }) => code === "damaged");
-    const cutOff = describeCutOff(input.node.broker, input.links) ?? describeOutcast(input.unheard);
+    const cutOff = describeCutOff(input.node.broker, input.links) ?? describeRemoved(input.keyMismatches);
     const health = isDamaged
       ? "damaged: this node's data is corrupt, so the node is out of service"
       : input.clusterId === null
@@ -175,8 +177,8 @@ function describeFounding({ identity, peers, expect }: StatusInput): string {
     return "a cluster was found, but this node has not joined it yet";
   const found = up.length + 1;
   if (found < expect) return `too few nodes to create a cluster (${found} of ${expect} are up)`;
-  const self = { nodeId: identity.id, expect, isPatient: false };
-  const founder = founderAmong([self, ...up.flatMap(newcomerOf)]) ?? self;
+  const self = { nodeId: identity.id, expect, awaitsCluster: false };
+  const founder = chooseFounder([self, ...up.flatMap(parseNewcomer)]) ?? self;
   return founder === self
     ? "this node will create a cluster unless it discovers one"
     : `${peers.get(founder.nodeId)?.presence?.name || founder.nodeId.slice(0, 8)} will create the cluster`;
@@ -188,7 +190,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const reachable = voters.filter((voter) => voter.reachable);
     const unreachable = voters.filter((voter) => !voter.reachable);
     // Anyone can publish undecryptable messages, so they only count if they come from a voter.
-    const unheard = input.unheard.filter(({ nodeId }) =>
+    const mismatches = input.keyMismatches.filter(({ nodeId }) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
     const conditions = reachable.map(({ nodeId }) => conditionsAt(input, nodeId));
@@ -200,7 +202,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
       unreachableMs: Math.min(...unreachable.map((voter) => absenceMs(input, voter.nodeId))),
       hasLeader: replica.leader !== null,
       isFull: replica.leader !== null && isFull(conditionsAt(input, nodeIdOf(replica.leader))),
-      cutOff: describeCutOff(input.node.broker, input.links) ?? describeOutcast(unheard),
+      cutOff: describeCutOff(input.node.broker, input.links) ?? describeRemoved(mismatches),
     });
   };
   const next = healthOfSet(replica.voters);

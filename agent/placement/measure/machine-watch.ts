@@ -54,7 +54,7 @@ export class MachineWatch {
     const before = this.#last;
     const sample = {
       atMs: clock.nowMs(),
-      cpu: (await readCpuTimes(files)) ?? askCpuTimes(),
+      cpu: (await readCpuTimes(files)) ?? osCpuTimes(),
       throttling: await readThrottling(files),
     };
     this.#last = sample;
@@ -141,7 +141,7 @@ export async function readCpuTimes(files: SystemFiles): Promise<CpuTimes | null>
 }
 
 /** The fallback for systems without /proc. Avoid it on Linux, where Node also reads each core's frequency, which can block for 10 ms. */
-export function askCpuTimes(): CpuTimes | null {
+export function osCpuTimes(): CpuTimes | null {
   const cores = cpus().map(({ times }) => times);
   if (cores.length === 0) return null;
   const { user, system } = process.cpuUsage();
@@ -177,7 +177,7 @@ export async function readMedium(
   files: SystemFiles,
   dataPath: string,
 ): Promise<Pick<Measures, "fileSystem" | "lifeLeftPercent">> {
-  const mount = mountOf(dataPath, (await files.read("proc/self/mountinfo")) ?? "");
+  const mount = findMount(dataPath, (await files.read("proc/self/mountinfo")) ?? "");
   if (mount === null) return { fileSystem: null, lifeLeftPercent: null };
   const device = `sys/dev/block/${mount.device}`;
   const [, name] = /^DEVNAME=(.+)$/m.exec((await files.read(`${device}/uevent`)) ?? "") ?? [];
@@ -196,11 +196,11 @@ interface Mount {
   readonly device: string;
   readonly isReadOnly: boolean;
   /** True if the file system itself is read-only, as opposed to a mount that a sandbox has made read-only. */
-  readonly isShut: boolean;
+  readonly isFsReadOnly: boolean;
 }
 
 /** Finds the mount that contains `path`: the longest matching mount point, and the last one if several are equal (proc(5), mountinfo). */
-export function mountOf(path: string, mountinfo: string): Mount | null {
+export function findMount(path: string, mountinfo: string): Mount | null {
   let found: (Mount & { readonly length: number }) | null = null;
   for (const line of mountinfo.split("\n")) {
     const [before = "", after = ""] = line.split(" - ");
@@ -210,8 +210,13 @@ export function mountOf(path: string, mountinfo: string): Mount | null {
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
     // After an error the kernel makes the file system read-only, not the mount. That shows in the options after the dash.
-    const isShut = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
-    found = { device, isShut, isReadOnly: isShut || options.split(",").includes("ro"), length: point.length };
+    const isFsReadOnly = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
+    found = {
+      device,
+      isFsReadOnly,
+      isReadOnly: isFsReadOnly || options.split(",").includes("ro"),
+      length: point.length,
+    };
   }
   return found;
 }
@@ -235,18 +240,18 @@ async function readLifeLeft(files: SystemFiles, device: string): Promise<number 
  * because on macOS Node reports almost no free memory even on a healthy machine.
  */
 export async function readMemory(files: SystemFiles): Promise<number | null> {
-  const [ofBox, ofGroup] = [await readBox(files), await readGroup(files)];
+  const [ofBox, ofGroup] = [await readMachineMemory(files), await readCgroupMemory(files)];
   if (ofBox === null || ofGroup === null) return ofBox ?? ofGroup;
   return Math.min(ofBox, ofGroup);
 }
 
-async function readBox(files: SystemFiles): Promise<number | null> {
+async function readMachineMemory(files: SystemFiles): Promise<number | null> {
   const [, kib] = /^MemAvailable:\s+(\d+) kB$/m.exec((await files.read("proc/meminfo")) ?? "") ?? [];
   return kib === undefined ? null : 1024 * Number(kib);
 }
 
 /** Returns the memory left under a cgroup v2 limit (a container, or MemoryMax= in a systemd unit), or null if there is no limit. */
-async function readGroup(files: SystemFiles): Promise<number | null> {
+async function readCgroupMemory(files: SystemFiles): Promise<number | null> {
   const [, group] = /^0::(\/.*)$/m.exec((await files.read("proc/self/cgroup")) ?? "") ?? [];
   if (group === undefined) return null;
   const path = `sys/fs/cgroup${group}`;

@@ -6,7 +6,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { DiskProbe, type SyncTimes } from "./disk-latency.ts";
 import { MachineWatch, type MachineWatchOptions } from "./machine-watch.ts";
 import { type Measures, movingAverage } from "./measures.ts";
-import { ServiceRecord } from "./service-record.ts";
+import { UptimeRecord } from "./uptime-record.ts";
 
 const ROUND_MS = 60_000;
 /** The first round is delayed so that it does not compete with the agent's startup. */
@@ -51,14 +51,14 @@ interface MeterOptions extends MachineWatchOptions, Context {
  * - `SyncTimes` times the log's own syncs;
  * - `DiskProbe` writes 4 KiB when the log is idle;
  * - `MachineWatch` samples the kernel's statistics;
- * - `ServiceRecord` tracks running time, crashes and lost connections.
+ * - `UptimeRecord` tracks running time, crashes and lost connections.
  */
 export class Meter {
   readonly #options: MeterOptions;
   readonly #machine: MachineWatch;
   readonly #probe: DiskProbe;
   readonly #lostLinks = new LostLinks();
-  #record: ServiceRecord | null = null;
+  #record: UptimeRecord | null = null;
   #machineName: string | null = null;
   #naming: Promise<void> = Promise.resolve();
   #roundTripMs: number | null = null;
@@ -101,7 +101,7 @@ export class Meter {
 
   async #begin(): Promise<void> {
     const { directory, scope, clock } = this.#options;
-    this.#record = await ServiceRecord.open(directory, clock);
+    this.#record = await UptimeRecord.open(directory, clock);
     this.#probe.start();
     const task = scope.every(ROUND_MS, () => this.#measure(), FIRST_MS);
     scope.defer(task.idle);

@@ -1,4 +1,4 @@
-import { countDomains, type DomainCounts, keepsSpread, reliefOf } from "./choose-members.ts";
+import { countDomains, type DomainCounts, keepsSpread, swapRelief } from "./choose-members.ts";
 import { describeTime } from "./explain.ts";
 import type { PlacementPolicy } from "./plan-types.ts";
 import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./roster.ts";
@@ -17,7 +17,7 @@ export interface Improvement {
   readonly kind: "vote" | "standby" | "lead";
   readonly present: Candidate;
   readonly next: Candidate;
-  /** Positive if the change reduces an avoidable majority of voters in the domain of `present`. See `reliefOf`. */
+  /** Positive if the change reduces an avoidable majority of voters in the domain of `present`. See `swapRelief`. */
   readonly relief: number;
 }
 
@@ -38,7 +38,7 @@ export function findImprovements(
   const swapsWithin =
     (kind: "vote" | "standby", counts: DomainCounts, size: number) =>
     (present: Candidate, next: Candidate) => {
-      const relief = reliefOf(counts, size, present, next);
+      const relief = swapRelief(counts, size, present, next);
       const isBetter = isClearlyBetter(present, next, policy) && keepsSpread(counts, present, next);
       return relief > 0 || isBetter ? { kind, present, next, relief } : null;
     };
@@ -148,7 +148,7 @@ function gainOf({ present, next }: Improvement): number {
 type HeldSince = Readonly<Record<string, number>>;
 
 /** Returns the start times of the conditions in `holding`. A condition that is not in `before` starts at `nowMs`. */
-export function holdOn(before: HeldSince, holding: Iterable<string>, nowMs: number): HeldSince {
+export function trackConditions(before: HeldSince, holding: Iterable<string>, nowMs: number): HeldSince {
   const held: Record<string, number> = {};
   for (const condition of holding) held[condition] = before[condition] ?? nowMs;
   return held;

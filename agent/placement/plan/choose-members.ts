@@ -189,7 +189,12 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
  * Measures how much replacing `present` with `next` relieves a domain that holds a majority of the voters. Returns that domain's
  * lead over the domain of `next`, minus one. Returns 0 if it holds no majority, or if the swap would only move the majority.
  */
-export function reliefOf(counts: DomainCounts, voters: number, present: Candidate, next: Candidate): number {
+export function swapRelief(
+  counts: DomainCounts,
+  voters: number,
+  present: Candidate,
+  next: Candidate,
+): number {
   const held = counts.get(present.domain) ?? 0;
   const isCrowded = held > 1 && held > voters / 2;
   return isCrowded ? Math.max(0, held - (counts.get(next.domain) ?? 0) - 1) : 0;

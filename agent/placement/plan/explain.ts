@@ -60,7 +60,7 @@ export function explainWaiting(roster: Roster, policy: PlacementPolicy): readonl
   const copying = standbys.filter(({ lostMs, isCaughtUp }) => lostMs === 0 && !isCaughtUp);
   const others = [...standbys, ...spares].filter(({ lostMs }) => lostMs === 0);
   const barred = others.filter(({ ineligible }) => ineligible !== null);
-  const restless = others.filter(({ ineligible, probationMs }) => ineligible === null && probationMs > 0);
+  const onProbation = others.filter(({ ineligible, probationMs }) => ineligible === null && probationMs > 0);
   return [
     ...each(lost, (voter) =>
       voter.lostMs < delayMs
@@ -76,7 +76,7 @@ export function explainWaiting(roster: Roster, policy: PlacementPolicy): readonl
     ...(copying.length > 0 ? [`${describeNames(copying)} ${verb(copying, "is", "are")} catching up`] : []),
     ...each(barred, ({ name, ineligible }) => `${name} cannot become a voter: ${ineligible}`),
     ...each(
-      restless,
+      onProbation,
       ({ name, probationMs }) =>
         `${name} must stay online for another ${describeTime(probationMs)} before it can vote`,
     ),

@@ -5,8 +5,8 @@ import {
   explainImprovement,
   findImprovements,
   heldMs,
-  holdOn,
   type Improvement,
+  trackConditions,
 } from "./choose-improvement.ts";
 import { chooseStandbys, chooseVoters } from "./choose-members.ts";
 import { describeNames, explainStandbys, explainVoters, explainWaiting, verb } from "./explain.ts";
@@ -41,7 +41,7 @@ export function plan(input: PlannerInput): Plan {
 
   const absences = recordAbsences(memory.absences, input.nodes, nowMs, policy.graceMs);
   const ineligible = ineligibleMembers(input);
-  const heldIneligible = holdOn(memory.heldSinceMs, ineligible, nowMs);
+  const heldIneligible = trackConditions(memory.heldSinceMs, ineligible, nowMs);
   const isUnfit = (memberId: string) =>
     heldMs(heldIneligible, ineligibility(memberId), nowMs) >= policy.shrinkMs;
   const roster = buildRoster(input, absences, isUnfit);
@@ -55,7 +55,7 @@ export function plan(input: PlannerInput): Plan {
     ...(hasNoSurplus ? [] : [SURPLUS]),
     ...improvements.flatMap(conditionsOf),
   ];
-  const heldSinceMs = holdOn(memory.heldSinceMs, conditions, nowMs);
+  const heldSinceMs = trackConditions(memory.heldSinceMs, conditions, nowMs);
   const next: PlannerMemory = { calmSinceMs: memory.calmSinceMs, heldSinceMs, absences };
   const reason = idleReason(input, roster);
   if (reason !== null) return idle(reason, next);
@@ -69,7 +69,8 @@ export function plan(input: PlannerInput): Plan {
   if (urgent !== null) return { step: urgent, memory: next, decision: [urgent.why] };
 
   const soonest = chooseImprovement(improvements, heldSinceMs, memory.calmSinceMs, nowMs, policy);
-  if (soonest === null) return { step: null, memory: next, decision: [describeRest(roster), ...waiting] };
+  if (soonest === null)
+    return { step: null, memory: next, decision: [describePlacement(roster), ...waiting] };
   const why = explainImprovement(soonest);
   if (soonest.dueInMs > 0 || !isHarmless(roster, soonest.improvement))
     return { step: null, memory: next, decision: [why, ...waiting] };
@@ -159,7 +160,7 @@ function isSame(one: readonly Candidate[], other: readonly Candidate[]): boolean
   return one.length === other.length && one.every((each) => other.includes(each));
 }
 
-function describeRest({ voters, standbys }: Roster): string {
+function describePlacement({ voters, standbys }: Roster): string {
   const vote = `${describeNames(voters)} ${verb(voters, "is the only voter", "are voters")}`;
   // An offline standby cannot replace a voter, so it is not listed.
   const present = standbys.filter(({ lostMs }) => lostMs === 0);

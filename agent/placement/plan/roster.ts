@@ -174,7 +174,7 @@ function probationLeftMs(
 }
 
 /** Another node's availability, as observed by this node. */
-interface Attendance {
+interface PresenceSummary {
   /** How long the node has been online without interruption. 0 while it is offline. */
   readonly presentMs: number;
   /** How often the node came back online in the last hour, at most 32. A flapping node should not vote, whatever its score. */
@@ -183,7 +183,7 @@ interface Attendance {
 
 /** How long an absence counts against a node. */
 const REMEMBERED_MS = 3_600_000;
-const ATTENDANCE_RETURNS_MAX = 32;
+const PRESENCE_RETURNS_MAX = 32;
 
 interface Entry {
   readonly isUp: boolean;
@@ -192,7 +192,7 @@ interface Entry {
 }
 
 /** Tracks how long each node has been online or offline. Every node does this, because any node may become the next leader. */
-export class AttendanceList {
+export class PresenceHistory {
   readonly #entries = new Map<string, Entry>();
 
   /** Call whenever a node comes online or goes offline. Repeated calls with the same state are ignored. */
@@ -202,12 +202,12 @@ export class AttendanceList {
     if (before === undefined ? !isUp : before.isUp === isUp) return;
     const isReturn = before !== undefined && isUp;
     const returnsMs = [...(before?.returnsMs ?? []), ...(isReturn ? [nowMs] : [])].slice(
-      -ATTENDANCE_RETURNS_MAX,
+      -PRESENCE_RETURNS_MAX,
     );
     this.#entries.set(nodeId, { isUp, sinceMs: nowMs, returnsMs });
   }
 
-  of(nodeId: string, nowMs: number): Attendance {
+  of(nodeId: string, nowMs: number): PresenceSummary {
     const entry = this.#entries.get(nodeId);
     if (entry === undefined) return { presentMs: 0, returns: 0 };
     const returns = entry.returnsMs.filter((atMs) => nowMs - atMs < REMEMBERED_MS).length;

@@ -8,18 +8,18 @@ import { type Directory, isMediumError } from "./directory.ts";
 const TEMPORARY = ".new";
 
 /** Returns the names of a critical file and its backup copy, in that order. The copy exists because disks can lose single blocks. */
-export function namesOfKept(name: string): readonly string[] {
+export function namesWithBackup(name: string): readonly string[] {
   return [name, `${name}.copy`];
 }
 
-/** Reads and parses a file written by `keepTwice`, or resolves with null if it does not exist. Rejects like `firstValid`. */
-export async function readKept<T>(
+/** Reads and parses a file written by `writeWithBackup`, or resolves with null if it does not exist. Rejects like `firstValid`. */
+export async function readWithBackup<T>(
   directory: Directory,
   name: string,
   parse: (bytes: Buffer) => T,
 ): Promise<T | null> {
   const found: Buffer[] = [];
-  for (const each of namesOfKept(name)) {
+  for (const each of namesWithBackup(name)) {
     const bytes = await readWholeFile(directory, each);
     if (bytes !== null) found.push(bytes);
   }
@@ -41,8 +41,8 @@ export function firstValid<T>(found: readonly Buffer[], parse: (bytes: Buffer) =
 }
 
 /** Durably writes a file and its backup copy, skipping any that is unchanged. The copy is written first, so it is never the older. */
-export async function keepTwice(directory: Directory, name: string, bytes: Uint8Array): Promise<void> {
-  for (const each of namesOfKept(name).toReversed()) {
+export async function writeWithBackup(directory: Directory, name: string, bytes: Uint8Array): Promise<void> {
+  for (const each of namesWithBackup(name).toReversed()) {
     const present = await readWholeFile(directory, each);
     if (!present?.equals(bytes)) await replaceWholeFile(directory, each, bytes);
   }

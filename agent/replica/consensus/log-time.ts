@@ -1,4 +1,4 @@
-import { type Clock, timeStampOf } from "../../platform/clock.ts";
+import { type Clock, formatTimeStamp } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Entry } from "../../raft/types.ts";
 import { COMMAND } from "../../store/command.ts";
@@ -86,7 +86,7 @@ export class LogTime {
     this.#logger.log(
       "warn",
       "Cluster time moved back to match this leader's clock. New writes may have earlier timestamps than previous writes.",
-      { from: timeStampOf(last.timeMs), to: timeStampOf(next.timeMs) },
+      { from: formatTimeStamp(last.timeMs), to: formatTimeStamp(next.timeMs) },
     );
   }
 

@@ -2,7 +2,7 @@ import { createHash, type KeyObject } from "node:crypto";
 import type { Bus } from "../../bus/bus.ts";
 import { type ClusterKey, type KeyRing, keyIdOf, ringOf } from "../../bus/encryption/keys.ts";
 import { convert, lenientObject, list, literal, nullable, object, text, uint } from "../../platform/codec.ts";
-import { checksummedJson, keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import { checksummedJson, readWithBackup, writeWithBackup } from "../../platform/files/atomic-file.ts";
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -88,12 +88,14 @@ function keysAtStart(stored: StoredKeys | null, fileKey: Uint8Array | null): Sto
 
 /** Returns null if no keys are stored. Rejects with `keys-unreadable` if both the file and its backup are corrupt. */
 export function readStoredKeys(directory: Directory): Promise<StoredKeys | null> {
-  return readKept(directory, KEYS_FILE, (bytes) => parseStoredKeys(bytes, `${directory.path}/${KEYS_FILE}`));
+  return readWithBackup(directory, KEYS_FILE, (bytes) =>
+    parseStoredKeys(bytes, `${directory.path}/${KEYS_FILE}`),
+  );
 }
 
 /** The keys are durable when the promise resolves. */
 async function writeStoredKeys(directory: Directory, stored: StoredKeys): Promise<void> {
-  await keepTwice(directory, KEYS_FILE, STORED_KEYS.encode(stored));
+  await writeWithBackup(directory, KEYS_FILE, STORED_KEYS.encode(stored));
 }
 
 /** Throws `keys-unreadable`. `path` is used only in the error message. */

@@ -14,8 +14,8 @@ type Kept = Pick<
   | "mayBeBlank"
   | "joinCluster"
   | "leaveCluster"
-  | "noteOtherMembers"
-  | "beginAnew"
+  | "recordOtherMembers"
+  | "beginIncarnation"
   | "beganLog"
   | "finishRejoin"
   | "pruneQuarantine"
@@ -115,7 +115,7 @@ export class FoundingDirectory implements Kept {
     return this.#write({ clusterId: null, hasOtherMembers: false });
   }
 
-  async noteOtherMembers(hasOtherMembers: boolean): Promise<void> {
+  async recordOtherMembers(hasOtherMembers: boolean): Promise<void> {
     if (hasOtherMembers !== this.hasOtherMembers) await this.#write({ hasOtherMembers });
   }
 
@@ -131,7 +131,10 @@ export class FoundingDirectory implements Kept {
     if (this.isRejoining) await this.#write({ rejoin: null });
   }
 
-  async beginAnew(_random: Random, { leavesCluster = false, follows = null }: Renewal = {}): Promise<string> {
+  async beginIncarnation(
+    _random: Random,
+    { leavesCluster = false, follows = null }: Renewal = {},
+  ): Promise<string> {
     const left = leavesCluster && { clusterId: null, hasOtherMembers: false, follows };
     await this.#write({ ...left, promisedTo: null, rejoin: "emptying" }, () => this.#disk.data.renew());
     this.#disk.data.clear();

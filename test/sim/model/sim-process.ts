@@ -1,8 +1,8 @@
 import { MembershipCheck } from "../../../agent/membership/controller/join.ts";
-import { openSoundStorage, type Storage } from "../../../agent/membership/data/open-storage.ts";
+import { openOrRepairStorage, type Storage } from "../../../agent/membership/data/open-storage.ts";
 import { Member } from "../../../agent/membership/lifecycle/member.ts";
 import { chooseServers, OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
-import { incarnationsOf } from "../../../agent/membership/member-sets.ts";
+import { findIncarnations } from "../../../agent/membership/member-sets.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
@@ -131,7 +131,7 @@ export class SimProcess {
     env.network.attach(number, (from, packet) => {
       this.#machine.clock.after(0, number, this.#alive, () => this.#transport.receive(from, packet));
     });
-    const storage = await openSoundStorage({
+    const storage = await openOrRepairStorage({
       open: () => this.#storage.open(),
       data: this.#storage,
       bus: this.#transport,
@@ -276,16 +276,16 @@ export class SimProcess {
       scope: this.#scope,
       ...{ bus: this.#transport, nodeId, clusterId: CLUSTER_ID, memberId },
       ...{ clock: this.#clock, logger: this.#logger },
-      isReturning: () => data.rejoin !== null,
+      isRejoining: () => data.rejoin !== null,
       isLeaving: () => false,
-      isLed: () => replica.status().leader !== null,
+      hasLeader: () => replica.status().leader !== null,
       onJoined: async () => {
         data.rejoin = null;
       },
       onRetired: () => this.#machine.memberRetired(this.session),
     });
     const poll = () => {
-      const ours = incarnationsOf(replica.status(), env.nodeIds[number] ?? "");
+      const ours = findIncarnations(replica.status(), env.nodeIds[number] ?? "");
       if (ours.length === 1 && ours[0] === memberId) data.rejoin = null;
       if (data.rejoin !== null) this.#clock.setTimer(POLL_MS, poll);
     };

@@ -102,7 +102,7 @@ export class SimStorage implements DamagedData {
   }
 
   /** See `DataDirectory`. The identity record is written first, and the next start completes the job after a crash. */
-  async beginAnew(): Promise<string> {
+  async beginIncarnation(): Promise<string> {
     this.#checkExpendable();
     await this.#recordWritten();
     this.#data.renew();

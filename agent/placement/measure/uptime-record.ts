@@ -11,30 +11,30 @@ const WRITE_MS = 4 * 3_600_000;
  * Stores the agent's uptime history on disk, at startup, at shutdown and a few times a day. An unreadable history is reset and an
  * unwritable one is kept in memory, because scoring must never stop the agent.
  */
-export class ServiceRecord {
+export class UptimeRecord {
   readonly #directory: () => Promise<Directory>;
   readonly #clock: Clock;
-  #history: ServiceHistory;
+  #history: UptimeHistory;
   /** The time up to which `runMs` has been counted. */
   #countedMs: number;
   #writtenMs = Number.NEGATIVE_INFINITY;
 
-  private constructor(directory: () => Promise<Directory>, clock: Clock, history: ServiceHistory) {
+  private constructor(directory: () => Promise<Directory>, clock: Clock, history: UptimeHistory) {
     this.#directory = directory;
     this.#clock = clock;
     this.#history = history;
     this.#countedMs = clock.nowMs();
   }
 
-  static async open(directory: () => Promise<Directory>, clock: Clock): Promise<ServiceRecord> {
+  static async open(directory: () => Promise<Directory>, clock: Clock): Promise<UptimeRecord> {
     const found = await unlessSystemError(directory().then((opened) => readWholeFile(opened, FILE)));
-    const history = (found && SERVICE_HISTORY.tryDecode(found)) ?? NEW_SERVICE;
-    const record = new ServiceRecord(directory, clock, beginService(history));
+    const history = (found && UPTIME_HISTORY.tryDecode(found)) ?? NEW_HISTORY;
+    const record = new UptimeRecord(directory, clock, recordStart(history));
     await record.#write();
     return record;
   }
 
-  get summary(): ServiceSummary {
+  get summary(): UptimeSummary {
     this.#count();
     return summaryOf(this.#history);
   }
@@ -64,7 +64,7 @@ export class ServiceRecord {
   async #write(): Promise<void> {
     this.#count();
     this.#writtenMs = this.#clock.nowMs();
-    const bytes = SERVICE_HISTORY.encode(this.#history);
+    const bytes = UPTIME_HISTORY.encode(this.#history);
     await unlessSystemError(this.#directory().then((opened) => replaceWholeFile(opened, FILE, bytes)));
   }
 }
@@ -73,7 +73,7 @@ const DAY_MS = 86_400_000;
 const DAYS_MAX = 30;
 
 /** The incidents during one day of running time. */
-interface ServiceDay {
+interface UptimeDay {
   readonly day: number;
   readonly unclean: number;
   readonly lostLinks: number;
@@ -83,34 +83,34 @@ interface ServiceDay {
  * The agent's history across restarts. Days are measured in running time, because a machine without a battery-backed clock may boot with a
  * date that is years off.
  */
-interface ServiceHistory {
+interface UptimeHistory {
   readonly runMs: number;
   /** False after a clean shutdown. */
   readonly isRunning: boolean;
   /** Oldest first. Days without incidents are omitted. */
-  readonly days: readonly ServiceDay[];
+  readonly days: readonly UptimeDay[];
 }
 
-export const SERVICE_HISTORY = json(
-  object<ServiceHistory>({
+export const UPTIME_HISTORY = json(
+  object<UptimeHistory>({
     runMs: where(float, "a duration", (ms) => ms >= 0),
     isRunning: bool,
-    days: lenientList(object<ServiceDay>({ day: uint, unclean: uint, lostLinks: uint })),
+    days: lenientList(object<UptimeDay>({ day: uint, unclean: uint, lostLinks: uint })),
   }),
 );
 
-export const NEW_SERVICE: ServiceHistory = { runMs: 0, isRunning: false, days: [] };
+export const NEW_HISTORY: UptimeHistory = { runMs: 0, isRunning: false, days: [] };
 
 /** Records a start. If the previous process did not shut down cleanly, this counts as an unclean restart. */
-export function beginService(history: ServiceHistory): ServiceHistory {
+export function recordStart(history: UptimeHistory): UptimeHistory {
   const begun = { ...history, isRunning: true };
   return history.isRunning ? addIncident(begun, { unclean: 1 }) : begun;
 }
 
 export function addIncident(
-  history: ServiceHistory,
+  history: UptimeHistory,
   incident: { readonly unclean?: number; readonly lostLinks?: number },
-): ServiceHistory {
+): UptimeHistory {
   const today = dayOf(history);
   const last = history.days.at(-1);
   const present = last?.day === today ? last : { day: today, unclean: 0, lostLinks: 0 };
@@ -123,10 +123,10 @@ export function addIncident(
   return { ...history, days: [...before, changed] };
 }
 
-type ServiceSummary = Readonly<Record<"runningMs" | "uncleanRestarts" | "lostLinks", number>>;
+type UptimeSummary = Readonly<Record<"runningMs" | "uncleanRestarts" | "lostLinks", number>>;
 
 /** Summarizes the last 30 days of running time. */
-export function summaryOf(history: ServiceHistory): ServiceSummary {
+export function summaryOf(history: UptimeHistory): UptimeSummary {
   const recent = history.days.filter(({ day }) => isRecent(day, dayOf(history)));
   return {
     runningMs: Math.min(history.runMs, DAYS_MAX * DAY_MS),
@@ -135,7 +135,7 @@ export function summaryOf(history: ServiceHistory): ServiceSummary {
   };
 }
 
-function dayOf({ runMs }: ServiceHistory): number {
+function dayOf({ runMs }: UptimeHistory): number {
   return Math.floor(runMs / DAY_MS);
 }
 

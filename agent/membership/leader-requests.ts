@@ -3,34 +3,41 @@ import type { Peer } from "../bus/mesh/peer-table.ts";
 import { struct, text, uint } from "../platform/codec.ts";
 import type { ErrorCode } from "../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
+import type { Leadership } from "../replica/member/leadership.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 import type { Transport } from "../replica/ports.ts";
 import { notLeader } from "../replica/sql-errors.ts";
 
-const ASK_TIMEOUT_MS = 10_000;
+const REQUEST_TIMEOUT_MS = 10_000;
 const REQUEST = struct({ clusterId: text, memberId: text, term: uint });
 
 /** The node that sends a request to the leader of its cluster. */
-export interface Asker {
+export interface Requester {
   readonly bus: Pick<Bus, "peers" | "duplicate"> & Pick<Transport, "request">;
   readonly nodeId: string;
   readonly clusterId: string;
   readonly signal: AbortSignal;
 }
 
-/** The leader that receives such a request. */
-export interface AskedLeader {
+/** A requester whose member is running, and may itself be the leader. */
+export interface MemberRequester extends Requester {
+  readonly memberId: string;
+  readonly leadership: Pick<Leadership, "isLeader" | "wait">;
+}
+
+/** The cluster and the terms for which this node accepts such a request. */
+export interface LeaderRole {
   readonly clusterId: string;
   readonly leadsIn: (term: number) => boolean;
 }
 
 /**
- * Handles requests from `askLeaders`, and returns a function that removes the handler. A request fails if it is malformed, is for another
+ * Handles requests from `sendToLeader`, and returns a function that removes the handler. A request fails if it is malformed, is for another
  * cluster or term, or names a member on another node.
  */
 export function handleAsLeader(
   bus: Pick<Transport, "handle">,
-  leader: AskedLeader,
+  leader: LeaderRole,
   method: string,
   handler: (from: string, memberId: string) => Promise<Uint8Array>,
 ): () => void {
@@ -49,24 +56,28 @@ export function requireSameCluster(requested: string, own: string | null): void 
     throw new TrivetError("other-cluster", "This node belongs to a different cluster with the same name.");
 }
 
-type LeadersAnswer =
+type LeaderResponse =
   | { readonly kind: "granted"; readonly body: Uint8Array }
   /** `code` comes from the last leader that was tried. It is null if no request was sent. */
   | { readonly kind: "refused"; readonly reason: string; readonly code: ErrorCode | null };
 
 /** Sends the request to each node that is announced as leader, newest term first, until one grants it. */
-export async function askLeaders(options: Asker, method: string, memberId: string): Promise<LeadersAnswer> {
+export async function sendToLeader(
+  options: Requester,
+  method: string,
+  memberId: string,
+): Promise<LeaderResponse> {
   const { bus, nodeId, clusterId, signal } = options;
   // The leader cannot distinguish two agents with one identity: a clone of an old disk would evict the original box.
   if (bus.duplicate !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
   let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };
-  for (const { leader, term } of leadersOf(bus.peers(), clusterId)) {
+  for (const { leader, term } of announcedLeaders(bus.peers(), clusterId)) {
     if (leader === nodeId) continue;
     const body = REQUEST.encode({ clusterId, memberId, term });
     try {
-      const answer = await bus.request(leader, method, body, { timeoutMs: ASK_TIMEOUT_MS, signal });
-      return { kind: "granted", body: answer };
+      const response = await bus.request(leader, method, body, { timeoutMs: REQUEST_TIMEOUT_MS, signal });
+      return { kind: "granted", body: response };
     } catch (error) {
       if (!isTrivetError(error) || signal.aborted) throw error;
       const reason = `leader ${leader.slice(0, 8)} did not accept the request: ${error.message}`;
@@ -77,7 +88,7 @@ export async function askLeaders(options: Asker, method: string, memberId: strin
 }
 
 /** Returns the leaders and terms that the running nodes of the cluster announce, newest term first. Some may be stale. */
-export function leadersOf(
+export function announcedLeaders(
   peers: ReadonlyMap<string, Peer>,
   clusterId: string,
 ): readonly { readonly leader: string; readonly term: number }[] {
@@ -92,7 +103,7 @@ export function leadersOf(
 }
 
 /** Returns the IDs of the clusters for which a running node announces a leader. Normally there is only one. */
-export function clustersLed(peers: ReadonlyMap<string, Peer>): readonly string[] {
+export function clustersWithLeader(peers: ReadonlyMap<string, Peer>): readonly string[] {
   const up = [...peers.values()].filter((peer) => peer.up && peer.presence?.raft.leader != null);
   return [...new Set(up.flatMap(({ presence }) => presence?.clusterId ?? []))];
 }
