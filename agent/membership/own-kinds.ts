@@ -1,8 +1,6 @@
 import { parseJsonObject } from "../platform/text.ts";
-import type { ObjectsService } from "../replica/objects-service.ts";
 import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
-
-type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
+import type { ObjectWrite } from "../store/data/objects.ts";
 
 /** These kinds hold credentials (as hashes, or as keys wrapped per node) and the site's fleet identity. */
 const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token"];

@@ -39,7 +39,10 @@ const FOLDERS = {
   },
   membership: {
     layers: [".", "data", "view", "controller", "lifecycle"],
-    folders: ["security/keys", "security/access-tokens.ts", "replica", "placement", "bus", "platform"],
+    folders: [
+      ...["store/data/objects.ts", "security/keys", "security/access-tokens.ts"],
+      ...["replica", "placement", "bus", "platform"],
+    ],
     packages: ["node:crypto", "node:events", "node:net", "node:path", "node:fs/promises"],
   },
   api: {

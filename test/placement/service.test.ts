@@ -86,7 +86,7 @@ t.test("the record stays in memory if the disk refuses writes", async (t) => {
 t.test("incidents are forgotten after 30 days of running", async (t) => {
   const begun = recordStart({ ...NEW_HISTORY, isRunning: true });
   t.match(summaryOf(begun), { uncleanRestarts: 1 });
-  const later = addIncident({ ...begun, runMs: 29.5 * DAY_MS }, { lostLinks: 2 });
+  const later = addIncident(addIncident({ ...begun, runMs: 29.5 * DAY_MS }, "lostLinks"), "lostLinks");
   t.match(summaryOf(later), { uncleanRestarts: 1, lostLinks: 2 });
   const end = { ...later, runMs: 30 * DAY_MS };
   t.strictSame(summaryOf(end), { uncleanRestarts: 0, lostLinks: 2, runningMs: 30 * DAY_MS });

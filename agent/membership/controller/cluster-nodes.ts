@@ -3,6 +3,7 @@ import { bool, int, json, lenientObject, text } from "../../platform/codec.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { revocationWrite, revokeNode } from "../../security/keys/join-tokens.ts";
+import type { ObjectKey, ObjectWrite, StoredObject } from "../../store/data/objects.ts";
 import type { MemberStatus } from "../view/agent-status.ts";
 
 /** Objects of this kind record the cluster's nodes, including those without a replica. */
@@ -30,10 +31,6 @@ export interface ClusterNode {
   /** The revision of the stored object. */
   readonly revision: number;
 }
-
-type ObjectKey = Parameters<ObjectsService["get"]>[0];
-type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
-type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
 
 type NodeBody = Pick<ClusterNode, "name" | "seenDay" | "isLeaving">;
 

@@ -4,9 +4,9 @@ import type { Clock } from "../../platform/clock.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { ClientWrites, type ReadLog } from "../../replica/member/client-writes.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
-import type { ObjectFound } from "../../replica/objects-service.ts";
 import { writeTimeout } from "../../replica/sql-errors.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
+import type { StoredObject } from "../../store/data/objects.ts";
 import { isOutranked } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import type { MemberStorage } from "../data/open-storage.ts";
@@ -23,8 +23,6 @@ export const END_KEY = { kind: "cluster", namespace: "", name: "dissolved" } as 
 const TIMEOUT_MS = 5_000;
 /** A small box may be very busy at startup. */
 const START_TIMEOUT_MS = 60_000;
-
-type Stored = NonNullable<ObjectFound["object"]>;
 
 export interface ClusterEndOptions {
   readonly replica: Pick<Replica, "raft" | "proposer">;
@@ -52,7 +50,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 }
 
 /** True if this object, whose entry is in `log`, validly dissolves the cluster. */
-export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
+export function isClusterEnd({ kind, namespace, name, revision, body }: StoredObject, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
     Buffer.from(body).equals(bodyAt(revision)) &&

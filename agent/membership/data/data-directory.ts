@@ -63,41 +63,23 @@ export interface Renewal {
 export class DataDirectory {
   readonly path: string;
   readonly identity: Identity;
-  /** Set if the member's log is lost, in which case this incarnation must not vote again. Null only means that log files exist. */
-  get lostLog(): TrivetError | null {
-    return this.#lostLog;
-  }
-  #lostLog: TrivetError | null;
-  /** Set if the databases were found to be corrupt while in use, so they need no further check. */
-  get damagedDatabases(): TrivetError | null {
-    return this.#damagedDatabases;
-  }
-  #damagedDatabases: TrivetError | null;
-  #raft: Directory;
   readonly #directory: Directory;
   readonly #lock: InstanceLock;
-  #record: NodeRecord;
   readonly #writes = new Semaphore(1);
+  #record: NodeRecord;
+  #raft: Directory;
+  #lostLog: TrivetError | null = null;
+  #damagedDatabases: TrivetError | null = null;
   /** True if the quarantine has been pruned since the last slot was added. */
   #isQuarantinePruned = false;
 
-  private constructor(parts: {
-    readonly directory: Directory;
-    readonly raft: Directory;
-    readonly identity: Identity;
-    readonly lock: InstanceLock;
-    readonly record: NodeRecord;
-    readonly lostLog: TrivetError | null;
-    readonly damagedDatabases: TrivetError | null;
-  }) {
-    this.path = parts.directory.path;
-    this.#lostLog = parts.lostLog;
-    this.#damagedDatabases = parts.damagedDatabases;
-    this.#raft = parts.raft;
-    this.identity = parts.identity;
-    this.#directory = parts.directory;
-    this.#lock = parts.lock;
-    this.#record = parts.record;
+  private constructor(root: Directory, raft: Directory, key: Identity, lock: InstanceLock, node: NodeRecord) {
+    this.path = root.path;
+    this.identity = key;
+    this.#directory = root;
+    this.#raft = raft;
+    this.#lock = lock;
+    this.#record = node;
   }
 
   /**
@@ -115,10 +97,12 @@ export class DataDirectory {
       const raft = await openReadable(join(directory.path, "raft"));
       const lostLog =
         (await checkLogFiles(directory, raft, known)) ?? (await readDamageNote(directory, LOG_LOST));
-      const damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
       const record = beginSession(known, identity.nodeId, random, clock.wallMs());
+      const data = new DataDirectory(directory, raft, identity, lock, record);
+      data.#lostLog = lostLog;
+      data.#damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
       await writeNodeRecord(directory, record);
-      return new DataDirectory({ directory, raft, identity, lock, record, lostLog, damagedDatabases });
+      return data;
     } catch (error) {
       await lock.release();
       throw await toReadable(error, directory.path);
@@ -128,6 +112,16 @@ export class DataDirectory {
   /** The directory of the log. */
   get raft(): Directory {
     return this.#raft;
+  }
+
+  /** Set if the member's log is lost, in which case this incarnation must not vote again. Null only means that log files exist. */
+  get lostLog(): TrivetError | null {
+    return this.#lostLog;
+  }
+
+  /** Set if the databases were found to be corrupt while in use, so they need no further check. */
+  get damagedDatabases(): TrivetError | null {
+    return this.#damagedDatabases;
   }
 
   get memberId(): string {

@@ -23,6 +23,9 @@ const INVITATION = struct({
 /** Asks a newcomer whether it may be named as a voter of a new cluster. The request is its member ID, as `text`. */
 const MAY_NAME = "cluster/may-name";
 
+/** This refusal is expected: a node announces its presence before it has opened its storage and registered the handler. */
+const NOT_READY = "The node is not ready yet.";
+
 /** Newcomers retry at this interval, and whenever a peer changes. */
 const RETRY_MS = 500;
 const REQUEST_TIMEOUT_MS = 2_000;
@@ -138,14 +141,11 @@ class Founding {
     }
     const endMs = clock.nowMs() + FOUNDING_MS_MAX;
     const others = named.filter((newcomer) => newcomer.nodeId !== nodeId);
-    const refusals = (await Promise.all(others.map((other) => this.#mayName(other)))).filter(
-      (refusal) => refusal !== null,
-    );
-    if (refusals.length > 0) {
-      const level = refusals.every(({ isTransient }) => isTransient) ? "info" : "warn";
-      this.#logOnce(level, "Cannot create the cluster yet.", {
-        reasons: refusals.map(({ reason }) => reason),
-      });
+    const responses = await Promise.all(others.map((other) => this.#requestPromise(other)));
+    const reasons = responses.filter((reason) => reason !== null);
+    if (reasons.length > 0) {
+      const level = reasons.every((reason) => reason.endsWith(NOT_READY)) ? "info" : "warn";
+      this.#logOnce(level, "Cannot create the cluster yet.", { reasons });
       return null;
     }
     if (clock.nowMs() > endMs) return null;
@@ -153,17 +153,14 @@ class Founding {
     return { kind: "founder", voters, endMs: others.length > 0 ? endMs : null };
   }
 
-  /** Resolves with null if the newcomer gives its promise. */
-  async #mayName({ nodeId, memberId }: Newcomer): Promise<Refusal | null> {
+  /** Resolves with null if the newcomer gives its promise, and otherwise with the reason. */
+  async #requestPromise({ nodeId, memberId }: Newcomer): Promise<string | null> {
     try {
       await this.#request(nodeId, MAY_NAME, memberId);
       return null;
     } catch (error) {
       if (!isTrivetError(error)) throw error;
-      // A node announces its presence before it has opened its storage and registered the handler.
-      if (error.code !== "unknown-method")
-        return { reason: `${nodeId}: ${error.message}`, isTransient: false };
-      return { reason: `${nodeId}: The node is not ready yet.`, isTransient: true };
+      return `${nodeId}: ${error.code === "unknown-method" ? NOT_READY : error.message}`;
     }
   }
 
@@ -181,14 +178,11 @@ class Founding {
 
   async #promiseTo(founder: string, body: Uint8Array): Promise<Uint8Array> {
     const named = text.decode(body);
-    if (named !== this.#options.memberId) {
+    if (named !== this.#options.memberId)
       throw new TrivetError("not-this-member", "This node's member id has changed. Try again.");
-    }
     if (!(await this.#givePromise(founder))) {
-      throw new TrivetError(
-        "promised",
-        `This node has already agreed to create a cluster with ${this.#promise.founder}. Try again later.`,
-      );
+      const message = `This node has already agreed to create a cluster with ${this.#promise.founder}. Try again later.`;
+      throw new TrivetError("promised", message);
     }
     return new Uint8Array(0);
   }
@@ -266,13 +260,6 @@ export function handleNewcomerRequests(bus: Pick<Transport, "handle">, cluster: 
     }
     throw new TrivetError("not-a-member", "This node has not joined the cluster yet.");
   });
-}
-
-/** The reason why a newcomer did not give its promise. */
-interface Refusal {
-  readonly reason: string;
-  /** True if the refusal is expected and temporary. */
-  readonly isTransient: boolean;
 }
 
 export interface EstablishOptions extends Pick<Context, "clock" | "random"> {

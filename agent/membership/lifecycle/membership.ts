@@ -44,7 +44,6 @@ interface MembershipOptions extends NodeLifecycleOptions {
   readonly clusterName: string;
   /** The join token that this node was started with, if any. */
   readonly token: JoinToken | null;
-  /** Rates how suitable this box is for holding a replica. */
   readonly scoreCard: Pick<ScoreCard, "report" | "note">;
   /** URLs at which others reach the broker of this node. */
   readonly brokers: () => readonly string[];

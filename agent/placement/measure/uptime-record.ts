@@ -41,7 +41,7 @@ export class UptimeRecord {
 
   lostLink(): void {
     this.#count();
-    this.#history = addIncident(this.#history, { lostLinks: 1 });
+    this.#history = addIncident(this.#history, "lostLinks");
   }
 
   /** Saves the history if a write is due. Call this periodically. */
@@ -104,21 +104,14 @@ export const NEW_HISTORY: UptimeHistory = { runMs: 0, isRunning: false, days: []
 /** Records a start. If the previous process did not shut down cleanly, this counts as an unclean restart. */
 export function recordStart(history: UptimeHistory): UptimeHistory {
   const begun = { ...history, isRunning: true };
-  return history.isRunning ? addIncident(begun, { unclean: 1 }) : begun;
+  return history.isRunning ? addIncident(begun, "unclean") : begun;
 }
 
-export function addIncident(
-  history: UptimeHistory,
-  incident: { readonly unclean?: number; readonly lostLinks?: number },
-): UptimeHistory {
+export function addIncident(history: UptimeHistory, kind: "unclean" | "lostLinks"): UptimeHistory {
   const today = dayOf(history);
   const last = history.days.at(-1);
   const present = last?.day === today ? last : { day: today, unclean: 0, lostLinks: 0 };
-  const changed = {
-    day: today,
-    unclean: present.unclean + (incident.unclean ?? 0),
-    lostLinks: present.lostLinks + (incident.lostLinks ?? 0),
-  };
+  const changed = { ...present, [kind]: present[kind] + 1 };
   const before = history.days.filter(({ day }) => day !== today && isRecent(day, today));
   return { ...history, days: [...before, changed] };
 }
