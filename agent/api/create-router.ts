@@ -102,11 +102,11 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     if (method === "PUT" || method === "DELETE") return writeObject(api, request);
     const response = await get(request, admit);
     const kind = request.target.segments[1] ?? "";
-    const unsealed = response.body instanceof Uint8Array ? services.unseal(kind, response.body) : null;
-    if (unsealed === null) return response;
+    const decrypted = response.body instanceof Uint8Array ? services.decrypt(kind, response.body) : null;
+    if (decrypted === null) return response;
     // Secrets are stored encrypted, so this is the only route that can reveal them.
     admit("local");
-    return { ...response, body: unsealed };
+    return { ...response, body: decrypted };
   });
   router.route("/objects/:kind/:namespace/:name", change, one);
 

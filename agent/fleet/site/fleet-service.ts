@@ -66,7 +66,7 @@ export class FleetService implements Service {
   }
 
   /** Throws `busy` until this node has read the enrolment, and as `unsealApp` does. */
-  unseal(kind: string, body: Uint8Array): string | null {
+  decrypt(kind: string, body: Uint8Array): string | null {
     const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;
     if (this.#site?.isEnrolled) return this.#site.unseal(text);

@@ -27,7 +27,7 @@ export interface Service {
   /** The API reads these once, so a service that has routes must be added before the API starts. */
   readonly routes?: readonly ServiceRoute[];
   /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets of this service. */
-  unseal?(kind: string, body: Uint8Array): string | null;
+  decrypt?(kind: string, body: Uint8Array): string | null;
 }
 
 type NodeUrls = Pick<AgentStatus["node"], "api" | "https" | "etcd">;
@@ -96,10 +96,10 @@ export class Services {
     return this.#all.flatMap(({ routes = [] }) => routes);
   }
 
-  unseal(kind: string, body: Uint8Array): string | null {
+  decrypt(kind: string, body: Uint8Array): string | null {
     for (const service of this.#byName.values()) {
-      const unsealed = service.unseal?.(kind, body) ?? null;
-      if (unsealed !== null) return unsealed;
+      const decrypted = service.decrypt?.(kind, body) ?? null;
+      if (decrypted !== null) return decrypted;
     }
     return null;
   }
