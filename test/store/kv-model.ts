@@ -8,7 +8,7 @@ import {
   type DeleteRangeResponse,
   type KeyRange,
   type KeyValue,
-  type KvEvent,
+  type KV_EVENT,
   LEASE_GRANT_REQUEST,
   LEASE_GRANT_RESPONSE,
   LEASE_REQUEST,
@@ -278,7 +278,7 @@ function rowOf(kv: KeyValue): Row {
   return { ...kv, key: textOf(kv.key), value: textOf(kv.value) } as Row;
 }
 
-export function modelEventOf({ type, kv, prevKv }: KvEvent): ModelEvent {
+export function modelEventOf({ type, kv, prevKv }: ReturnType<typeof KV_EVENT.decode>): ModelEvent {
   const row = kv === null ? NO_ROW : rowOf(kv);
   return {
     revision: row.modRevision,

@@ -1,26 +1,37 @@
+import type { DatabaseLoader } from "../backup/database-loader.ts";
 import { RESULTS } from "../data/codecs.ts";
 import { type Changes, changeBytes, NO_CHANGES } from "../data/kv.ts";
-import type { CommandResult, RanCommand, SessionGuard } from "../data/types.ts";
+import { SESSION_ANSWER_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../data/limits.ts";
+import { errorResult } from "../data/statement-error.ts";
+import { type CommandResult, NOTHING_RAN, type RanCommand, type SessionGuard } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { SessionTable } from "./session-table.ts";
 
-/** The results and changes of a command, before they are hashed and reported. */
-export interface Outcome {
-  readonly results: CommandResult;
-  readonly changes?: Changes;
-}
+/**
+ * `response` is the response to the command with `sequence`. It is NULL if that was too large to keep, or if there was no command yet.
+ * The table has no index, because every command would have to update it and only opening a session scans the table.
+ */
+export const SESSION_SCHEMA = [
+  "CREATE TABLE IF NOT EXISTS _trivet_sessions (id INTEGER PRIMARY KEY, sequence INTEGER NOT NULL, used_index INTEGER NOT NULL, used_ms INTEGER NOT NULL, response BLOB) STRICT",
+] as const;
+
+const EXPIRED =
+  "Unknown or expired session. This attempt was not applied, but an earlier one may have been. Check before you retry in a new session.";
+const NOT_KEPT =
+  "This request was already executed, but its response was too large to keep. Query the data to see the result.";
 
 /**
  * One of the two databases, as a self-contained part of the state machine. It deduplicates commands by session, executes them and adds
  * their results to its running hash, all in the file's single transaction.
+ *
+ * Sessions expire by the entries' timestamps and are evicted by their indexes, so their table depends only on the log. It is therefore
+ * identical on every node at the same position, as is ANALYZE's row count.
  */
-export class ReplicatedDatabase {
+export abstract class ReplicatedDatabase {
   readonly file: DatabaseFile;
-  readonly #sessions: SessionTable;
+  protected abstract readonly loader: DatabaseLoader;
 
   constructor(file: DatabaseFile) {
     this.file = file;
-    this.#sessions = new SessionTable(file);
   }
 
   /** True if the file has already committed the entry, which must then not be applied again. */
@@ -28,48 +39,104 @@ export class ReplicatedDatabase {
     return index <= this.file.committed.index;
   }
 
+  /** Also removes expired sessions and abandoned loads, and evicts the least recently used session if the table is full. */
   openSession(index: number, timeMs: number): RanCommand {
-    this.file.begin();
-    this.#sessions.open(index, timeMs);
-    return this.#fold(index, { results: [{ kind: "session", id: index }] }).ran;
+    const { file } = this;
+    file.begin();
+    file.run("DELETE FROM _trivet_sessions WHERE used_ms < ?", [timeMs - SESSION_TTL_MS]);
+    const count = Number(file.connection.readValue("SELECT count(*) FROM _trivet_sessions"));
+    if (count >= SESSIONS_MAX) {
+      // mark: store: a session was evicted for a new one
+      file.run(
+        "DELETE FROM _trivet_sessions WHERE id IN (SELECT id FROM _trivet_sessions ORDER BY used_index LIMIT ?)",
+        [count - SESSIONS_MAX + 1],
+      );
+    }
+    file.run("INSERT INTO _trivet_sessions VALUES (?, 0, ?, ?, NULL)", [index, index, timeMs]);
+    this.loader.forgetAbandoned(timeMs);
+    return this.#addToDigest(index, [{ kind: "session", id: index }]);
   }
 
   /** See `ClockLeapCommand`. */
-  moveSessions(index: number, ms: number): void {
-    if (this.has(index)) return;
+  moveSessions(ms: number): void {
     this.file.begin();
-    this.#sessions.move(ms);
+    this.file.run("UPDATE _trivet_sessions SET used_ms = used_ms + ?", [ms]);
   }
 
-  /** See `Store.hasAnswer`. */
-  hasAnswer(session: SessionGuard, timeMs: number): boolean {
-    return this.#sessions.hasAnswer(session, timeMs);
+  /** See `Store.hasAnswer`. Changes nothing. */
+  hasAnswer({ id, sequence }: SessionGuard, timeMs: number): boolean {
+    const session = this.#readSession(id, timeMs);
+    return session === null || sequence <= session.sequence;
   }
 
-  /** Calls `run` unless the session already determines the response. Errors from `run` propagate. */
+  /** Calls `run` unless the file already has the entry, or the session determines the response. Errors from `run` propagate. */
   execute(
     index: number,
     { session, timeMs }: { readonly session: SessionGuard | null; readonly timeMs: number },
-    run: () => Outcome,
+    run: () => { readonly results: CommandResult; readonly changes?: Changes },
   ): RanCommand {
+    if (this.has(index)) return NOTHING_RAN;
     this.file.begin();
-    const before = session === null ? null : this.#sessions.answerOf(session, index, timeMs);
-    if (before !== null) return this.#fold(index, { results: before }).ran;
-    const { ran, encoded } = this.#fold(index, run());
-    if (session !== null) this.#sessions.keepAnswer(session, index, timeMs, encoded);
-    return ran;
+    const known = session && this.#findResponse(session, index, timeMs);
+    if (known !== null) return this.#addToDigest(index, known);
+    const { results, changes = NO_CHANGES } = run();
+    const encoded = RESULTS.encode(results);
+    if (session !== null)
+      this.file.run(
+        "UPDATE _trivet_sessions SET sequence = ?, used_index = ?, used_ms = ?, response = ? WHERE id = ?",
+        [
+          session.sequence,
+          index,
+          timeMs,
+          encoded.length > SESSION_ANSWER_BYTES_MAX ? null : encoded,
+          session.id,
+        ],
+      );
+    return this.#addToDigest(index, results, changes, encoded);
   }
 
-  #fold(
+  #addToDigest(
     index: number,
-    { results, changes = NO_CHANGES }: Outcome,
-  ): { readonly ran: RanCommand; readonly encoded: Uint8Array } {
-    const encoded = RESULTS.encode(results);
+    results: CommandResult,
+    changes = NO_CHANGES,
+    encoded = RESULTS.encode(results),
+  ): RanCommand {
     this.file.addToDigest(index, "results", encoded);
-    const bytes = [...changes.objects, ...changes.kv].reduce(
-      (sum, each) => sum + changeBytes(each),
-      encoded.byteLength,
-    );
-    return { ran: { results, changes, bytes }, encoded };
+    let bytes = encoded.byteLength;
+    for (const change of [...changes.objects, ...changes.kv]) bytes += changeBytes(change);
+    return { results, changes, bytes };
+  }
+
+  /** Returns the response for a command that must not be executed, or null if the command should run. */
+  #findResponse({ id, sequence }: SessionGuard, index: number, timeMs: number): CommandResult | null {
+    const session = this.#readSession(id, timeMs);
+    if (session === null) {
+      // mark: store: a command of a session that is gone
+      return [errorResult("session-expired", EXPIRED)];
+    }
+    if (sequence > session.sequence) return null;
+    this.file.run("UPDATE _trivet_sessions SET used_index = ?, used_ms = ? WHERE id = ?", [
+      index,
+      timeMs,
+      id,
+    ]);
+    if (sequence < session.sequence) {
+      // mark: store: a command older than the last of its session
+      const message = `Stale sequence ${sequence}: the session is at ${session.sequence}. This attempt was not applied, but an earlier one may have been. Check before you retry with a higher sequence.`;
+      return [errorResult("session-stale", message)];
+    }
+    // mark: store: a command repeated in its session
+    if (session.response instanceof Uint8Array) return RESULTS.decode(session.response);
+    // mark: store: a command repeated whose response was too large to be kept
+    return [errorResult("answer-too-large", NOT_KEPT)];
+  }
+
+  /** Returns null if the session is unknown or has expired by `timeMs`. */
+  #readSession(id: number, timeMs: number) {
+    const sql = "SELECT sequence, response FROM _trivet_sessions WHERE id = ? AND used_ms >= ?";
+    return this.file.readRow(sql, [id, timeMs - SESSION_TTL_MS], (row) => ({
+      sequence: Number(row.readColumn(0)),
+      response: row.readColumn(1),
+    }));
   }
 }

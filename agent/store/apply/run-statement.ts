@@ -1,6 +1,8 @@
-import type { ResultBudget } from "../data/result-budget.ts";
-import { StatementError } from "../data/statement-error.ts";
-import type { SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
+import { invariant } from "../../platform/invariant.ts";
+import { QUERY_RESULT_LIMITS } from "../data/limits.ts";
+import { ResultBudget } from "../data/result-budget.ts";
+import { StatementError, toErrorResult } from "../data/statement-error.ts";
+import type { CommandResult, SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
 import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
@@ -31,6 +33,22 @@ export function runStatement(
     const lastInsertId = toNumberIfExact(file.connection.lastInsertRowid);
     return { verb, result: { kind: "changed", lastInsertId, rowsAffected } };
   });
+}
+
+/** Runs statements that are known to be read-only. Returns errors as results, but throws if the results are too large. */
+export function runQuery(file: DatabaseFile, statements: readonly SqlStatement[]): CommandResult {
+  const { inTransaction } = file.connection;
+  const budget = new ResultBudget(QUERY_RESULT_LIMITS);
+  const results = statements.map((statement) => {
+    try {
+      return runStatement(file, statement, budget).result;
+    } catch (error) {
+      if (budget.isExceeded) throw error;
+      return toErrorResult(error);
+    }
+  });
+  invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
+  return results;
 }
 
 function requireExpected({ expect }: SqlStatement, changes: number): void {

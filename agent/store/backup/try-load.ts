@@ -46,7 +46,7 @@ const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (typ
  * Validates an uploaded database and rewrites it in the layout of `app.db`. Every node will use the file, so the checks must be complete.
  */
 export function tryLoad(wasm: SqliteWasm, { path, tempPath, keysPath, only }: TryLoadOptions): TryLoadResult {
-  wasm.setMemoryLimit(QUERY_MEMORY_MAX);
+  wasm.memoryLimit = QUERY_MEMORY_MAX;
   try {
     refuseUtf16(path);
     const found = withReadOnly(wasm, path, (source) => {

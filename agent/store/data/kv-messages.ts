@@ -161,7 +161,6 @@ export const KV_EVENT = message({
   kv: nested(2, () => KEY_VALUE),
   prevKv: nested(3, () => KEY_VALUE),
 });
-export type KvEvent = Decoded<typeof KV_EVENT>;
 
 export const LEASE_GRANT_REQUEST = message({
   /** In seconds. */

@@ -89,14 +89,9 @@ export interface SnapshotStore {
 }
 
 /** The state of the database files while they are pinned. */
-export interface PinnedState {
-  /** The last entry that both files contain. */
-  readonly position: LogPosition;
+export interface PinnedState extends Omit<SnapshotManifest, "files"> {
   /** The last entry that either file contains. Differs from `position` only after a crash. */
   readonly newest: LogPosition;
-  readonly configuration: StoredConfiguration | null;
-  /** See `SnapshotManifest`. */
-  readonly terms: readonly LogPosition[];
   /** The page checksums of each file. See `PageSums.toTable`. */
   readonly sums: Readonly<Record<SnapshotFileName, Uint32Array<ArrayBuffer>>>;
 }

@@ -1,14 +1,7 @@
 import { isSqlReal } from "../data/codecs.ts";
-import {
-  SQLITE_DONE,
-  SQLITE_NOMEM,
-  SQLITE_OK,
-  SQLITE_ROW,
-  SqliteError,
-  StatementError,
-} from "../data/statement-error.ts";
+import { SQLITE_DONE, SQLITE_OK, SQLITE_ROW, StatementError } from "../data/statement-error.ts";
 import type { SqlParameter, SqlParameters, SqlValue } from "../data/types.ts";
-import type { SqliteWasm } from "./sqlite-wasm.ts";
+import { copyIn, copyTextIn, readText, requirePointer, type SqliteWasm } from "./sqlite-wasm.ts";
 
 /** The part of a connection that a statement uses. */
 interface StatementOwner {
@@ -17,9 +10,8 @@ interface StatementOwner {
   error(code: number): Error;
 }
 
-const WRONG_PARAMETERS = "wrong-parameters";
 /** SQLITE_TRANSIENT: SQLite copies the bound value before it returns. */
-const TRANSIENT = -1;
+export const TRANSIENT = -1;
 /** SQLITE_STATIC: the caller keeps the value in place for as long as it is bound. */
 const STATIC = 0;
 const TYPE_INTEGER = 1;
@@ -36,10 +28,6 @@ export class PreparedStatement {
   /** The SQL text that follows the statement. */
   readonly tail: string;
   readonly parameterCount: number;
-  /** 0 if the statement returns no rows. Read this after a step, because a schema change can alter it. */
-  get columnCount(): number {
-    return this.#owner.wasm.api._sqlite3_column_count(this.pointer);
-  }
   readonly #owner: StatementOwner;
   /** The C object `sqlite3_stmt`. */
   readonly pointer: number;
@@ -49,6 +37,11 @@ export class PreparedStatement {
     this.pointer = pointer;
     this.tail = tail;
     this.parameterCount = this.#countParameters();
+  }
+
+  /** 0 if the statement returns no rows. Read this after a step, because a schema change can alter it. */
+  get columnCount(): number {
+    return this.#owner.wasm.api._sqlite3_column_count(this.pointer);
   }
 
   /** Binds all parameters. Extra names are ignored, as in rqlite. Any other mismatch throws a `StatementError` `wrong-parameters`. */
@@ -62,10 +55,8 @@ export class PreparedStatement {
    * steps or resets. Both statements must belong to the same WebAssembly module.
    */
   bindRowOf(source: PreparedStatement): void {
-    for (let column = 0; column < this.parameterCount; column++) {
-      const code = this.#bindColumnOf(source.pointer, column);
-      if (code !== SQLITE_OK) throw this.#owner.error(code);
-    }
+    for (let column = 0; column < this.parameterCount; column++)
+      this.#check(this.#bindColumn(source.pointer, column));
   }
 
   /** Returns true if a row is available, and false once the statement has finished. */
@@ -96,12 +87,10 @@ export class PreparedStatement {
   }
 
   readColumnNames(): string[] {
-    const { api, memory } = this.#owner.wasm;
-    return Array.from({ length: this.columnCount }, (_, column) => {
-      const pointer = api._sqlite3_column_name(this.pointer, column);
-      if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
-      return memory().toString("utf8", pointer, memory().indexOf(0, pointer));
-    });
+    const { wasm } = this.#owner;
+    return Array.from({ length: this.columnCount }, (_, column) =>
+      readText(wasm, requirePointer(wasm.api._sqlite3_column_name(this.pointer, column))),
+    );
   }
 
   /** Storage class of a value of the current row: integer, real, text, blob, or null. */
@@ -118,9 +107,8 @@ export class PreparedStatement {
       case TYPE_FLOAT:
         return api._sqlite3_column_double(this.pointer, column);
       case TYPE_TEXT: {
-        const pointer = api._sqlite3_column_text(this.pointer, column);
+        const pointer = requirePointer(api._sqlite3_column_text(this.pointer, column));
         const size = api._sqlite3_column_bytes(this.pointer, column);
-        if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
         return memory().toString("utf8", pointer, pointer + size);
       }
       case TYPE_BLOB: {
@@ -134,33 +122,29 @@ export class PreparedStatement {
   }
 
   #bindByPosition(values: readonly SqlParameter[]): void {
-    if (values.length !== this.parameterCount) {
-      throw new StatementError(
-        WRONG_PARAMETERS,
-        `The statement expects ${count(this.parameterCount)} but got ${values.length}.`,
-      );
-    }
-    for (const [offset, value] of values.entries()) this.#bindValue(offset + 1, value);
+    this.#requireCount(values.length, "");
+    for (const [offset, value] of values.entries()) this.#check(this.#bindValue(offset + 1, value));
   }
 
   #bindByName(values: Readonly<Record<string, SqlParameter>>): void {
     let bound = 0;
     for (const [name, value] of Object.entries(values)) {
       const positions = [":", "@", "$"]
-        .map((prefix) => this.#positionOf(prefix + name))
+        .map((prefix) => this.#findPosition(prefix + name))
         .filter((at) => at > 0);
-      for (const position of positions) this.#bindValue(position, value);
+      for (const position of positions) this.#check(this.#bindValue(position, value));
       bound += positions.length;
     }
-    if (bound !== this.parameterCount) {
-      throw new StatementError(
-        WRONG_PARAMETERS,
-        `The statement expects ${count(this.parameterCount)} but got ${bound} by name.`,
-      );
-    }
+    this.#requireCount(bound, " by name");
   }
 
-  #bindColumnOf(source: number, column: number): number {
+  #requireCount(given: number, how: string): void {
+    if (given === this.parameterCount) return;
+    const expected = this.parameterCount === 1 ? "1 parameter" : `${this.parameterCount} parameters`;
+    throw new StatementError("wrong-parameters", `The statement expects ${expected} but got ${given}${how}.`);
+  }
+
+  #bindColumn(source: number, column: number): number {
     const { api } = this.#owner.wasm;
     const position = column + 1;
     switch (api._sqlite3_column_type(source, column)) {
@@ -169,8 +153,7 @@ export class PreparedStatement {
       case TYPE_FLOAT:
         return api._sqlite3_bind_double(this.pointer, position, api._sqlite3_column_double(source, column));
       case TYPE_TEXT: {
-        const text = api._sqlite3_column_text(source, column);
-        if (text === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
+        const text = requirePointer(api._sqlite3_column_text(source, column));
         const size = api._sqlite3_column_bytes(source, column);
         return api._sqlite3_bind_text(this.pointer, position, text, size, STATIC);
       }
@@ -185,20 +168,19 @@ export class PreparedStatement {
     }
   }
 
-  #positionOf(name: string): number {
+  #findPosition(name: string): number {
     const { api } = this.#owner.wasm;
-    const pointer = this.#copyIn(Buffer.from(`${name}\0`));
+    const pointer = copyTextIn(this.#owner.wasm, name);
     const position = api._sqlite3_bind_parameter_index(this.pointer, pointer);
     api._free(pointer);
     return position;
   }
 
-  #bindValue(position: number, value: SqlParameter): void {
-    const code = this.#bindValueCode(position, value);
+  #check(code: number): void {
     if (code !== SQLITE_OK) throw this.#owner.error(code);
   }
 
-  #bindValueCode(position: number, value: SqlParameter): number {
+  #bindValue(position: number, value: SqlParameter): number {
     const { api } = this.#owner.wasm;
     const statement = this.pointer;
     if (value === null) return api._sqlite3_bind_null(statement, position);
@@ -210,19 +192,11 @@ export class PreparedStatement {
     }
     if (isSqlReal(value)) return api._sqlite3_bind_double(statement, position, value[0]);
     const bytes = typeof value === "string" ? Buffer.from(value) : value;
-    const pointer = this.#copyIn(bytes);
+    const pointer = copyIn(this.#owner.wasm, bytes);
     const bind = typeof value === "string" ? api._sqlite3_bind_text : api._sqlite3_bind_blob;
     const code = bind(statement, position, pointer, bytes.byteLength, TRANSIENT);
     api._free(pointer);
     return code;
-  }
-
-  /** Never returns a null pointer, which SQLite would bind as NULL instead of an empty value. */
-  #copyIn(bytes: Uint8Array): number {
-    const pointer = this.#owner.wasm.api._malloc(bytes.byteLength + 1);
-    if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
-    this.#owner.wasm.memory().set(bytes, pointer);
-    return pointer;
   }
 
   /** The build does not export sqlite3_bind_parameter_count, so this binds positions until one is out of range. */
@@ -240,8 +214,4 @@ function isPositional(parameters: SqlParameters): parameters is readonly SqlPara
 export function toNumberIfExact(value: bigint): number | bigint {
   const number = Number(value);
   return Number.isSafeInteger(number) ? number : value;
-}
-
-function count(parameters: number): string {
-  return parameters === 1 ? "1 parameter" : `${parameters} parameters`;
 }

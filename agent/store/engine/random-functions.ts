@@ -1,10 +1,9 @@
-import { createCipheriv, randomBytes } from "node:crypto";
+import { createCipheriv } from "node:crypto";
 import { VALUE_BYTES_MAX } from "../data/limits.ts";
-import { SQLITE_NOMEM, SQLITE_TOOBIG, SqliteError } from "../data/statement-error.ts";
+import { SQLITE_TOOBIG, SqliteError } from "../data/statement-error.ts";
+import { TRANSIENT } from "./prepared-statement.ts";
 import type { SqliteConnection } from "./sqlite-connection.ts";
-
-/** SQLITE_TRANSIENT: SQLite copies the result before it returns. */
-const TRANSIENT = -1;
+import { copyIn } from "./sqlite-wasm.ts";
 
 /**
  * Replaces random() and randomblob() on a connection with versions that draw from `entropy`, also in defaults, triggers and ORDER BY.
@@ -12,7 +11,7 @@ const TRANSIENT = -1;
  * bytes but at least 1.
  */
 export function registerRandomFunctions(connection: SqliteConnection, entropy: Entropy): void {
-  const { api, memory } = connection.wasm;
+  const { api } = connection.wasm;
   connection.registerFunction("random", 0, (context) => {
     const value = Buffer.from(entropy(8)).readBigInt64LE();
     api._sqlite3_result_int64(context, value === SMALLEST ? 0n : value);
@@ -21,9 +20,7 @@ export function registerRandomFunctions(connection: SqliteConnection, entropy: E
     const wanted = api._sqlite3_value_int64(argument);
     if (wanted > BigInt(VALUE_BYTES_MAX)) throw new SqliteError(SQLITE_TOOBIG, "string or blob too big");
     const length = wanted < 1n ? 1 : Number(wanted);
-    const pointer = api._malloc(length);
-    if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
-    memory().set(entropy(length), pointer);
+    const pointer = copyIn(connection.wasm, entropy(length));
     api._sqlite3_result_blob(context, pointer, length, TRANSIENT);
     api._free(pointer);
   });
@@ -33,9 +30,6 @@ const SMALLEST = -(2n ** 63n);
 
 /** The source of bytes for random() and randomblob(). */
 export type Entropy = (length: number) => Uint8Array;
-
-/** The operating system's generator. Queries use it, because their results are not replicated. */
-export const systemEntropy: Entropy = randomBytes;
 
 /** The minimum amount of key stream to generate at a time. Most statements need only 8 bytes. */
 const CHUNK_BYTES = 512;

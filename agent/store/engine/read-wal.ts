@@ -64,21 +64,21 @@ interface Frame {
 function* readFrames(file: number, framesMax: number): Generator<Frame, void, undefined> {
   const header = readHeader(file);
   if (header === null) return;
-  const { restart, salts, checksum } = header;
+  const { restart, salts } = header;
+  let { checksum } = header;
   const bytes = Buffer.from(new ArrayBuffer(FRAMES_PER_READ * FRAME_BYTES));
   for (let frames = 0; frames < framesMax; ) {
     const read = fs.readSync(file, bytes, 0, bytes.length, HEADER_BYTES + frames * FRAME_BYTES);
     for (let at = 0; at + FRAME_BYTES <= read && frames < framesMax; at += FRAME_BYTES) {
-      checksum.add(bytes, at, 8);
-      checksum.add(bytes, at + FRAME_HEADER_BYTES, PAGE_BYTES);
-      if (bytes.readBigUInt64BE(at + 8) !== salts || bytes.readBigUInt64BE(at + 16) !== checksum.value)
-        return;
+      checksum = extendChecksum(checksum, bytes, at, 8);
+      checksum = extendChecksum(checksum, bytes, at + FRAME_HEADER_BYTES, PAGE_BYTES);
+      if (bytes.readBigUInt64BE(at + 8) !== salts || bytes.readBigUInt64BE(at + 16) !== checksum) return;
       frames += 1;
       yield {
         page: bytes.readUInt32BE(at),
         sum: pageSum(bytes.subarray(at + FRAME_HEADER_BYTES, at + FRAME_BYTES)),
         pageCount: bytes.readUInt32BE(at + 4),
-        end: { restart, salts, frames, checksum: checksum.value },
+        end: { restart, salts, frames, checksum },
       };
     }
     if (read < bytes.length) return;
@@ -86,39 +86,28 @@ function* readFrames(file: number, framesMax: number): Generator<Frame, void, un
 }
 
 /** Returns null if the header is missing or invalid. */
-function readHeader(
-  file: number,
-): (Pick<WalMark, "restart" | "salts"> & { readonly checksum: WalChecksum }) | null {
+function readHeader(file: number): Omit<WalMark, "frames"> | null {
   const header = Buffer.from(new ArrayBuffer(HEADER_BYTES));
   if (fs.readSync(file, header, 0, HEADER_BYTES, 0) < HEADER_BYTES) return null;
-  const checksum = new WalChecksum();
-  checksum.add(header, 0, 24);
+  const checksum = extendChecksum(0n, header, 0, 24);
   const isValid = header.readUInt32BE(0) === MAGIC && header.readUInt32BE(8) === PAGE_BYTES;
-  if (!isValid || header.readBigUInt64BE(24) !== checksum.value) return null;
+  if (!isValid || header.readBigUInt64BE(24) !== checksum) return null;
   return { restart: header.readUInt32BE(12), salts: header.readBigUInt64BE(16), checksum };
 }
 
-/** SQLite's WAL checksum. It is cumulative, so each value covers the header and all earlier frames. */
-class WalChecksum {
-  #first = 0;
-  #second = 0;
-
-  get value(): bigint {
-    return (BigInt(this.#first >>> 0) << 32n) | BigInt(this.#second >>> 0);
+/**
+ * Extends SQLite's WAL checksum, which is cumulative: each value covers the header and all earlier frames.
+ * `length` is a multiple of 8, and `bytes` begins at a multiple of 4 in its buffer.
+ */
+function extendChecksum(checksum: bigint, bytes: Buffer, from: number, length: number): bigint {
+  const words = new Int32Array(bytes.buffer, bytes.byteOffset + from, length / 4);
+  let first = Number(checksum >> 32n) | 0;
+  let second = Number(checksum & 0xffffffffn) | 0;
+  for (let at = 0; at < words.length; at += 2) {
+    first = (first + (words[at] ?? 0) + second) | 0;
+    second = (second + (words[at + 1] ?? 0) + first) | 0;
   }
-
-  /** `length` is a multiple of 8; `bytes` begins at a multiple of 4 in its buffer. */
-  add(bytes: Buffer, from: number, length: number): void {
-    const words = new Int32Array(bytes.buffer, bytes.byteOffset + from, length / 4);
-    let first = this.#first;
-    let second = this.#second;
-    for (let at = 0; at < words.length; at += 2) {
-      first = (first + (words[at] ?? 0) + second) | 0;
-      second = (second + (words[at + 1] ?? 0) + first) | 0;
-    }
-    this.#first = first;
-    this.#second = second;
-  }
+  return (BigInt(first >>> 0) << 32n) | BigInt(second >>> 0);
 }
 
 /** The checksum covers the header, so the salts need no comparison. */

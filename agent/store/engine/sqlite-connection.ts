@@ -1,7 +1,7 @@
-import { SQLITE_NOMEM, SQLITE_OK, SqliteError } from "../data/statement-error.ts";
+import { SQLITE_OK, SqliteError } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { PreparedStatement } from "./prepared-statement.ts";
-import type { SqliteWasm } from "./sqlite-wasm.ts";
+import { copyTextIn, readText, type SqliteWasm } from "./sqlite-wasm.ts";
 
 /** Flags from sqlite3.h. The last one enables extended result codes. */
 const OPEN_READONLY = 0x1;
@@ -28,7 +28,7 @@ export class SqliteConnection {
     this.#out = api._malloc(8);
     const isWritten = mode === "read-write";
     // `pathToFileURL` does not work here, because this build would treat the `/C:/` of a Windows URL as a path.
-    const name = this.#allocateText(isWritten ? path : `file:${encodeURIComponent(path)}?immutable=1`);
+    const name = copyTextIn(wasm, isWritten ? path : `file:${encodeURIComponent(path)}?immutable=1`);
     const flags = isWritten ? OPEN_READWRITE | OPEN_CREATE : OPEN_READONLY | OPEN_URI;
     const code = api._sqlite3_open_v2(name, this.#out, flags | OPEN_EXRESCODE, 0);
     api._free(name);
@@ -55,14 +55,13 @@ export class SqliteConnection {
    * example in a comment. `sql` must not contain NUL.
    */
   prepare(sql: string): PreparedStatement | null {
-    const { api } = this.wasm;
-    const text = this.#allocateText(sql);
+    const { api, memory } = this.wasm;
+    const text = copyTextIn(this.wasm, sql);
     try {
       const code = api._sqlite3_prepare_v2(this.pointer, text, -1, this.#out, this.#out + 4);
       if (code !== SQLITE_OK) throw this.error(code);
-      const memory = this.wasm.memory();
-      const statement = memory.readInt32LE(this.#out);
-      const tail = this.readText(memory.readInt32LE(this.#out + 4));
+      const statement = memory().readInt32LE(this.#out);
+      const tail = readText(this.wasm, memory().readInt32LE(this.#out + 4));
       return statement === 0 ? null : new PreparedStatement(this, statement, tail);
     } finally {
       api._free(text);
@@ -132,7 +131,7 @@ export class SqliteConnection {
         api._sqlite3_result_error(context, this.#out, 0);
       }
     }, "viii");
-    const text = this.#allocateText(name);
+    const text = copyTextIn(this.wasm, name);
     const code = api._sqlite3_create_function_v2(
       this.pointer,
       text,
@@ -159,23 +158,7 @@ export class SqliteConnection {
     const thrown = this.#thrownInFunction;
     this.#thrownInFunction = undefined;
     if (thrown instanceof Error) return thrown;
-    return new SqliteError(code, this.readText(this.wasm.api._sqlite3_errmsg(this.pointer)));
-  }
-
-  /** Reads the NUL-terminated text at `pointer`. */
-  readText(pointer: number): string {
-    const memory = this.wasm.memory();
-    return memory.toString("utf8", pointer, memory.indexOf(0, pointer));
-  }
-
-  #allocateText(text: string): number {
-    const size = Buffer.byteLength(text);
-    const pointer = this.wasm.api._malloc(size + 1);
-    if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
-    const memory = this.wasm.memory();
-    memory.write(text, pointer, size, "utf8");
-    memory[pointer + size] = 0;
-    return pointer;
+    return new SqliteError(code, readText(this.wasm, this.wasm.api._sqlite3_errmsg(this.pointer)));
   }
 }
 

@@ -1,5 +1,7 @@
 import fs from "node:fs";
 import { invariant } from "../../platform/invariant.ts";
+import { QUERY_MEMORY_MAX } from "../data/limits.ts";
+import { SQLITE_NOMEM, SqliteError } from "../data/statement-error.ts";
 import { offsetAt, type TimeZone, UTC } from "../data/time-zone.ts";
 
 /**
@@ -58,7 +60,7 @@ export interface SqliteWasm {
   /** Returns the module's current memory. Do not keep the buffer across a call to `api`, because growing the memory replaces it. */
   memory(): Buffer;
   /** Limits further growth of the memory. At the limit SQLite reports "out of memory". The memory never shrinks. */
-  setMemoryLimit(bytes: number): void;
+  memoryLimit: number;
   readonly writes: DiskWrites;
   /** The zone for the `localtime` and `utc` modifiers on all connections of this thread. Defaults to UTC, not to the process's zone. */
   timeZone: TimeZone;
@@ -93,10 +95,10 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
   invariant(isSqliteApi(api), "node-sqlite3-wasm does not export all of SqliteApi");
   enlargeStack(exports, api._malloc);
   const grow = memory.grow.bind(memory);
-  let limit = Number.POSITIVE_INFINITY;
   memory.grow = (pages) => {
     const size = memory.buffer.byteLength + pages * WASM_PAGE_BYTES;
-    if (size > limit) throw new RangeError(`SQLite needs ${size} bytes of memory, which exceeds the limit`);
+    if (size > wasm.memoryLimit)
+      throw new RangeError(`SQLite needs ${size} bytes of memory, which exceeds the limit`);
     return grow(pages);
   };
   let view = Buffer.from(memory.buffer);
@@ -106,13 +108,47 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
       if (view.buffer !== memory.buffer) view = Buffer.from(memory.buffer);
       return view;
     },
-    setMemoryLimit(bytes) {
-      limit = bytes;
-    },
+    memoryLimit: Number.POSITIVE_INFINITY,
     writes: countDiskWrites(),
     timeZone: UTC,
   };
   return wasm;
+}
+
+/** Limits SQLite's memory during `run`, which must not change the replicated state. See `QUERY_MEMORY_MAX`. */
+export function withMemoryLimit<T>(wasm: SqliteWasm, run: () => T, bytesMax = QUERY_MEMORY_MAX): T {
+  wasm.memoryLimit = Math.min(bytesMax, QUERY_MEMORY_MAX);
+  try {
+    return run();
+  } finally {
+    wasm.memoryLimit = Number.POSITIVE_INFINITY;
+  }
+}
+
+/** Throws if SQLite returned a null pointer, which means that it is out of memory. */
+export function requirePointer(pointer: number): number {
+  if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
+  return pointer;
+}
+
+/** Copies `bytes` into SQLite's memory, and the caller must free them. Allocates one more byte, because SQLite takes a null pointer as NULL. */
+export function copyIn({ api, memory }: SqliteWasm, bytes: Uint8Array): number {
+  const pointer = requirePointer(api._malloc(bytes.byteLength + 1));
+  memory().set(bytes, pointer);
+  return pointer;
+}
+
+/** Like `copyIn`, for a NUL-terminated text. */
+export function copyTextIn({ api, memory }: SqliteWasm, text: string): number {
+  const size = Buffer.byteLength(text);
+  const pointer = requirePointer(api._malloc(size + 1));
+  memory()[pointer + memory().write(text, pointer, size)] = 0;
+  return pointer;
+}
+
+/** Reads the NUL-terminated text at `pointer`. */
+export function readText({ memory }: SqliteWasm, pointer: number): string {
+  return memory().toString("utf8", pointer, memory().indexOf(0, pointer));
 }
 
 /** Fills the fields of C's `struct tm` that SQLite reads. Returns 0 for success. */

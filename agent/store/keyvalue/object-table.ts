@@ -31,18 +31,14 @@ export const OBJECT_SCHEMA = mvccSchema("object");
  * at its limits. The history keeps only the uid of a previous value, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
-  readonly #store: MvccStore;
+  readonly store: MvccStore;
   /** The size of the history. */
   #changes = 0;
   #bytes = 0;
 
   constructor(file: DatabaseFile) {
-    this.#store = new MvccStore(file, "object");
-    this.#count(this.#store.compactedRevision, this.#store.revision, 1);
-  }
-
-  get compactedRevision(): number {
-    return this.#store.compactedRevision;
+    this.store = new MvccStore(file, "object");
+    this.#count(this.store.compactedRevision, this.store.revision, 1);
   }
 
   /** Applies all writes in the file's open transaction, or none if a precondition fails. */
@@ -51,18 +47,18 @@ export class ObjectTable {
       const conflict = this.#findConflict(write);
       if (conflict !== null) return { result: errorResult("conflict", conflict), changes: [] };
     }
-    const [uids, changes] = this.#store.write(index, () =>
+    const [uids, changes] = this.store.write(index, () =>
       writes.flatMap((write, nth) => this.#writeOne(write, { index, nth, timeMs }) ?? []),
     );
     this.#changes += changes.length;
     for (const write of writes) if (write.kind === "put") this.#bytes += UID_BYTES + write.body.byteLength;
     this.#trimHistory(index);
-    this.#store.sweep();
+    this.store.sweep();
     return { result: { kind: "objects", revision: index, uids }, changes };
   }
 
   get(key: ObjectKey): StoredObject | null {
-    const found = this.#store.find(encodeObjectKey(key));
+    const found = this.store.find(encodeObjectKey(key));
     return found && decodeObject(found);
   }
 
@@ -77,7 +73,7 @@ export class ObjectTable {
     const all = rangeOfObjects(namespace === null ? { kind } : { kind, namespace });
     const next =
       after && encodeObjectKey({ kind, namespace: namespace ?? after.namespace, name: `${after.name}\0` });
-    this.#store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
+    this.store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
       const object = decodeObject(kv);
       // A kind that contains NUL would select objects of another kind, which the reader may not be authorized to see.
       if (object.kind !== kind) return false;
@@ -91,12 +87,12 @@ export class ObjectTable {
 
   /** See `MvccStore.history`. The last page extends to `index`, the file's last applied entry. */
   history(range: KeyRange, from: number, limits: PageLimits, index: number): KvPage {
-    const page = this.#store.history(range, from, limits);
-    return page.revision < this.#store.revision ? page : { ...page, revision: index };
+    const page = this.store.history(range, from, limits);
+    return page.revision < this.store.revision ? page : { ...page, revision: index };
   }
 
   #head(key: ObjectKey): KeyValue | null {
-    return this.#store.find(encodeObjectKey(key), UID_BYTES);
+    return this.store.find(encodeObjectKey(key), UID_BYTES);
   }
 
   /** Returns an error message if the precondition of `write` fails, and null otherwise. */
@@ -117,12 +113,12 @@ export class ObjectTable {
       case "put": {
         const before = this.#head(write.key);
         const uid = before === null ? createObjectUid(index, nth, timeMs) : decodeObject(before).uid;
-        this.#store.put(encodeObjectKey(write.key), Buffer.concat([Buffer.from(uid), write.body]), 0, before);
+        this.store.put(encodeObjectKey(write.key), Buffer.concat([Buffer.from(uid), write.body]), 0, before);
         return uid;
       }
       case "delete": {
         const before = this.#head(write.key);
-        if (before !== null) this.#store.delete(before);
+        if (before !== null) this.store.delete(before);
         return null;
       }
       case "require":
@@ -138,7 +134,7 @@ export class ObjectTable {
   /** Always keeps the newest revision, however large, because no watcher has seen it yet. */
   #trimHistory(newest: number): void {
     while (this.#changes > HISTORY_EVENTS_MAX || this.#bytes > HISTORY_BYTES_MAX) {
-      const oldest = this.#store.nextRevision(this.compactedRevision) ?? newest;
+      const oldest = this.store.nextRevision(this.store.compactedRevision) ?? newest;
       if (oldest === newest) return;
       // mark: store: history dropped at its bound
       this.#forget(oldest);
@@ -147,13 +143,13 @@ export class ObjectTable {
 
   /** Discards the history up to and including `revision`. */
   #forget(revision: number): void {
-    if (revision < this.compactedRevision) return;
-    this.#count(this.compactedRevision, revision, -1);
-    this.#store.compact(revision + 1);
+    if (revision < this.store.compactedRevision) return;
+    this.#count(this.store.compactedRevision, revision, -1);
+    this.store.compact(revision + 1);
   }
 
   #count(from: number, to: number, sign: 1 | -1): void {
-    const [changes, bytes] = this.#store.weigh(from, to);
+    const [changes, bytes] = this.store.weigh(from, to);
     this.#changes += sign * changes;
     this.#bytes += sign * bytes;
   }

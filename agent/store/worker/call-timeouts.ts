@@ -19,7 +19,6 @@ export class CallTimeouts {
   readonly #worker: WorkerSupervisor;
   readonly #allowance: HoldUpAllowance;
   readonly #writes = new Set<Write>();
-  #areReadsPaused = false;
 
   constructor(clock: Clock, worker: WorkerSupervisor) {
     this.#clock = clock;
@@ -86,14 +85,9 @@ export class CallTimeouts {
     const nowMs = this.#clock.nowMs();
     this.#allowance.take(blockedMs, nowMs);
     const pauseMs = this.#allowance.pauseMs(nowMs);
-    if (pauseMs === 0 || this.#areReadsPaused) return;
-    this.#pauseReads(true);
-    this.#clock.setTimer(pauseMs, () => this.#pauseReads(false));
-  }
-
-  #pauseReads(arePaused: boolean): void {
-    this.#areReadsPaused = arePaused;
-    this.#worker.pauseReads(arePaused);
+    if (pauseMs === 0 || this.#worker.areReadsPaused) return;
+    this.#worker.pauseReads(true);
+    this.#clock.setTimer(pauseMs, () => this.#worker.pauseReads(false));
   }
 }
 

@@ -57,6 +57,8 @@ interface PendingCall extends Call {
  * Opening the files has no timeout, because a slow machine that had to start over would never finish.
  */
 export class WorkerSupervisor {
+  /** While reads are paused, they stay in the queue. See `pauseReads`. */
+  areReadsPaused = false;
   readonly #options: WorkerSupervisorOptions;
   readonly #stall: StallTimer;
   /** Aborted once the store has failed or closed. The reason is the error for all calls. */
@@ -67,7 +69,6 @@ export class WorkerSupervisor {
   /** Calls that the thread has not answered, by ID. */
   readonly #sent = new Map<number, PendingCall>();
   #lastId = 0;
-  #areReadsPaused = false;
   #thread: WorkerThread | null = null;
   /** False while a thread starts or ends. */
   #isReady = false;
@@ -148,9 +149,8 @@ export class WorkerSupervisor {
     this.#restart();
   }
 
-  /** While reads are paused, they stay in the queue. */
   pauseReads(arePaused: boolean): void {
-    this.#areReadsPaused = arePaused;
+    this.areReadsPaused = arePaused;
     this.#send();
   }
 
@@ -225,7 +225,7 @@ export class WorkerSupervisor {
   #takeNext(): PendingCall | undefined {
     const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
-    return this.#areReadsPaused && this.#waiting.at(-1)?.method !== "close"
+    return this.areReadsPaused && this.#waiting.at(-1)?.method !== "close"
       ? undefined
       : this.#waiting.shift();
   }
@@ -271,7 +271,7 @@ export class WorkerSupervisor {
       return;
     }
     if (!this.#isDiskFull) {
-      // mark: store: the disk is full, the database waits for room
+      // mark: store: the disk is full, the database waits for free space
       this.#options.logger.log("error", "Disk full: the database is paused until there is free space.", {
         message,
       });
@@ -302,7 +302,7 @@ export class WorkerSupervisor {
     const { logger, clock } = this.#options;
     if (clock.nowMs() - this.#renewedMs < WORKER_RENEWAL_INTERVAL_MS) return;
     this.#renewedMs = clock.nowMs();
-    // mark: store: a worker that had grown large makes room for another
+    // mark: store: a worker is replaced to release memory
     logger.log("info", "Restarting the database worker to release memory.", {
       memoryBytes: this.#bloatBytes,
     });

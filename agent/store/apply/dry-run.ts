@@ -1,0 +1,81 @@
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { SLOW_CALL_MS } from "../data/limits.ts";
+import { StatementError } from "../data/statement-error.ts";
+import type { SqlCommand } from "../data/types.ts";
+import { refuseDoubleQuotedText } from "../engine/database-check.ts";
+import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
+import { mayHoldQuotedText } from "../sql/sql-shape.ts";
+import type { DryRun } from "../worker-protocol.ts";
+import type { AppFile } from "./app-file.ts";
+import { TransactionLostError } from "./command-runner.ts";
+
+const LOSES_TRANSACTION = "The write was not applied: an AUTOINCREMENT table is out of rowids.";
+
+const GROWS =
+  "Disk nearly full: the write was rejected because it would grow the database. Free some space, for example with DELETE or DROP TABLE.";
+
+function writesTooMuch(bytesMax: number): string {
+  const limit = `${Number((bytesMax / 2 ** 20).toFixed(1))} MiB`;
+  return `The request was not applied: it would write more than ${limit} to disk. Change fewer rows per request, for example with WHERE rowid IN (SELECT rowid FROM ... LIMIT 1000).`;
+}
+
+/**
+ * See `Store.dryRun`. If the schema has changed, the caller must commit afterwards: a rollback leaves the planner's statistics in memory.
+ * Throws a `StatementError` if a command must not enter the log. After any other error, such as `too-expensive`, SQLite's transaction has
+ * ended and the databases must be reopened.
+ */
+export function dryRun(app: AppFile, batch: DryRun): void {
+  const { file } = app;
+  const { wasm, inTransaction } = file.connection;
+  const { bytesMax, memoryBytesMax } = batch.limit;
+  file.run(inTransaction ? "SAVEPOINT dry_run" : "BEGIN IMMEDIATE");
+  let refusal: StatementError | null;
+  wasm.writes.limit(bytesMax);
+  try {
+    refusal = withMemoryLimit(wasm, () => runBatch(app, batch), memoryBytesMax);
+  } catch (error) {
+    if (wasm.writes.isExceeded) throw new TrivetError("too-expensive", writesTooMuch(bytesMax));
+    throw error instanceof TransactionLostError ? new TrivetError("too-expensive", LOSES_TRANSACTION) : error;
+  } finally {
+    wasm.writes.limit(Number.POSITIVE_INFINITY);
+  }
+  for (const sql of inTransaction ? ["ROLLBACK TO dry_run", "RELEASE dry_run"] : ["ROLLBACK"]) file.run(sql);
+  if (refusal !== null) throw refusal;
+}
+
+function runBatch(app: AppFile, { commands, limit, started }: DryRun): StatementError | null {
+  const { writes } = app.file.connection.wasm;
+  const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, writes.bytes];
+  const sessionIds = new Set<number>();
+  for (const [nth, command] of commands.entries()) {
+    const { session, timeMs } = command;
+    // A dry run does not advance sessions, so it cannot predict a second command from the same session.
+    if (session !== null && sessionIds.has(session.id)) break;
+    if (session !== null) sessionIds.add(session.id);
+    Atomics.store(started, 0, nth);
+    if (session !== null && app.hasAnswer(session, timeMs)) continue;
+    const refusal = runCommand(app, command, limit.mayGrow);
+    if (refusal !== null) return refusal;
+    // After a slow or large command, the next one would not get its full limits.
+    if (performance.now() > endMs || writes.bytes > writtenBefore) break;
+    // The state machine would commit before the next entry.
+    if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;
+  }
+  return null;
+}
+
+function runCommand({ file, runner }: AppFile, command: SqlCommand, mayGrow: boolean): StatementError | null {
+  const usedBefore = mayGrow ? null : file.usedBytes;
+  runner.run(command);
+  if (usedBefore !== null && file.usedBytes > usedBefore) return new StatementError("disk-full", GROWS);
+  if (!command.statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
+  // The check changes the schema and rolls that back.
+  runner.noteSchemaChange();
+  try {
+    refuseDoubleQuotedText(file.connection);
+    return null;
+  } catch (error) {
+    if (error instanceof StatementError) return error;
+    throw error;
+  }
+}
