@@ -10,14 +10,10 @@ import { hardStateViolation, LogState } from "./log-state.ts";
 import { diskError, LOG_START, type LogBatch, type LogContent, type RecoveredLog } from "./log-types.ts";
 import { type LogItem, LogWriter, type LogWriterOptions, recordBytes } from "./log-writer.ts";
 import { SegmentPool } from "./segment-pool.ts";
-import { SEGMENT_BYTES_MIN, type SegmentSet } from "./segment-set.ts";
+import { SEGMENT_BYTES_MIN } from "./segment-set.ts";
 
 /** The default size of a segment file. The log uses enough segments for the retained entries, plus about two spare ones. */
 export const SEGMENT_BYTES = 4 * 1024 * 1024;
-/** The maximum size of a group commit. It also determines the size of the retained write buffer. */
-const GROUP_BYTES_MAX = 1024 * 1024;
-/** The most data that may be queued while a write is in progress. */
-const QUEUE_BYTES_MAX = 64 * 1024 * 1024;
 /** The overhead charged for each call, so that empty calls also count against the queue limit. */
 const ITEM_BYTES = 256;
 /**
@@ -59,28 +55,22 @@ export interface UnopenedLog {
 export class DurableLog {
   readonly #writer: LogWriter;
   readonly #group: GroupCommit<LogItem>;
-  readonly #segments: SegmentSet;
-  readonly #pool: SegmentPool;
-  readonly #state: LogState;
+  readonly #parts: LogWriterOptions;
   /** The hard state after the latest call. It is ahead of the disk while a write is pending. */
   #hardState: HardState;
   #closing: Promise<void> | undefined;
 
   private constructor(parts: LogWriterOptions) {
     this.#writer = new LogWriter(parts);
-    this.#segments = parts.segments;
-    this.#pool = parts.pool;
-    this.#state = parts.state;
+    this.#parts = parts;
     this.#hardState = parts.state.hardState;
-    this.#group = new GroupCommit({
-      commit: (items) => this.#writer.commit(items),
-      groupBytesMax: GROUP_BYTES_MAX,
-      queueBytesMax: QUEUE_BYTES_MAX,
-      onFailed: () => {
+    this.#group = new GroupCommit(
+      (items) => this.#writer.commit(items),
+      () => {
         // Discard the unwritten hard state, so that it is neither included in a later batch nor assumed to be durable.
-        this.#hardState = this.#state.hardState;
+        this.#hardState = parts.state.hardState;
       },
-    });
+    );
   }
 
   /**
@@ -126,14 +116,12 @@ export class DurableLog {
   ): Promise<OpenedLog> {
     const { directory, logger, segmentBytes } = options;
     try {
-      const { tail, tornBytes } = await repairLog(directory, logger, found);
-      const { segments, entries, prepared } = found;
+      const tail = await repairLog(directory, logger, found);
+      const { segments, entries, prepared, torn } = found;
       const newest = prepared.at(-1) ?? found.tail?.segment;
       const pool = new SegmentPool({ ...options, prepared, nextNumber: (newest?.number ?? 0) + 1 });
       const reservedBytes = Math.min(RESERVED_BYTES, segmentBytes / 8);
-      const sequence = found.tail?.sequence ?? 0;
-      const bufferBytes = 2 * GROUP_BYTES_MAX;
-      const log = new DurableLog({ state, segments, pool, reservedBytes, bufferBytes, tail, sequence });
+      const log = new DurableLog({ state, segments, pool, reservedBytes, tail });
       try {
         if (tail === undefined) await log.#submit([], undefined);
       } catch (error) {
@@ -143,20 +131,10 @@ export class DurableLog {
       log.#reclaim();
       await pool.settle();
       const { base, hardState } = state;
-      return { log, recovered: { base, entries, hardState, tornBytes } };
+      return { log, recovered: { base, entries, hardState, tornBytes: torn ? torn.to - torn.from : 0 } };
     } catch (error) {
       throw diskError("Opening the Raft log", error);
     }
-  }
-
-  /** The number of segment files, including spare and obsolete ones. */
-  get segments(): number {
-    return this.#segments.count + this.#pool.count;
-  }
-
-  /** The total size of those files. */
-  get bytes(): number {
-    return this.#segments.bytes + this.#pool.bytes;
   }
 
   /**
@@ -188,7 +166,7 @@ export class DurableLog {
   async compact(base: LogPosition): Promise<void> {
     const commit = Math.max(this.#hardState.commit, base.index);
     await this.append({ base, hardState: { ...this.#hardState, commit }, entries: [] });
-    await this.#pool.settle();
+    await this.#parts.pool.settle();
   }
 
   /** Flushes pending writes, records a clean close unless the disk is full, and releases the files. Idempotent. */
@@ -205,7 +183,7 @@ export class DurableLog {
       // Without the record, the next start simply recovers as it would after a crash.
       if (!isTrivetError(error, "log-full")) throw error;
     } finally {
-      await this.#pool.settle();
+      await this.#parts.pool.settle();
       await this.#writer.close();
     }
   }
@@ -216,7 +194,8 @@ export class DurableLog {
   }
 
   #reclaim(): void {
-    this.#pool.reclaim(this.#segments.takeUnneeded(this.#state.base.index));
+    const { pool, segments, state } = this.#parts;
+    pool.reclaim(segments.takeUnneeded(state.base.index));
   }
 
   #checkOpen(): void {

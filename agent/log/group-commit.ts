@@ -1,5 +1,10 @@
 import { TrivetError } from "../platform/trivet-error.ts";
 
+/** The maximum size of a group. A larger item forms a group of its own. */
+export const GROUP_BYTES_MAX = 1024 * 1024;
+/** The most data that may be queued while a write is in progress. */
+const QUEUE_BYTES_MAX = 64 * 1024 * 1024;
+
 interface Waiting<T> {
   readonly item: T;
   readonly bytes: number;
@@ -7,22 +12,13 @@ interface Waiting<T> {
   readonly reject: (error: unknown) => void;
 }
 
-interface GroupCommitOptions<T> {
-  /** Calls never overlap. */
-  readonly commit: (items: readonly T[]) => Promise<void>;
-  /** The maximum size of a group. A larger item forms a group of its own. */
-  readonly groupBytesMax: number;
-  readonly queueBytesMax: number;
-  /** Called after a group has failed and the queue has been dropped, but before the promises are rejected. */
-  readonly onFailed: () => void;
-}
-
 /**
  * Batches items for a slow operation whose cost barely depends on their number. Items that arrive during a commit form the next group, in
  * order. If a group fails, all queued items fail too, because they depend on it.
  */
 export class GroupCommit<T> {
-  readonly #options: GroupCommitOptions<T>;
+  readonly #commit: (items: readonly T[]) => Promise<void>;
+  readonly #onFailed: () => void;
   #queue: Waiting<T>[] = [];
   #queuedBytes = 0;
   /** Set once an item is rejected. All later items are then rejected too, until the queue has drained. */
@@ -30,16 +26,18 @@ export class GroupCommit<T> {
   #last: Promise<void> | undefined;
   #running: Promise<void> | undefined;
 
-  constructor(options: GroupCommitOptions<T>) {
-    this.#options = options;
+  /** Calls of `commit` never overlap. `onFailed` runs after a group has failed and the queue is dropped, but before the promises reject. */
+  constructor(commit: (items: readonly T[]) => Promise<void>, onFailed: () => void) {
+    this.#commit = commit;
+    this.#onFailed = onFailed;
   }
 
   /** Throws `log-busy` if `bytes` do not fit in the queue. It keeps throwing until the queue drains, so that no later item overtakes. */
   checkCapacity(bytes: number): void {
     if (this.#queue.length === 0) this.#isFull = false;
-    else this.#isFull ||= this.#queuedBytes + bytes > this.#options.queueBytesMax;
+    else this.#isFull ||= this.#queuedBytes + bytes > QUEUE_BYTES_MAX;
     if (!this.#isFull) return;
-    const state = `${this.#queuedBytes} bytes are queued, and the limit is ${this.#options.queueBytesMax}`;
+    const state = `${this.#queuedBytes} bytes are queued, and the limit is ${QUEUE_BYTES_MAX}`;
     throw new TrivetError("log-busy", `The Raft log's write queue is full: ${state}. Try again later.`);
   }
 
@@ -64,13 +62,13 @@ export class GroupCommit<T> {
     while (this.#queue.length > 0) {
       const group = this.#takeGroup();
       try {
-        await this.#options.commit(group.map(({ item }) => item));
+        await this.#commit(group.map(({ item }) => item));
         for (const { resolve } of group) resolve();
       } catch (error) {
         const queued = this.#queue;
         this.#queue = [];
         this.#queuedBytes = 0;
-        this.#options.onFailed();
+        this.#onFailed();
         for (const { reject } of [...group, ...queued]) reject(error);
       }
     }
@@ -82,7 +80,7 @@ export class GroupCommit<T> {
     let bytes = 0;
     let count = 0;
     for (const waiting of this.#queue) {
-      if (count > 0 && bytes + waiting.bytes > this.#options.groupBytesMax) break;
+      if (count > 0 && bytes + waiting.bytes > GROUP_BYTES_MAX) break;
       bytes += waiting.bytes;
       count += 1;
     }

@@ -1,6 +1,13 @@
 import { list, struct, text } from "../platform/codec.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { Configuration, Entry, HardState, LogPosition } from "../raft/types.ts";
+import {
+  type Configuration,
+  type Entry,
+  type HardState,
+  INITIAL_HARD_STATE,
+  type LogPosition,
+} from "../raft/types.ts";
+import { LOG_START } from "./log-types.ts";
 import { type FrameContent, frameBytes, readUint53, writeUint53 } from "./record-frame.ts";
 
 /** The version of the log's on-disk format. */
@@ -41,20 +48,21 @@ interface ClosedRecord {
   readonly kind: "closed";
 }
 
-const TYPES = {
-  segment: 1,
-  "hard-state": 2,
-  base: 3,
-  reset: 4,
-  closed: 5,
-  noop: 6,
-  configuration: 7,
-  command: 8,
-} as const satisfies Readonly<Record<LogRecord["kind"], number>>;
+export function isEntry(record: LogRecord): record is Entry {
+  return record.kind === "noop" || record.kind === "configuration" || record.kind === "command";
+}
 
-const KIND_OF_TYPE: ReadonlyMap<number, LogRecord["kind"]> = new Map(
-  (Object.keys(TYPES) as LogRecord["kind"][]).map((kind) => [TYPES[kind], kind]),
-);
+/** A frame's type is the position of its record's kind in this list, counted from 1. */
+const KINDS: readonly LogRecord["kind"][] = [
+  "segment",
+  "hard-state",
+  "base",
+  "reset",
+  "closed",
+  "noop",
+  "configuration",
+  "command",
+];
 
 /** Raft messages and the store's membership record use this codec too. */
 export const CONFIGURATION = struct<Configuration>({
@@ -84,36 +92,37 @@ export function encodeRecord(record: LogRecord): EncodedRecord {
 
 /** A command's payload is not copied. */
 function frameOfRecord(record: LogRecord): FrameContent {
-  const type = TYPES[record.kind];
+  const type = KINDS.indexOf(record.kind) + 1;
+  const frame = ({ index, term }: LogPosition, payload: Uint8Array = EMPTY) => ({
+    type,
+    index,
+    term,
+    payload,
+  });
   switch (record.kind) {
     case "noop":
-      return { type, index: record.index, term: record.term, payload: EMPTY };
+      return frame(record);
     case "configuration":
-      return {
-        type,
-        index: record.index,
-        term: record.term,
-        payload: CONFIGURATION.encode(record.configuration),
-      };
+      return frame(record, CONFIGURATION.encode(record.configuration));
     case "command":
-      return { type, index: record.index, term: record.term, payload: record.command };
+      return frame(record, record.command);
     case "hard-state": {
       const { commit, term, vote } = record.hardState;
-      return { type, index: commit, term, payload: encodeVote(vote) };
+      return frame({ index: commit, term }, encodeVote(vote));
     }
     case "base":
     case "reset":
-      return { type, index: record.base.index, term: record.base.term, payload: EMPTY };
+      return frame(record.base);
     case "segment":
-      return { type, index: record.last.index, term: record.last.term, payload: encodeSegment(record) };
+      return frame(record.last, encodeSegment(record));
     case "closed":
-      return { type, index: 0, term: 0, payload: EMPTY };
+      return frame(LOG_START);
   }
 }
 
 /** Decodes a frame whose checksums are valid. Returns undefined if the content is invalid. The record shares no memory with the frame. */
 export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }): LogRecord | undefined {
-  const kind = KIND_OF_TYPE.get(frame.type);
+  const kind = KINDS[frame.type - 1];
   const { index, term, payload } = frame;
   switch (kind) {
     case "noop":
@@ -133,7 +142,7 @@ export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }
       return decodeSegment({ index, term }, payload);
     case "closed":
       return { kind };
-    case undefined:
+    default:
       return undefined;
   }
 }
@@ -165,32 +174,17 @@ function encodeSegment({ format, number, bytes, base, hardState }: SegmentRecord
 
 function decodeSegment(last: LogPosition, payload: Buffer): SegmentRecord | undefined {
   if (payload.length < 8) return undefined;
-  const format = payload.readUInt32LE(0);
-  const number = payload.readUInt32LE(4);
-  const none = { index: 0, term: 0 };
-  // In another format, only `format` and `number` can be interpreted.
-  if (format !== LOG_FORMAT || payload.length < SEGMENT_FIXED_BYTES) {
-    return {
-      kind: "segment",
-      format,
-      number,
-      bytes: 0,
-      last,
-      base: none,
-      hardState: { term: 0, vote: null, commit: 0 },
-    };
-  }
-  return {
+  const head = {
     kind: "segment",
-    format,
-    number,
-    bytes: readUint53(payload, 40),
+    format: payload.readUInt32LE(0),
+    number: payload.readUInt32LE(4),
     last,
-    base: { index: readUint53(payload, 8), term: readUint53(payload, 16) },
-    hardState: {
-      commit: readUint53(payload, 24),
-      term: readUint53(payload, 32),
-      vote: decodeVote(payload.subarray(SEGMENT_FIXED_BYTES)),
-    },
-  };
+  } as const;
+  // In another format, only `format` and `number` can be interpreted.
+  if (head.format !== LOG_FORMAT || payload.length < SEGMENT_FIXED_BYTES)
+    return { ...head, bytes: 0, base: LOG_START, hardState: INITIAL_HARD_STATE };
+  const base = { index: readUint53(payload, 8), term: readUint53(payload, 16) };
+  const vote = decodeVote(payload.subarray(SEGMENT_FIXED_BYTES));
+  const hardState = { commit: readUint53(payload, 24), term: readUint53(payload, 32), vote };
+  return { ...head, bytes: readUint53(payload, 40), base, hardState };
 }

@@ -1,19 +1,26 @@
 import { type Directory, isMediumError } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
-import { messageOf } from "../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
-import { recordOfFrame } from "./log-record.ts";
-import { LogReplay } from "./log-replay.ts";
-import type { LogState } from "./log-state.ts";
+import { isEntry, LOG_FORMAT, recordOfFrame } from "./log-record.ts";
+import { LogState } from "./log-state.ts";
 import {
+  LOG_START,
   logCorrupt,
   logFailed,
   parseSegmentName,
   segmentName,
   UNFINISHED_SEGMENT_NAME,
 } from "./log-types.ts";
-import { findFrames, frameBytes, readBatch, readFrameHeader, readFramePayload } from "./record-frame.ts";
-import type { OpenSegment } from "./segment-pool.ts";
+import type { OpenTail } from "./log-writer.ts";
+import {
+  findFrames,
+  frameBytes,
+  readBatch,
+  readFrameHeader,
+  readFramePayload,
+  type ValidFrame,
+} from "./record-frame.ts";
 import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
 
 /**
@@ -86,19 +93,23 @@ const WIPED = 0xff;
 export async function findLog(directory: Directory): Promise<FoundLog> {
   const names = await directory.list();
   const { run, leftovers } = lastRun(names);
-  const reading = new Reading(run[0] ?? 1);
+  const replay = new Replay(run[0] ?? 1);
   for (const number of run) {
     const image = await readSegment(directory, number);
-    reading.takeSegment(image, { number, bytes: image.length });
+    replay.takeSegment(image, { number, bytes: image.length });
   }
-  return { ...reading.finish(), leftovers };
+  return { ...replay.finish(), leftovers };
 }
 
-/** The state of one pass over the segments, oldest first. */
-class Reading {
+/** One pass over the segments, oldest first. It may start at any segment, and `finish` verifies that no earlier one was needed. */
+class Replay {
   readonly #segments = new SegmentSet();
-  readonly #replay = new LogReplay(this.#segments);
   readonly #first: number;
+  #state: LogState | undefined;
+  /** Consecutive entries, which may start at or before the base. */
+  #entries: Entry[] = [];
+  /** True if the last record marks a clean close. */
+  #isClosed = false;
   #tail: LogTail | undefined;
   #torn: TornBatch | undefined;
   /** The wiped ranges after the last complete batch. */
@@ -123,9 +134,9 @@ class Reading {
         this.#noteWiped(image, segment, end);
         break;
       }
-      if (!this.#isNext(batch.sequence)) throw this.#outOfPlace(batch.sequence, segment, end, this.#ended);
+      if (!this.#isNext(batch.sequence)) throw this.#outOfPlace(batch.sequence, segment, end);
       if (end === 0) this.#checkUnused(segment);
-      this.#replay.take(batch, segment, end === 0);
+      for (const frame of batch.frames) this.#takeFrame(frame, segment);
       this.#tail = { segment, image, sequence: batch.sequence, offset: end, end: batch.end };
       this.#wiped = [];
       end = batch.end;
@@ -134,15 +145,21 @@ class Reading {
   }
 
   finish(): Omit<FoundLog, "leftovers"> {
-    const entries = this.#replay.finish(this.#first);
+    const { base, last } = this.#state ?? { base: LOG_START, last: LOG_START };
+    const entries = this.#entries.filter(({ index }) => index > base.index);
+    const firstIndex = entries[0]?.index ?? last.index + 1;
+    if (firstIndex !== base.index + 1) {
+      const missing = `entries ${base.index + 1} to ${firstIndex - 1} were not found`;
+      throw logCorrupt(segmentName(this.#first), `an earlier segment is missing (${missing})`);
+    }
     if (this.#tail === undefined && this.#first !== 1) {
       const found = "the segment has no complete batch, and earlier segments are missing";
       throw logCorrupt(segmentName(this.#first), found);
     }
     return {
-      state: this.#replay.state,
+      state: this.#state,
       entries,
-      isClosed: this.#replay.isClosed && this.#torn === undefined,
+      isClosed: this.#isClosed && this.#torn === undefined,
       segments: this.#segments,
       tail: this.#tail,
       torn: this.#torn,
@@ -151,13 +168,40 @@ class Reading {
     };
   }
 
+  #takeFrame({ offset, header, payload }: ValidFrame, segment: Segment): void {
+    const corrupt = (what: string) => logCorrupt(`${segmentName(segment.number)} at offset ${offset}`, what);
+    const record = recordOfFrame({ payload, ...header });
+    if (record === undefined)
+      throw corrupt(`a record of type ${header.type} has a valid checksum but invalid content`);
+    if (record.kind === "segment") {
+      if (offset > 0) throw corrupt("expected a non-header record, found segment");
+      if (record.format !== LOG_FORMAT) throw wrongFormat(segment, record.format);
+      if (record.number !== segment.number)
+        throw corrupt(`expected segment ${segment.number}, found segment ${record.number}`);
+      this.#segments.add(segment);
+      this.#state ??= new LogState(record);
+    } else if (offset === 0 || this.#state === undefined) {
+      throw corrupt(`expected a segment header, found ${record.kind}`);
+    }
+    const violation = this.#state.violation(record);
+    if (violation !== undefined) throw corrupt(violation);
+    this.#state.apply(record);
+    this.#segments.note(record);
+    this.#isClosed = record.kind === "closed";
+    if (record.kind === "reset") this.#entries = [];
+    if (!isEntry(record)) return;
+    // An entry replaces those at and after its index.
+    while ((this.#entries.at(-1)?.index ?? 0) >= record.index) this.#entries.pop();
+    this.#entries.push(record);
+  }
+
   /** Checks the headers after a segment's last complete batch, which ends at `end`. */
   #checkRemainder(image: Buffer, segment: Segment, end: number): void {
     for (const { offset, header } of findFrames(image, segment.number, end)) {
       const isElsewhere = this.#torn !== undefined && this.#torn.segment !== segment;
       if (!this.#isNext(header.sequence) || isElsewhere) {
         // mark: log: a batch is missing before one that was written later
-        throw this.#outOfPlace(header.sequence, segment, offset, this.#ended);
+        throw this.#outOfPlace(header.sequence, segment, offset);
       }
       const to = Math.min(segment.bytes, offset + frameBytes(header.payloadLength));
       this.#torn = { segment, from: end, to };
@@ -185,8 +229,8 @@ class Reading {
     return this.#first === 1 ? sequence === 1 : true;
   }
 
-  /** Builds the error for a missing batch. `found` describes the data in its place, and the other arguments locate a stray batch. */
-  #outOfPlace(sequence: number, segment: Segment, offset: number, found: string): Error {
+  /** Builds the error for a missing batch. The arguments locate the stray batch that was found instead. */
+  #outOfPlace(sequence: number, segment: Segment, offset: number): Error {
     const { number, end, expected } = this.#tail
       ? { number: this.#tail.segment.number, end: this.#tail.end, expected: this.#tail.sequence + 1 }
       : { number: this.#first, end: 0, expected: 1 };
@@ -194,9 +238,17 @@ class Reading {
     const other = `batch ${sequence} is in ${segmentName(segment.number)} at offset ${offset}${proof}`;
     return logCorrupt(
       `${segmentName(number)} at offset ${end}`,
-      `expected batch ${expected}, found ${found}; ${other}`,
+      `expected batch ${expected}, found ${this.#ended}; ${other}`,
     );
   }
+}
+
+function wrongFormat({ number }: Segment, format: number): TrivetError {
+  const found = `${segmentName(number)} has format ${format}, but this release reads format ${LOG_FORMAT}`;
+  return new TrivetError(
+    "log-version",
+    `The Raft log cannot be read: ${found}. Run the release that wrote it.`,
+  );
 }
 
 /** Throws if the file is truncated. This works even if the first batch is torn, because the size is in that batch's first record. */
@@ -213,10 +265,7 @@ function assertWhole(image: Buffer, { number, bytes }: Segment): void {
 }
 
 /** Returns the last run of consecutive segment numbers. Segments before a gap were being removed (W3). */
-function lastRun(names: readonly string[]): {
-  readonly run: readonly number[];
-  readonly leftovers: readonly string[];
-} {
+function lastRun(names: readonly string[]) {
   const numbers = names
     .map(parseSegmentName)
     .filter((number) => number !== undefined)
@@ -250,36 +299,26 @@ export async function repairLog(
   directory: Directory,
   logger: Logger,
   found: FoundLog,
-): Promise<{
-  readonly tail: { readonly segment: OpenSegment; readonly offset: number } | undefined;
-  readonly tornBytes: number;
-}> {
+): Promise<OpenTail | undefined> {
   for (const name of found.leftovers) {
-    // mark: log: a file that is no part of the log any more is removed
+    // mark: log: an obsolete file is removed
     logger.log("info", "Removing an obsolete Raft log file.", { name });
     await directory.remove(name);
   }
   await directory.sync();
-  // mark: log: what an earlier start has wiped is wiped again
+  // mark: log: a range that an earlier start wiped is wiped again
   for (const place of found.wiped) await wipe(directory, place);
-  const tornBytes = found.torn === undefined ? 0 : await cut(directory, logger, found.torn);
-  return { tail: found.tail && (await confirm(directory, found.tail)), tornBytes };
+  if (found.torn !== undefined) {
+    const { segment, from, to } = found.torn;
+    const fields = { name: segmentName(segment.number), offset: from, bytes: to - from };
+    // mark: log: the remains of an incomplete batch are wiped
+    logger.log("warn", "Discarded an incomplete, unacknowledged write at the end of the Raft log.", fields);
+    await wipe(directory, found.torn);
+  }
+  return found.tail && (await confirm(directory, found.tail));
 }
 
 /** Overwrites the remains of a torn batch, which would be mistaken for corruption once newer batches precede them. */
-async function cut(directory: Directory, logger: Logger, torn: TornBatch): Promise<number> {
-  const { segment, from, to } = torn;
-  const bytes = to - from;
-  // mark: log: the remains of an incomplete batch are wiped
-  logger.log("warn", "Discarded an incomplete, unacknowledged write at the end of the Raft log.", {
-    name: segmentName(segment.number),
-    offset: from,
-    bytes,
-  });
-  await wipe(directory, torn);
-  return bytes;
-}
-
 async function wipe(directory: Directory, { segment, from, to }: TornBatch): Promise<void> {
   const file = await directory.open(segmentName(segment.number));
   try {
@@ -294,10 +333,7 @@ async function wipe(directory: Directory, { segment, from, to }: TornBatch): Pro
  * Rewrites and syncs the last batch, which may be readable without being durable. The previous process may have died before its sync, or
  * after a failed sync, when the kernel marks pages as clean although they never reached the disk.
  */
-async function confirm(
-  directory: Directory,
-  tail: LogTail,
-): Promise<{ readonly segment: OpenSegment; readonly offset: number }> {
+async function confirm(directory: Directory, tail: LogTail): Promise<OpenTail> {
   const file = await directory.open(segmentName(tail.segment.number));
   try {
     await file.write(tail.offset, tail.image.subarray(tail.offset, tail.end));
@@ -306,5 +342,5 @@ async function confirm(
     await file.close();
     throw error;
   }
-  return { segment: { ...tail.segment, file }, offset: tail.end };
+  return { segment: { ...tail.segment, file }, offset: tail.end, sequence: tail.sequence };
 }

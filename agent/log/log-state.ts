@@ -1,6 +1,6 @@
 import { invariant } from "../platform/invariant.ts";
 import type { HardState, LogPosition } from "../raft/types.ts";
-import { LOG_FORMAT, type LogRecord, type SegmentRecord } from "./log-record.ts";
+import { isEntry, LOG_FORMAT, type LogRecord, type SegmentRecord } from "./log-record.ts";
 import type { Segment } from "./segment-set.ts";
 
 /** A run of entries with the same term, from index `from` up to the next run or the last entry. */
@@ -56,11 +56,8 @@ export class LogState {
 
   /** Returns the reason why `record` cannot come next, or undefined if it can. */
   violation(record: LogRecord): string | undefined {
+    if (isEntry(record)) return this.#entryViolation(record);
     switch (record.kind) {
-      case "noop":
-      case "configuration":
-      case "command":
-        return this.#entryViolation(record);
       case "hard-state":
         return hardStateViolation(this.#hardState, record.hardState, this.#last.index);
       case "base":
@@ -68,10 +65,10 @@ export class LogState {
       case "reset":
         if (record.base.index > this.#base.index && record.base.index >= this.#hardState.commit)
           return undefined;
-        return `invalid log reset to ${name(record.base)} (base: ${name(this.#base)}, commit index: ${this.#hardState.commit})`;
+        return `invalid log reset to ${describe(record.base)} (base: ${describe(this.#base)}, commit index: ${this.#hardState.commit})`;
       case "segment":
         if (isSameState(this, record)) return undefined;
-        return `the segment starts after ${name(record.last)}, but the previous one ends at ${name(this.#last)}`;
+        return `the segment starts after ${describe(record.last)}, but the previous one ends at ${describe(this.#last)}`;
       case "closed":
         return undefined;
     }
@@ -81,29 +78,19 @@ export class LogState {
   apply(record: LogRecord): void {
     const violation = this.violation(record);
     invariant(violation === undefined, `A record cannot go into the log: ${violation}`);
-    switch (record.kind) {
-      case "noop":
-      case "configuration":
-      case "command":
-        this.#runs = cutRuns(this.#runs, record.index);
-        if (this.#runs.at(-1)?.term !== record.term)
-          this.#runs.push({ from: record.index, term: record.term });
-        this.#last = { index: record.index, term: record.term };
-        return;
-      case "hard-state":
-        this.#hardState = record.hardState;
-        return;
-      case "base":
-        this.#setBase(record.base);
-        return;
-      case "reset":
-        this.#last = record.base;
-        this.#runs = [];
-        this.#setBase(record.base);
-        return;
-      case "segment":
-      case "closed":
-        return;
+    if (isEntry(record)) {
+      const { index, term } = record;
+      while ((this.#runs.at(-1)?.from ?? 0) >= index) this.#runs.pop();
+      if (this.#runs.at(-1)?.term !== term) this.#runs.push({ from: index, term });
+      this.#last = { index, term };
+    } else if (record.kind === "hard-state") {
+      this.#hardState = record.hardState;
+    } else if (record.kind === "base") {
+      this.#setBase(record.base);
+    } else if (record.kind === "reset") {
+      this.#last = record.base;
+      this.#runs = [];
+      this.#setBase(record.base);
     }
   }
 
@@ -130,7 +117,7 @@ export class LogState {
     const term = this.termAt(base.index);
     const isKept = base.index > this.#base.index && base.index <= this.#last.index;
     if (isKept && (term === undefined || term === base.term)) return undefined;
-    return `invalid new log base ${name(base)} (base: ${name(this.#base)}, last entry: ${name(this.#last)})`;
+    return `invalid new log base ${describe(base)} (base: ${describe(this.#base)}, last entry: ${describe(this.#last)})`;
   }
 }
 
@@ -161,13 +148,6 @@ function isSameState(state: LogState, record: SegmentRecord): boolean {
   );
 }
 
-/** Removes the runs that start at or after `index`. */
-function cutRuns(runs: TermRun[], index: number): TermRun[] {
-  const last = runs.at(-1);
-  if (last === undefined || last.from < index) return runs;
-  return runs.filter((run) => run.from < index);
-}
-
-function name({ index, term }: LogPosition): string {
+function describe({ index, term }: LogPosition): string {
   return `index ${index} of term ${term}`;
 }

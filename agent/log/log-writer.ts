@@ -2,12 +2,16 @@ import { writeDurably } from "../platform/files/directory.ts";
 import { InvariantError } from "../platform/invariant.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { HardState, LogPosition } from "../raft/types.ts";
+import { GROUP_BYTES_MAX } from "./group-commit.ts";
 import { type EncodedRecord, encodeRecord, SEGMENT_FIXED_BYTES, VOTE_BYTES_MAX } from "./log-record.ts";
 import { isSameHardState, type LogState } from "./log-state.ts";
 import { logFailed } from "./log-types.ts";
 import { frameBytes, writeFrame } from "./record-frame.ts";
 import type { OpenSegment, SegmentPool } from "./segment-pool.ts";
 import type { SegmentSet } from "./segment-set.ts";
+
+/** The largest buffer that is retained between batches. A larger batch gets a temporary one. */
+const BUFFER_BYTES_MAX = 2 * GROUP_BYTES_MAX;
 
 /** The data of one append. */
 export interface LogItem {
@@ -20,17 +24,20 @@ export interface LogItem {
   readonly hardState: HardState;
 }
 
+/** The end of the log: the offset of the next batch, and the sequence number of the last one. */
+export interface OpenTail {
+  readonly segment: OpenSegment;
+  readonly offset: number;
+  readonly sequence: number;
+}
+
 export interface LogWriterOptions {
   readonly state: LogState;
   readonly segments: SegmentSet;
   readonly pool: SegmentPool;
   readonly reservedBytes: number;
-  /** The largest buffer that is retained between batches. A larger batch gets a temporary one. */
-  readonly bufferBytes: number;
-  /** The position of the next batch, or undefined if it starts a new segment. */
-  readonly tail: { readonly segment: OpenSegment; readonly offset: number } | undefined;
-  /** The sequence number of the last batch, or 0 if there is none. */
-  readonly sequence: number;
+  /** Undefined if the log is empty. */
+  readonly tail: OpenTail | undefined;
 }
 
 /**
@@ -51,7 +58,7 @@ export class LogWriter {
     this.#options = options;
     this.#segment = options.tail?.segment;
     this.#offset = options.tail?.offset ?? 0;
-    this.#sequence = options.sequence;
+    this.#sequence = options.tail?.sequence ?? 0;
   }
 
   /** The error that made the log unwritable, if any. */
@@ -76,7 +83,7 @@ export class LogWriter {
       if (this.#offset > segment.bytes / 2) this.#options.pool.prepare();
     } catch (error) {
       if (isTrivetError(error, "log-full")) throw error;
-      // mark: log: a write failed, the log is at its end
+      // mark: log: a write failed, so the log is unwritable
       const isOurs = error instanceof InvariantError || isTrivetError(error, "log-failed");
       this.#failure = isOurs ? error : logFailed("Writing the Raft log", error);
       throw this.#failure;
@@ -143,10 +150,9 @@ export class LogWriter {
 
   /** The returned bytes are valid until the next call. */
   #writeFrames(records: readonly EncodedRecord[], segment: number, sequence: number): Buffer {
-    const { bufferBytes } = this.#options;
     const bytes = recordBytes(records);
-    if (bytes > this.#buffer.length && bytes <= bufferBytes)
-      this.#buffer = Buffer.allocUnsafeSlow(Math.min(bufferBytes, bytes * 2));
+    if (bytes > this.#buffer.length && bytes <= BUFFER_BYTES_MAX)
+      this.#buffer = Buffer.allocUnsafeSlow(Math.min(BUFFER_BYTES_MAX, bytes * 2));
     const buffer = bytes <= this.#buffer.length ? this.#buffer : Buffer.allocUnsafeSlow(bytes);
     let end = 0;
     for (const [position, { frame }] of records.entries())

@@ -25,9 +25,7 @@ const MAGIC_NUMBER = MAGIC.readUInt32LE(0);
 const UINT32_END = 2 ** 32;
 
 /** The largest payload of one record. The header could encode more, but a segment must fit into one buffer. */
-export const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
-/** Segment numbers must be below this, because they seed a 32-bit checksum. */
-export const SEGMENT_NUMBER_END = UINT32_END;
+const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
 
 /** The uninterpreted fields of a frame. */
 export interface FrameContent {
@@ -64,7 +62,8 @@ export function writeFrame(target: Buffer, offset: number, content: FrameContent
   const { payload } = content;
   invariant(payload.length <= PAYLOAD_BYTES_MAX, `A log record of ${payload.length} bytes is too long`);
   invariant(place.position < UINT32_END, "A batch of the log has too many records");
-  invariant(place.segment < SEGMENT_NUMBER_END, "The segment numbers of the log are used up");
+  // The segment number seeds a 32-bit checksum.
+  invariant(place.segment < UINT32_END, "The segment numbers of the log are used up");
   const payloadAt = offset + FRAME_HEADER_BYTES;
   const end = offset + frameBytes(payload.length);
   target.set(payload, payloadAt);
@@ -115,11 +114,6 @@ function findFrameMagic(image: Buffer, offset: number): number {
   return found;
 }
 
-/** Rounds `offset` up to the frame alignment. */
-function alignFrame(offset: number): number {
-  return Math.ceil(offset / ALIGNMENT) * ALIGNMENT;
-}
-
 function headerCrc(bytes: Buffer, offset: number, segment: number): number {
   return crc32(bytes.subarray(offset, offset + HEADER_CRC_AT), segment);
 }
@@ -147,7 +141,7 @@ export interface ValidFrame extends PlacedFrame {
 }
 
 /** A complete batch whose records all have valid checksums. */
-export interface ValidBatch {
+interface ValidBatch {
   readonly kind: "batch";
   readonly sequence: number;
   readonly offset: number;
@@ -157,16 +151,15 @@ export interface ValidBatch {
 
 interface NoBatch {
   readonly kind: "none";
-  /** The offset at which reading failed. `found` describes the problem. */
-  readonly offset: number;
+  /** Describes the problem. */
   readonly found: string;
 }
 
 /** Reads the batch that starts at `offset` in the image of a segment file. */
 export function readBatch(image: Buffer, segment: number, offset: number): ValidBatch | NoBatch {
   const frames: ValidFrame[] = [];
+  const none = (found: string): NoBatch => ({ kind: "none", found });
   for (let at = offset; ; ) {
-    const none = (found: string): NoBatch => ({ kind: "none", offset: at, found });
     const header = readFrameHeader(image, at, segment);
     if (header === undefined) return none("no valid record header");
     const sequence = frames[0]?.header.sequence ?? header.sequence;
@@ -186,7 +179,7 @@ export function readBatch(image: Buffer, segment: number, offset: number): Valid
  * batch sequence of a stray record.
  */
 export function* findFrames(image: Buffer, segment: number, offset: number): Generator<PlacedFrame> {
-  let at = findFrameMagic(image, alignFrame(offset));
+  let at = findFrameMagic(image, offset);
   while (at !== -1) {
     const header = readFrameHeader(image, at, segment);
     if (header !== undefined) yield { offset: at, header };

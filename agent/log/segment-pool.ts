@@ -1,4 +1,9 @@
-import { type Directory, type DiskFile, systemErrorCode } from "../platform/files/directory.ts";
+import {
+  type Directory,
+  type DiskFile,
+  systemErrorCode,
+  unlessMissing,
+} from "../platform/files/directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";
@@ -35,7 +40,7 @@ export class SegmentPool {
   readonly #failures = new Map<string, string>();
   #nextNumber: number;
   #isPreparing = false;
-  #work: Promise<void> = Promise.resolve();
+  #work: Promise<unknown> = Promise.resolve();
 
   constructor(options: {
     readonly directory: Directory;
@@ -50,16 +55,6 @@ export class SegmentPool {
     this.#segmentBytes = options.segmentBytes;
     this.#prepared = [...options.prepared];
     this.#nextNumber = options.nextNumber;
-  }
-
-  /** The number of spare and obsolete files. */
-  get count(): number {
-    return this.#prepared.length + this.#unneeded.length;
-  }
-
-  /** The total size of those files. */
-  get bytes(): number {
-    return [...this.#prepared, ...this.#unneeded].reduce((sum, segment) => sum + segment.bytes, 0);
   }
 
   /** Preallocates a segment in the background if there is no spare one. A failure is only logged, because `take()` retries. */
@@ -82,10 +77,7 @@ export class SegmentPool {
   async take(bytes: number): Promise<OpenSegment> {
     const taken = this.#work.then(() => this.#take(bytes));
     // Only the caller sees a failure. Operations queued after this one still run.
-    this.#work = taken.then(
-      () => undefined,
-      () => undefined,
-    );
+    this.#work = taken.catch(() => undefined);
     return await taken;
   }
 
@@ -93,7 +85,7 @@ export class SegmentPool {
     try {
       if (this.#prepared.length === 0) await this.#make();
       const [next] = this.#prepared;
-      invariant(next !== undefined, "A segment was made, and is not there");
+      invariant(next !== undefined, "A new segment is missing from the pool");
       const file = await this.#directory.open(segmentName(next.number));
       try {
         // If an earlier process extended the file and its sync failed, the extension may exist only in memory. Write it again.
@@ -139,7 +131,7 @@ export class SegmentPool {
    * Runs `work` and never rejects. Logs a failure once per cause, however often the work is retried, and logs again when it succeeds.
    * `what` names the task ("remove a file"), and `next` describes the consequence of a failure.
    */
-  async #attempt(what: string, next: string, work: () => Promise<void>): Promise<void> {
+  async #attempt(what: string, next: string, work: () => Promise<unknown>): Promise<void> {
     try {
       await work();
     } catch (error) {
@@ -171,21 +163,14 @@ export class SegmentPool {
       }
     } catch (error) {
       // mark: log: a segment could not be made
-      // Remove the partial segment, because its disk space may be needed elsewhere.
+      // Remove the partial segment, because its disk space may be needed elsewhere. It is missing if creating it failed.
       const next = "The next segment will overwrite the unfinished one.";
-      await this.#attempt("remove an unfinished segment", next, () => this.#removeUnfinished());
+      await this.#attempt("remove an unfinished segment", next, () =>
+        unlessMissing(this.#directory.remove(UNFINISHED_SEGMENT_NAME)),
+      );
       throw error;
     }
     await this.#assignNumber(UNFINISHED_SEGMENT_NAME, this.#segmentBytes);
-  }
-
-  async #removeUnfinished(): Promise<void> {
-    try {
-      await this.#directory.remove(UNFINISHED_SEGMENT_NAME);
-    } catch (error) {
-      // The file is missing if creating it failed.
-      if (systemErrorCode(error) !== "ENOENT") throw error;
-    }
   }
 
   /** Durably renames the file to the next segment number. */

@@ -1,5 +1,5 @@
 import { invariant } from "../platform/invariant.ts";
-import type { LogRecord } from "./log-record.ts";
+import { isEntry, type LogRecord } from "./log-record.ts";
 
 /** The minimum size of a segment file. */
 export const SEGMENT_BYTES_MIN = 4096;
@@ -19,15 +19,6 @@ interface LiveSegment extends Segment {
 export class SegmentSet {
   readonly #segments: LiveSegment[] = [];
 
-  get count(): number {
-    return this.#segments.length;
-  }
-
-  /** The total size of the files. */
-  get bytes(): number {
-    return this.#segments.reduce((sum, segment) => sum + segment.bytes, 0);
-  }
-
   /** Makes this segment the one that receives new records. */
   add({ number, bytes }: Segment): void {
     this.#segments.push({ number, bytes, lastIndex: 0 });
@@ -35,32 +26,18 @@ export class SegmentSet {
 
   /** Accounts for a record in the newest segment. */
   note(record: LogRecord): void {
-    switch (record.kind) {
-      case "noop":
-      case "configuration":
-      case "command": {
-        const newest = this.#segments.at(-1);
-        invariant(newest !== undefined, "An entry outside of every segment");
-        this.#dropFrom(record.index);
-        newest.lastIndex = record.index;
-        return;
-      }
-      case "reset":
-        this.#dropFrom(record.base.index + 1);
-        return;
-      case "hard-state":
-      case "base":
-      case "segment":
-      case "closed":
-        return;
-    }
+    if (record.kind === "reset") this.#dropFrom(record.base.index + 1);
+    if (!isEntry(record)) return;
+    const newest = this.#segments.at(-1);
+    invariant(newest !== undefined, "An entry outside of every segment");
+    this.#dropFrom(record.index);
+    newest.lastIndex = record.index;
   }
 
   /** Removes and returns the leading segments that have no entry after `baseIndex`. Always keeps the newest segment. */
   takeUnneeded(baseIndex: number): readonly Segment[] {
     const needed = this.#segments.findIndex((segment) => segment.lastIndex > baseIndex);
-    const end = needed === -1 ? this.#segments.length - 1 : Math.min(needed, this.#segments.length - 1);
-    return this.#segments.splice(0, Math.max(0, end));
+    return this.#segments.splice(0, needed === -1 ? this.#segments.length - 1 : needed);
   }
 
   /** Walks backward and stops at the first segment that ends before `index`, because older segments end even earlier. */

@@ -6,7 +6,9 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 import {
   command,
   commands,
+  countSegments,
   hardState,
+  LOSES_ALL,
   openLog,
   RecordingLogger,
   reopen,
@@ -180,7 +182,7 @@ t.test("append() replaces a suffix, even one that starts in an older segment", a
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   for (let index = 1; index <= 60; index += 1) await log.append({ entries: [command(index, 1, 200)] });
-  t.ok(log.segments > 4);
+  t.ok((await countSegments(directory)) > 4);
   await log.append({ entries: commands(7, 2, 2) });
   await log.append({ entries: commands(9, 1, 2) });
   const { recovered } = await reopen(directory);
@@ -197,7 +199,8 @@ t.test("append() accepts several entries that are larger than a segment", async 
     command(4, 1, 3 * 1024 * 1024),
   ];
   await Promise.all(entries.map((entry) => log.append({ entries: [entry] })));
-  const { log: next, recovered } = await reopen(directory);
+  const rebooted = directory.crash(LOSES_ALL);
+  const { log: next, recovered } = await openLog(rebooted);
   t.ok(
     Buffer.from(
       recovered.entries.flatMap((entry) =>
@@ -210,7 +213,9 @@ t.test("append() accepts several entries that are larger than a segment", async 
     [1024 * 1024, 3, 5000, 3 * 1024 * 1024],
   );
   await next.compact({ index: 4, term: 1 });
-  t.ok(next.bytes <= 6 * 1024 * 1024, "an oversized segment is not kept for reuse");
+  let bytes = 0;
+  for (const name of await rebooted.list()) bytes += await (await rebooted.open(name)).size();
+  t.ok(bytes <= 6 * 1024 * 1024, "an oversized segment is not kept for reuse");
 });
 
 t.test("append() rejects with log-busy when too much is queued, and recovers afterwards", async (t) => {
@@ -242,13 +247,10 @@ t.test("compact() drops entries, keeps the hard state, and reuses segments", asy
   for (let index = 1; index <= 400; index += 1) {
     await log.append({ entries: [command(index, 1, 200)], hardState: hardState(1, "a", index) });
     if (index % 20 === 0) await log.compact({ index: index - 5, term: 1 });
-    most = Math.max(most, log.segments);
+    most = Math.max(most, await countSegments(directory));
   }
   t.ok(most <= 5, `at most ${most} segments`);
   t.ok(directory.count("rename") > 20);
-  const made = (await directory.list()).length;
-  t.equal(made, log.segments);
-  t.equal(log.bytes, made * 4096);
   const { recovered } = await reopen(directory);
   t.same(recovered, {
     base: { index: 395, term: 1 },
@@ -291,7 +293,7 @@ t.test("append() with a base resolves before later calls, and recycles segments 
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   for (let index = 1; index <= 60; index += 1) await log.append({ entries: [command(index, 1, 200)] });
-  const before = log.segments;
+  const before = await countSegments(directory);
   let goOn: () => void = () => undefined;
   const blocked = new Promise<undefined>((resolve) => {
     goOn = () => resolve(undefined);
@@ -306,11 +308,12 @@ t.test("append() with a base resolves before later calls, and recycles segments 
     });
   await log.append({ entries: commands(82, 1, 2) });
   t.ok(isRestored);
-  t.equal(log.segments, before);
+  t.equal(await countSegments(directory), before);
   goOn();
   await restored;
   await log.close();
-  t.ok(log.segments < before, `${log.segments} of ${before} segments are left`);
+  const after = await countSegments(directory);
+  t.ok(after < before, `${after} of ${before} segments are left`);
 });
 
 t.test("close() writes the last commit index, is idempotent, and ends the log", async (t) => {

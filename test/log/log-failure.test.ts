@@ -1,7 +1,7 @@
 import t from "tap";
 import { SEGMENT_BYTES } from "../../agent/log/durable-log.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
-import { command, hardState, openLog, reopen, seededRandom } from "./log-fixture.ts";
+import { command, countSegments, hardState, openLog, reopen, seededRandom } from "./log-fixture.ts";
 
 for (const operation of ["write", "sync"] as const) {
   t.test(`a failed ${operation} is not retried: all pending and later calls get log-failed`, async (t) => {
@@ -84,7 +84,7 @@ t.test(
       await log.append({ entries: [command(written + 1, 1, 200)], hardState: hardState(1, "a", written) });
       written += 1;
     };
-    while (log.segments < 4) await append();
+    while ((await countSegments(directory)) < 4) await append();
     directory.onCall = ({ operation, name }) =>
       operation === "write" && name === "next.tmp" ? "ENOSPC" : undefined;
     const full: unknown = await (async () => {
@@ -188,12 +188,11 @@ for (const operation of ["rename", "remove", "sync-directory"] as const) {
         directory.onCall = undefined;
       };
       await compact(1, 100);
-      const { bytes } = log;
+      const before = await countSegments(directory);
       await compact(101, 300);
-      t.equal(log.bytes, (await directory.list()).length * 4096, "the leftover segments are counted");
+      t.ok((await countSegments(directory)) > before, "segments are left over");
       await log.compact({ index: 300, term: 1 });
-      t.equal(log.bytes, bytes);
-      t.equal((await directory.list()).length, log.segments);
+      t.equal((await directory.list()).length, before);
       t.same((await reopen(directory)).recovered.base, { index: 300, term: 1 });
     },
   );

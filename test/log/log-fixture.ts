@@ -1,5 +1,5 @@
 import { DurableLog } from "../../agent/log/durable-log.ts";
-import type { RecoveredLog } from "../../agent/log/log-types.ts";
+import { parseSegmentName, type RecoveredLog } from "../../agent/log/log-types.ts";
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import type { LogFields, Logger, LogLevel } from "../../agent/platform/logger.ts";
 import type { Random } from "../../agent/platform/random.ts";
@@ -22,6 +22,11 @@ export function openLog(
   segmentBytes = SMALL_SEGMENT_BYTES,
 ): Promise<{ readonly log: DurableLog; readonly recovered: RecoveredLog }> {
   return DurableLog.open({ directory, logger: new RecordingLogger(), segmentBytes });
+}
+
+/** Counts the segment files, including spare and obsolete ones. */
+export async function countSegments(directory: Directory): Promise<number> {
+  return (await directory.list()).filter(parseSegmentName).length;
 }
 
 /** Makes a power cut lose everything that was not synced. */

@@ -3,7 +3,15 @@ import type { DurableLog } from "../../agent/log/durable-log.ts";
 import type { LogWrite } from "../../agent/raft/outbox.ts";
 import type { Entry, HardState, LogPosition } from "../../agent/raft/types.ts";
 import { LogWrites } from "../../agent/replica/consensus/log-writes.ts";
-import { command, commands, hardState, openLog, reopen, seededRandom } from "../log/log-fixture.ts";
+import {
+  command,
+  commands,
+  countSegments,
+  hardState,
+  openLog,
+  reopen,
+  seededRandom,
+} from "../log/log-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { testScope } from "../platform/test-scope.ts";
@@ -131,7 +139,7 @@ t.test(
     const scene = await Scene.open();
     // Write several segments, so that a base frees one. Then fill the disk.
     let index = 1;
-    for (; scene.log.segments < 4; index++) {
+    for (; (await countSegments(scene.directory)) < 4; index++) {
       scene.write([command(index, 1, 200)], hardState(1, "a", 0));
       await scene.settle();
     }
@@ -252,7 +260,7 @@ t.test(
   async (t) => {
     const scene = await Scene.open();
     let index = 1;
-    for (; scene.log.segments < 4; index++) {
+    for (; (await countSegments(scene.directory)) < 4; index++) {
       scene.write([command(index, 1, 200)], hardState(1, "a", index - 1));
       await scene.settle();
     }
@@ -364,7 +372,7 @@ t.test("LogWrites: a base that is refused together with entries is written separ
   const attempt = async (compactAt: number) => {
     const scene = await Scene.open();
     let index = 1;
-    for (; scene.log.segments < 4; index++) {
+    for (; (await countSegments(scene.directory)) < 4; index++) {
       scene.write([command(index, 1, 200)], hardState(1, "a", index - 1));
       await scene.settle();
     }
