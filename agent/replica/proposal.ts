@@ -68,11 +68,9 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
       } catch (error) {
         throw error instanceof KvError ? new TrivetError(error.code, error.message) : error;
       }
-    case "objects": {
-      const check = checkObjectWrites(proposal.writes);
-      if (!check.ok) throw new TrivetError(check.code, check.message);
+    case "objects":
+      checkObjectWrites(proposal.writes);
       return proposal;
-    }
   }
 }
 

@@ -406,9 +406,9 @@ async function spoilTable(path: string, table: string): Promise<void> {
 async function acceptPages(path: string): Promise<void> {
   const bytes = await readFile(path);
   const sums = new PageSums(`${path}-sums`);
-  const pageBytes = bytes.length / sums.pageCount;
-  for (let page = 1; page <= sums.pageCount; page += 1)
-    sums.learn(page, pageSum(bytes.subarray((page - 1) * pageBytes, page * pageBytes)));
+  const pageBytes = bytes.length / sums.table.pageCount;
+  for (let page = 1; page <= sums.table.pageCount; page += 1)
+    sums.table.set(page, pageSum(bytes.subarray((page - 1) * pageBytes, page * pageBytes)));
   sums.save();
 }
 

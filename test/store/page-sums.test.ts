@@ -37,7 +37,7 @@ t.test("the checksums of a 32 GiB database take 4 bytes per page, on disk and in
   t.ok(after.arrayBuffers - before.arrayBuffers < atMost, "the table is read in place");
   t.ok(after.heapUsed - before.heapUsed < 8 * MIB, "no object is allocated per page");
   t.equal(opened.origin, "read");
-  t.equal(Buffer.compare(Buffer.from(opened.toTable().buffer), Buffer.from(sums.buffer)), 0);
+  t.equal(Buffer.compare(Buffer.from(opened.table.sums.buffer), Buffer.from(sums.buffer)), 0);
 });
 
 t.test("encodeSums() returns a large table in chunks, without copying it", async (t) => {
@@ -97,7 +97,7 @@ t.test("PageSums keeps what is recorded, however often its file is rewritten", a
       model.take(record);
       sums.maybeCompact();
       if (random.isTrue(0.3)) sums = new PageSums(path);
-      const isSame = isDeepStrictEqual([...sums.toTable()], model.sums);
+      const isSame = isDeepStrictEqual([...sums.table.sums], model.sums);
       if (!isSame || !isDeepStrictEqual(sums.mark, record.mark)) wrong.push(`after record ${step}`);
     }
     t.strictSame(wrong, [], `seed ${seed}`);
@@ -108,7 +108,7 @@ t.test("PageSums reads back an empty table", async (t) => {
   const path = await pathOf(t);
   new PageSums(path).forget();
   const sums = new PageSums(path);
-  t.strictSame([sums.origin, sums.pageCount], ["read", 0]);
+  t.strictSame([sums.origin, sums.table.pageCount], ["read", 0]);
 });
 
 t.test("a last record that a crash has truncated is ignored", async (t) => {
@@ -123,7 +123,7 @@ t.test("a last record that a crash has truncated is ignored", async (t) => {
   for (let length = whole.length - 1; length >= size; length -= 1) {
     await truncate(path, length);
     const cut = new PageSums(path);
-    found.add(`${cut.mark} ${cut.toTable()}`);
+    found.add(`${cut.mark} ${cut.table.sums}`);
   }
   t.strictSame([...found], ["null 11,0"]);
   await truncate(path, size - 1);

@@ -156,7 +156,7 @@ t.test("a snapshot from another node comes with its page checksums", async (t) =
   await transfer(from.store, to.store);
   const sums = new PageSums(join(target, "app.db-sums"));
   const pages = (await stat(join(target, "app.db"))).size / 4096;
-  t.equal(sums.toTable().filter((sum) => sum !== 0).length, pages);
+  t.equal(sums.table.sums.filter((sum) => sum !== 0).length, pages);
   await to.store.close();
   await flipInRow(target);
   const again = await openFiles(t, target, { clock: eager });
@@ -191,7 +191,7 @@ t.test("databases whose damage is accepted are served as snapshots unchanged", a
   t.strictSame(to.store.applied, from.store.applied);
   const pages = (await stat(join(directory, "app.db"))).size / 4096;
   await until("all pages have a checksum again", LONG_TIMEOUT_MS, async () => {
-    const sums = new PageSums(join(directory, "app.db-sums")).toTable();
+    const sums = new PageSums(join(directory, "app.db-sums")).table.sums;
     return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
   });
   await flipInRow(directory);
@@ -221,7 +221,7 @@ for (const [what, spoil] of [
     const { store, lines, failures } = await openFiles(t, directory, { clock: eager });
     const pages = (await stat(join(directory, "app.db"))).size / 4096;
     await until("all pages have one", LONG_TIMEOUT_MS, async () => {
-      const sums = new PageSums(join(directory, "app.db-sums")).toTable();
+      const sums = new PageSums(join(directory, "app.db-sums")).table.sums;
       return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
     });
     await until("it is logged", LONG_TIMEOUT_MS, oneOf(lines));

@@ -9,13 +9,15 @@ const TABLES = `SELECT l.name, l.type, l.wr, s.sql FROM pragma_table_list AS l
   WHERE l.schema = 'main' AND l.name NOT GLOB 'sqlite_*' AND l.name NOT GLOB '_trivet_*'
   ORDER BY l.type = 'shadow', l.type = 'virtual', s.rowid`;
 
+/** `sqlite_sequence` is the table of AUTOINCREMENT counters. */
+const HAS_COUNTERS = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
+
 const ROWIDS = ["rowid", "_rowid_", "oid"];
 
 /**
  * Copies the schema and rows of `source` into the open transaction of `target`, and returns the number of rows. Call this inside
  * `EngineInternals.unguarded`. Throws `SqliteError` or `StatementError`, for example on a name conflict, and the caller must then roll
- * back.
- * Values are copied within SQLite's memory without conversion. The statistics of ANALYZE are not copied.
+ * back. Values are copied within SQLite's memory without conversion. The statistics of ANALYZE are not copied.
  */
 export function addDatabase(target: SqliteConnection, source: SqliteConnection): number {
   // Indexes come before the rows, because building one afterwards sorts all of its keys in memory.
@@ -27,7 +29,7 @@ export function addDatabase(target: SqliteConnection, source: SqliteConnection):
     if (type === "shadow") target.run(`DELETE FROM ${quoteName(name)}`);
     if (type !== "virtual") rows += copyRows(target, source, name, isWithoutRowid === "0");
   }
-  if (haveCounters(target, source)) {
+  if ([target, source].every((each) => each.readValue(HAS_COUNTERS) !== undefined)) {
     for (const [name = ""] of tables)
       target.run(`DELETE FROM sqlite_sequence WHERE name = ${quoteText(name)}`);
     copyRows(target, source, "sqlite_sequence", false);
@@ -61,12 +63,6 @@ function create(target: SqliteConnection, sql: string): void {
     const { code, message } = toErrorResult(error);
     throw new StatementError(code, `${message}. Statement: ${sql.slice(0, 200)}.`);
   }
-}
-
-/** True if every database has `sqlite_sequence`, the table of AUTOINCREMENT counters. */
-function haveCounters(...databases: readonly SqliteConnection[]): boolean {
-  const table = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
-  return databases.every((each) => each.readValue(table) !== undefined);
 }
 
 function copyRows(

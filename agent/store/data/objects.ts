@@ -1,4 +1,5 @@
 import { invariant } from "../../platform/invariant.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { ALL_KEYS, type KvChange } from "./kv.ts";
 import { type KeyRange, type KeyValue, KV_EVENT } from "./kv-messages.ts";
 import {
@@ -88,17 +89,13 @@ export type ObjectReadResponse =
   | { readonly kind: "get-object"; readonly revision: number; readonly object: StoredObject | null }
   | (ObjectList & { readonly kind: "list-objects" });
 
-type ObjectCheck =
-  | { readonly ok: true }
-  | { readonly ok: false; readonly code: "too-large" | "invalid-object"; readonly message: string };
-
 /**
- * Checks that the writes are within the limits. Runs before a command is proposed and never when it is applied: any committed command that
- * can be decoded must produce a result.
+ * Throws `too-large` or `invalid-object` unless the writes are within the limits. Runs before a command is proposed and never when it is
+ * applied: any committed command that can be decoded must produce a result.
  */
-export function checkObjectWrites(writes: readonly ObjectWrite[]): ObjectCheck {
+export function checkObjectWrites(writes: readonly ObjectWrite[]): void {
   if (writes.length > OBJECT_WRITES_MAX) {
-    return refuse(
+    throw new TrivetError(
       "too-large",
       `The request has ${writes.length} writes, which exceeds the limit of ${OBJECT_WRITES_MAX}. Split it into several requests.`,
     );
@@ -107,52 +104,46 @@ export function checkObjectWrites(writes: readonly ObjectWrite[]): ObjectCheck {
   let bytes = 0;
   for (const write of writes) {
     if (write.kind === "compact") continue;
-    const refusal = checkKey(write.key);
-    if (refusal !== null) return refusal;
+    checkKey(write.key);
     const body = write.kind === "put" ? write.body.byteLength : 0;
     if (body > OBJECT_BODY_BYTES_MAX) {
-      return refuse(
+      throw new TrivetError(
         "too-large",
-        `The body of object ${nameOf(write.key)} is ${body} bytes, which exceeds the limit of ${OBJECT_BODY_BYTES_MAX} bytes. Split the object.`,
+        `The body of object ${formatKey(write.key)} is ${body} bytes, which exceeds the limit of ${OBJECT_BODY_BYTES_MAX} bytes. Split the object.`,
       );
     }
     bytes += body;
     if (write.kind === "require") continue;
-    const name = nameOf(write.key);
+    const name = formatKey(write.key);
     if (written.has(name))
-      return refuse(
+      throw new TrivetError(
         "invalid-object",
         `Object ${name} is written twice in one request. Only one write is allowed.`,
       );
     written.add(name);
   }
-  if (bytes <= REQUEST_BYTES_MAX) return { ok: true };
-  return refuse(
+  if (bytes <= REQUEST_BYTES_MAX) return;
+  throw new TrivetError(
     "too-large",
     `The object bodies total ${bytes} bytes, which exceeds the limit of ${REQUEST_BYTES_MAX} bytes. Send several requests.`,
   );
 }
 
-function checkKey(key: ObjectKey): ObjectCheck | null {
+function checkKey(key: ObjectKey): void {
   const parts = [key.kind, key.namespace, key.name];
   if (parts.some((part) => Buffer.byteLength(part) > OBJECT_NAME_BYTES_MAX || part.includes("\0"))) {
-    return refuse(
+    throw new TrivetError(
       "invalid-object",
       `An object's kind, namespace and name must each be at most ${OBJECT_NAME_BYTES_MAX} bytes and contain no NUL character.`,
     );
   }
   if (key.kind === "" || key.name === "")
-    return refuse("invalid-object", "An object's kind and name must not be empty.");
-  return null;
+    throw new TrivetError("invalid-object", "An object's kind and name must not be empty.");
 }
 
 /** Uses JSON so that different keys always give different strings. */
-function nameOf({ kind, namespace, name }: ObjectKey): string {
+function formatKey({ kind, namespace, name }: ObjectKey): string {
   return JSON.stringify([kind, namespace, name]);
-}
-
-function refuse(code: "too-large" | "invalid-object", message: string): ObjectCheck {
-  return { ok: false, code, message };
 }
 
 /** The length of a UUID in text form. */

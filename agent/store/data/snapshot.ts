@@ -92,7 +92,7 @@ export interface SnapshotStore {
 export interface PinnedState extends Omit<SnapshotManifest, "files"> {
   /** The last entry that either file contains. Differs from `position` only after a crash. */
   readonly newest: LogPosition;
-  /** The page checksums of each file. See `PageSums.toTable`. */
+  /** The page checksums of each file. See `PageGuard.table`. */
   readonly sums: Readonly<Record<SnapshotFileName, Uint32Array<ArrayBuffer>>>;
 }
 

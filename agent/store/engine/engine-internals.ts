@@ -134,10 +134,11 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
       journal,
     };
     internals.setLimits(connection);
-    requireFailure(connection, `SELECT zeroblob(${VALUE_BYTES_MAX + 1})`, SQLITE_TOOBIG);
-    requireFailure(connection, "ATTACH ':memory:' AS other", SQLITE_ERROR);
+    const run = (sql: string): void => connection.run(sql);
+    requireFailure(`SELECT zeroblob(${VALUE_BYTES_MAX + 1})`, SQLITE_TOOBIG, run);
+    requireFailure("ATTACH ':memory:' AS other", SQLITE_ERROR, run);
     connection.run("CREATE VIRTUAL TABLE words USING fts5 (a)");
-    requireFailure(connection, "DELETE FROM words_data", SQLITE_ERROR);
+    requireFailure("DELETE FROM words_data", SQLITE_ERROR, run);
     return internals;
   } finally {
     connection.close();
@@ -298,7 +299,7 @@ function requireJournal(connection: SqliteConnection, journal: (statement: Prepa
   const statement = requireStatement(connection, "INSERT INTO full (a) VALUES (1)");
   journal(statement);
   connection.run("BEGIN");
-  requireFailureOf(() => statement.runToEnd(), "an INSERT without a rowid left", SQLITE_FULL);
+  requireFailure("an INSERT without a rowid left", SQLITE_FULL, () => statement.runToEnd());
   invariant(connection.inTransaction, "SQLite ends the transaction of a statement that has a journal");
   connection.run("ROLLBACK");
   statement.finalize();
@@ -310,14 +311,10 @@ function requireStatement(connection: SqliteConnection, sql: string): PreparedSt
   return statement;
 }
 
-function requireFailure(connection: SqliteConnection, sql: string, primaryCode: number): void {
-  requireFailureOf(() => connection.run(sql), sql, primaryCode);
-}
-
-function requireFailureOf(run: () => void, sql: string, primaryCode: number): void {
+function requireFailure(sql: string, primaryCode: number, run: (sql: string) => void): void {
   let code = 0;
   try {
-    run();
+    run(sql);
   } catch (error) {
     if (!(error instanceof SqliteError)) throw error;
     code = error.primaryCode;

@@ -67,8 +67,9 @@ type SumsOrigin = "read" | "missing" | "foreign" | "damaged";
 /** The page checksums of a database, kept in memory (0.1% of its size) and in an append-only file next to it. */
 export class PageSums {
   readonly origin: SumsOrigin;
+  /** Changes to this table stay in memory until `save`. */
+  table = new SumTable();
   readonly #path: string;
-  #table = new SumTable();
   #mark: WalMark | null = null;
   #isOpen = false;
   /** The offset of the next record, or 0 if there is no file to append to. */
@@ -96,26 +97,6 @@ export class PageSums {
     return this.#isOpen;
   }
 
-  get pageCount(): number {
-    return this.#table.pageCount;
-  }
-
-  /** Returns 0 if the checksum is unknown. */
-  at(page: number): number {
-    return this.#table.at(page);
-  }
-
-  /** Returns a copy of the checksums. Page 1 is at index 0, and a sum of 0 means "unknown". */
-  toTable(): Uint32Array<ArrayBuffer> {
-    return this.#table.sums.slice();
-  }
-
-  /** Sets a checksum in memory only. `save` persists it. */
-  learn(page: number, sum: number): void {
-    if (page > this.#table.pageCount) this.#table.resize(page);
-    this.#table.set(page, sum);
-  }
-
   /** Durably sets the open flag. */
   setOpen(isOpen: boolean): void {
     this.#isOpen = isOpen;
@@ -128,7 +109,7 @@ export class PageSums {
 
   /** Durably discards all checksums. */
   forget(): void {
-    this.#table = new SumTable();
+    this.table = new SumTable();
     this.#mark = null;
     this.save();
   }
@@ -136,7 +117,7 @@ export class PageSums {
   /** Durably and atomically appends a record. */
   record(record: SumsRecord): void {
     this.#mark = record.mark;
-    this.#table.apply(record);
+    this.table.apply(record);
     if (this.#end === 0) {
       this.save();
       return;
@@ -157,7 +138,7 @@ export class PageSums {
   /** Durably and atomically rewrites the whole file. */
   save(): void {
     const temporary = `${this.#path}.new`;
-    const pieces = [...encodeSums(this.#table.sums, this.#isOpen, this.#mark)];
+    const pieces = [...encodeSums(this.table.sums, this.#isOpen, this.#mark)];
     const end = writeAndSync(temporary, "w", (file) =>
       pieces.reduce((at, piece) => writeWhole(file, piece, at), 0),
     );
@@ -182,7 +163,7 @@ export class PageSums {
       first.table.apply(next);
       ({ mark, end } = next);
     }
-    this.#table = first.table;
+    this.table = first.table;
     this.#mark = mark;
     this.#isOpen = isOpen;
     this.#end = end;
@@ -321,14 +302,15 @@ export class SumTable {
     return this.#buffer[page - 1] ?? 0;
   }
 
-  /** Ignores a page beyond `pageCount`. */
+  /** Grows the table if necessary. */
   set(page: number, sum: number): void {
-    if (page <= this.#pageCount) this.#buffer[page - 1] = sum;
+    if (page > this.#pageCount) this.resize(page);
+    this.#buffer[page - 1] = sum;
   }
 
   apply({ pageCount, sums }: SumsRecord): void {
     this.resize(pageCount);
-    for (const [page, sum] of sums) this.set(page, sum);
+    for (const [page, sum] of sums) if (page <= pageCount) this.set(page, sum);
   }
 
   /** Grows the capacity geometrically, because a database grows a little at each checkpoint. */

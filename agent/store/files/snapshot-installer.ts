@@ -33,100 +33,86 @@ interface SnapshotInstallerOptions {
  * SQLite before it replaces this node's databases. A failure before the replacement changes nothing.
  */
 export class SnapshotInstaller {
+  /** See `SnapshotStore`. */
+  pendingInstall: LogPosition | null;
   readonly #options: SnapshotInstallerOptions;
-  /** True from `receive` until that snapshot is installed or discarded. */
-  #isReceiving = false;
-  /** The receiver of the snapshot in progress. */
-  #receiver: SnapshotReceiver | undefined;
+  /** Set from `receive` until that snapshot is installed or discarded. */
+  #staged: StagedFiles | null = null;
   #isClosed = false;
   #isReplacing = false;
-  #pendingInstall: LogPosition | null;
   #finishing: Promise<void> = Promise.resolve();
 
   constructor(options: SnapshotInstallerOptions) {
     this.#options = options;
-    this.#pendingInstall = options.pendingInstall;
-  }
-
-  /** See `SnapshotStore`. */
-  get pendingInstall(): LogPosition | null {
-    return this.#pendingInstall;
+    this.pendingInstall = options.pendingInstall;
   }
 
   /** Rejects with `store-busy` while another snapshot is being received. */
   async receive(manifest: SnapshotManifest): Promise<SnapshotReceiver> {
-    if (this.#isReceiving) {
+    if (this.#staged !== null)
       throw new TrivetError("store-busy", "Another snapshot is being received. Discard it first.");
-    }
-    this.#isReceiving = true;
+    const staged = new StagedFiles(this.#options.directory);
+    this.#staged = staged;
     try {
-      const staging = new StagedFiles(this.#options.directory);
-      await staging.create(manifest);
-      const receiver = this.#createReceiver(manifest, staging);
-      this.#receiver = receiver;
+      await staged.create(manifest);
       if (this.#isClosed) {
-        await receiver.discard();
+        await staged.discard();
         throw snapshotGone("the database was closed");
       }
-      return receiver;
     } catch (error) {
-      this.#isReceiving = false;
+      this.#staged = null;
       throw snapshotFailed("received", error);
     }
+    return {
+      write: (name, offset, bytes) => staged.write(name, offset, bytes),
+      install: () => this.#install(staged, manifest.position),
+      discard: async () => {
+        if (staged.isOpen) await this.#discard(staged);
+      },
+    };
   }
 
   /** Idempotent. Has no effect while another snapshot is replacing the databases, because that snapshot's marker must stay. */
   async finishInstall(): Promise<void> {
     if (this.#isReplacing) return;
-    this.#finishing = this.#finish();
+    this.#finishing = removeInstallMarker(this.#options.directory).then(() => {
+      this.pendingInstall = null;
+    });
     await this.#finishing;
   }
 
   /** Discards any snapshot that is being received, and rejects if its files cannot be removed. An install in progress continues. */
   async close(): Promise<void> {
     this.#isClosed = true;
-    await this.#receiver?.discard();
+    if (this.#staged?.isOpen) await this.#discard(this.#staged);
   }
 
-  async #finish(): Promise<void> {
-    await removeInstallMarker(this.#options.directory);
-    this.#pendingInstall = null;
+  async #discard(staged: StagedFiles): Promise<void> {
+    await staged.discard().finally(() => {
+      this.#staged = null;
+    });
   }
 
-  #createReceiver(manifest: SnapshotManifest, staging: StagedFiles): SnapshotReceiver {
-    let state: "open" | "installing" | "closed" = "open";
-    const discard = async (): Promise<void> => {
-      state = "closed";
-      this.#receiver = undefined;
-      try {
-        await staging.discard();
-      } finally {
-        this.#isReceiving = false;
-      }
-    };
-    return {
-      write: (name, offset, bytes) => staging.write(name, offset, bytes),
-      discard: async () => {
-        if (state === "open") await discard();
-      },
-      install: async () => {
-        if (state !== "open") throw snapshotGone("already installed or discarded");
-        state = "installing";
-        try {
-          await this.#verify(manifest, staging);
-        } catch (error) {
-          await discard();
-          throw snapshotFailed("installed", error);
-        }
-        await this.#replace(manifest.position);
-        state = "closed";
-        this.#receiver = undefined;
-      },
-    };
+  async #install(staged: StagedFiles, position: LogPosition): Promise<void> {
+    if (!staged.isOpen) throw snapshotGone("already installed or discarded");
+    try {
+      await staged.finish();
+      await this.#verify(position);
+    } catch (error) {
+      await this.#discard(staged);
+      throw snapshotFailed("installed", error);
+    }
+    this.#isReplacing = true;
+    // Wait for a pending `finishInstall`, which could otherwise remove the new marker.
+    await Promise.allSettled([this.#finishing]);
+    // This step cannot be undone. A failure stops the store, and the next start recovers from the state on disk.
+    await this.#options.replaceFiles(() => installStaged(this.#options.directory, position));
+    this.pendingInstall = position;
+    this.#isReplacing = false;
+    this.#staged = null;
   }
 
-  async #verify({ position }: SnapshotManifest, staging: StagedFiles): Promise<void> {
-    await staging.finish();
+  async #verify(position: LogPosition): Promise<void> {
     const checked = await this.#options.check(
       SNAPSHOT_FILES.map((name) => join(this.#options.directory.path, stagedName(name))),
     );
@@ -137,17 +123,6 @@ export class SnapshotInstaller {
       `the data is at log entry ${index} of term ${term}, but the manifest says entry ${position.index} of term ${position.term}`,
     );
   }
-
-  /** This step cannot be undone. A failure stops the store, and the next start recovers from the state on disk. */
-  async #replace(position: LogPosition): Promise<void> {
-    this.#isReplacing = true;
-    // Wait for a pending `finishInstall`, which could otherwise remove the new marker.
-    await Promise.allSettled([this.#finishing]);
-    await this.#options.replaceFiles(() => installStaged(this.#options.directory, position));
-    this.#pendingInstall = position;
-    this.#isReplacing = false;
-    this.#isReceiving = false;
-  }
 }
 
 interface StagedFile {
@@ -156,12 +131,13 @@ interface StagedFile {
   readonly sha256: string;
 }
 
-/** The files of an incoming snapshot. `finish` and `discard` close them permanently. */
+/** The files of an incoming snapshot. */
 class StagedFiles {
+  /** True from the end of `create` until `finish` or `discard` begins. */
+  isOpen = false;
   readonly #directory: Directory;
   readonly #files = new Map<SnapshotFileName, StagedFile>();
   readonly #writes = new Set<Promise<void>>();
-  #isOpen = true;
 
   constructor(directory: Directory) {
     this.#directory = directory;
@@ -176,6 +152,7 @@ class StagedFiles {
     try {
       for (const { name, bytes, sha256 } of files)
         this.#files.set(name, { file: await this.#directory.open(stagedName(name)), bytes, sha256 });
+      this.isOpen = true;
     } catch (error) {
       await this.#close();
       throw error;
@@ -184,7 +161,7 @@ class StagedFiles {
 
   /** See `SnapshotReceiver.write`. */
   async write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void> {
-    if (!this.#isOpen) throw snapshotGone("the download has ended");
+    if (!this.isOpen) throw snapshotGone("the download has ended");
     const staged = this.#files.get(name);
     if (staged === undefined) throw snapshotCorrupt(`the manifest does not list ${name}`);
     if (!Number.isSafeInteger(offset) || offset < 0 || offset + bytes.byteLength > staged.bytes)
@@ -202,11 +179,11 @@ class StagedFiles {
 
   /** Syncs the files, reads them back and saves their page checksums. Rejects with `snapshot-corrupt` if they do not match the manifest. */
   async finish(): Promise<void> {
-    this.#isOpen = false;
+    this.isOpen = false;
     try {
       await Promise.allSettled(this.#writes);
       for (const [name, staged] of this.#files) {
-        const sums = await requireSame(name, staged);
+        const sums = await verifyStaged(name, staged);
         await writeDurably(this.#directory, sumsName(stagedName(name)), encodeSums(sums));
       }
       await this.#directory.sync();
@@ -217,8 +194,8 @@ class StagedFiles {
 
   /** May also be called after `finish`, unless the files have been installed. */
   async discard(): Promise<void> {
-    if (this.#isOpen) {
-      this.#isOpen = false;
+    if (this.isOpen) {
+      this.isOpen = false;
       await Promise.allSettled(this.#writes);
       await this.#close();
     }
@@ -231,7 +208,7 @@ class StagedFiles {
 }
 
 /** Verifies a staged file against the manifest, and returns its page checksums. */
-async function requireSame(
+async function verifyStaged(
   name: SnapshotFileName,
   { file, bytes, sha256 }: StagedFile,
 ): Promise<Uint32Array> {
@@ -243,7 +220,7 @@ async function requireSame(
     sums[page - 1] = sum;
   };
   if ((await hashFile(file, bytes, { onPage })) === sha256) return sums;
-  // mark: store: a received snapshot has another hash
+  // mark: store: a received snapshot does not match its hash
   throw snapshotCorrupt(`the SHA-256 of ${name} does not match the manifest`);
 }
 

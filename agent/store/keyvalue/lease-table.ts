@@ -57,31 +57,23 @@ export class LeaseTable {
   list(id: Integer): readonly Omit<KvLease, "keys">[] {
     const leases: Omit<KvLease, "keys">[] = [];
     const [where, parameters] = id === 0 ? ["ORDER BY id", []] : ["AND id = ?", [id]];
-    this.#file.read(
-      `SELECT id, ttl, expires_ms, is_kept FROM _trivet_lease WHERE ttl > 0 ${where}`,
-      parameters,
-      (row) => {
-        const [ttl, expiresMs] = [Number(row.readColumn(1)), Number(row.readColumn(2))];
-        leases.push({ id: row.readColumn(0) as Integer, ttl, expiresMs, isKept: row.readColumn(3) === 1 });
-        return true;
-      },
-    );
+    const sql = `SELECT id, ttl, expires_ms, is_kept FROM _trivet_lease WHERE ttl > 0 ${where}`;
+    this.#file.read(sql, parameters, (row) => {
+      const [ttl, expiresMs] = [Number(row.readColumn(1)), Number(row.readColumn(2))];
+      leases.push({ id: row.readColumn(0) as Integer, ttl, expiresMs, isKept: row.readColumn(3) === 1 });
+      return true;
+    });
     return leases;
   }
 
   grant(id: Integer, ttl: number, timeMs: number): void {
-    this.#change("INSERT INTO _trivet_lease (id, ttl, expires_ms) VALUES (?, ?, ?)", [
-      id,
-      ttl,
-      timeMs + 1_000 * ttl,
-    ]);
+    const sql = "INSERT INTO _trivet_lease (id, ttl, expires_ms) VALUES (?, ?, ?)";
+    this.#change(sql, [id, ttl, timeMs + 1_000 * ttl]);
   }
 
   keepAlive(id: Integer, timeMs: number): void {
-    this.#change("UPDATE _trivet_lease SET expires_ms = ? + 1000 * ttl, is_kept = 1 WHERE id = ?", [
-      timeMs,
-      id,
-    ]);
+    const sql = "UPDATE _trivet_lease SET expires_ms = ? + 1000 * ttl, is_kept = 1 WHERE id = ?";
+    this.#change(sql, [timeMs, id]);
   }
 
   /** See `ClockLeapCommand`. */

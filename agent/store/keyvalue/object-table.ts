@@ -48,7 +48,9 @@ export class ObjectTable {
       if (conflict !== null) return { result: errorResult("conflict", conflict), changes: [] };
     }
     const [uids, changes] = this.store.write(index, () =>
-      writes.flatMap((write, nth) => this.#writeOne(write, { index, nth, timeMs }) ?? []),
+      writes.flatMap(
+        (write, nth) => this.#writeOne(write, index, () => createObjectUid(index, nth, timeMs)) ?? [],
+      ),
     );
     this.#changes += changes.length;
     for (const write of writes) if (write.kind === "put") this.#bytes += UID_BYTES + write.body.byteLength;
@@ -108,11 +110,11 @@ export class ObjectTable {
   }
 
   /** Returns the object's uid for a put, and null otherwise. */
-  #writeOne(write: ObjectWrite, { index, nth, timeMs }: EntryPosition): string | null {
+  #writeOne(write: ObjectWrite, index: number, createUid: () => string): string | null {
     switch (write.kind) {
       case "put": {
         const before = this.#head(write.key);
-        const uid = before === null ? createObjectUid(index, nth, timeMs) : decodeObject(before).uid;
+        const uid = before === null ? createUid() : decodeObject(before).uid;
         this.store.put(encodeObjectKey(write.key), Buffer.concat([Buffer.from(uid), write.body]), 0, before);
         return uid;
       }
@@ -155,13 +157,6 @@ export class ObjectTable {
   }
 }
 
-/** Locates a write by its entry and its position in that entry. */
-interface EntryPosition {
-  readonly index: number;
-  readonly nth: number;
-  readonly timeMs: number;
-}
-
 function describeExpected(revision: Exclude<ObjectPrecondition, null>): string {
   if (revision === "any") return "the request expected it to exist";
   return revision === 0
@@ -177,6 +172,5 @@ function createObjectUid(index: number, nth: number, timeMs: number): string {
   const bytes = Buffer.from(hash("sha256", `object ${index} ${nth} ${timeMs}`).slice(0, 32), "hex");
   bytes[6] = ((bytes[6] ?? 0) & 0x0f) | 0x80;
   bytes[8] = ((bytes[8] ?? 0) & 0x3f) | 0x80;
-  const hex = bytes.toString("hex");
-  return [hex.slice(0, 8), hex.slice(8, 12), hex.slice(12, 16), hex.slice(16, 20), hex.slice(20)].join("-");
+  return bytes.toString("hex").replace(/(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
 }

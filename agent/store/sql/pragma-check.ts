@@ -33,9 +33,8 @@ function readBoolean(value: string): boolean | null {
 
 /** Parses `tokens`, which start with PRAGMA. Returns null unless they set a scoped PRAGMA to a boolean. */
 export function readScopedPragma(tokens: SqlTokens): ScopedPragma | null {
-  const nameAt = tokens.isOperator(2, ".") ? 3 : 1;
-  const name = tokens.text(nameAt).toLowerCase();
-  const isOn = readBoolean(tokens.text(nameAt + 2));
+  const name = readName(tokens);
+  const isOn = readBoolean(tokens.text(nameIndex(tokens) + 2));
   const usual = DEFAULTS.get(name);
   if (usual === undefined || isOn === null) return null;
   return { name, isOn, isUsual: isOn === usual };
@@ -122,23 +121,24 @@ const SETTINGS: ReadonlySet<string> = new Set([
   ...FIXED_FLAGS.keys(),
 ]);
 
-/** Returns the result of a PRAGMA that is emulated, or null if it is not. `value` is null if the PRAGMA only reads. */
-function answerSetting(name: string, value: string | null): StatementResult | null {
+/** Returns the result of a PRAGMA that is emulated without calling SQLite. Returns null for any other PRAGMA. */
+export function answerPragma(tokens: SqlTokens): StatementResult | null {
+  const [name, value] = [readName(tokens), readArgument(tokens)];
   if (ACTIONS.has(name)) return NOTHING_CHANGED;
-  if (name === "wal_checkpoint") return rowOf({ busy: 0, log: 0, checkpointed: 0 });
+  if (name === "wal_checkpoint") return singleRow({ busy: 0, log: 0, checkpointed: 0 });
   // This build of SQLite supports only UTF-8 and cannot report its encoding.
-  if (name === "encoding" && value === null) return rowOf({ encoding: "UTF-8" });
+  if (name === "encoding" && value === null) return singleRow({ encoding: "UTF-8" });
   if (value === null) return null;
   const mode = MODES.get(name);
-  if (mode !== undefined) return rowOf({ [name]: mode });
+  if (mode !== undefined) return singleRow({ [name]: mode });
   if (NUMBERS.includes(name))
-    return rowOf({ [name === "busy_timeout" ? "timeout" : name]: Number.parseInt(value, 10) || 0 });
-  const position = FIXED_FLAGS.get(name);
-  const isAccepted = SILENT.includes(name) || (position !== undefined && readBoolean(value) === position);
+    return singleRow({ [name === "busy_timeout" ? "timeout" : name]: Number.parseInt(value, 10) || 0 });
+  const fixed = FIXED_FLAGS.get(name);
+  const isAccepted = SILENT.includes(name) || readBoolean(value) === fixed;
   return isAccepted ? NOTHING_CHANGED : null;
 }
 
-function rowOf(row: Readonly<Record<string, SqlValue>>): StatementResult {
+function singleRow(row: Readonly<Record<string, SqlValue>>): StatementResult {
   const values = Object.values(row);
   const types = values.map((value) => (typeof value === "string" ? "text" : "integer"));
   return { kind: "rows", columns: Object.keys(row), types, values: [values] };
@@ -176,6 +176,17 @@ const READABLE: ReadonlySet<string> = new Set([
 /** Numbers in the file header that migration tools use. They are transactional, so they can be replicated. */
 const SETTABLE: ReadonlySet<string> = new Set(["application_id", "user_version"]);
 
+const SUPPORTED: ReadonlySet<string> = new Set([
+  ...READING,
+  ...READABLE,
+  ...SETTINGS,
+  ...SETTABLE,
+  ...SCOPED_PRAGMAS,
+]);
+
+/** The supported PRAGMAs, formatted for error messages. */
+export const ALLOWED_PRAGMAS: string = [...SUPPORTED].sort().join(", ");
+
 /** PRAGMAs whose results depend on the node's file or SQLite build. They must not feed a write or enter the log. */
 const NODE_LOCAL: ReadonlySet<string> = new Set([
   "collation_list",
@@ -201,32 +212,21 @@ type PragmaUse = "reads" | "writes" | "switches" | "refused";
 
 /** Classifies `PRAGMA [schema.]name [= value | (value)]`. `tokens` start with PRAGMA. */
 export function classifyPragma(tokens: SqlTokens): PragmaUse {
-  const name = nameOf(tokens);
-  if (SCOPED_PRAGMAS.includes(name))
-    return argumentOf(tokens) === null ? "reads" : useOf(readScopedPragma(tokens));
+  const name = readName(tokens);
+  const scoped = readScopedPragma(tokens);
+  // Setting a PRAGMA to its default changes nothing, so it counts as a read.
+  if (scoped !== null) return scoped.isUsual ? "reads" : "switches";
   if (READING.has(name) || answerPragma(tokens) !== null) return "reads";
-  const isReadable = READABLE.has(name) || SETTINGS.has(name) || SETTABLE.has(name);
-  if (argumentOf(tokens) === null) return isReadable ? "reads" : "refused";
+  if (readArgument(tokens) === null) return SUPPORTED.has(name) ? "reads" : "refused";
   // The temp database exists on only one node and is lost when that node restarts.
   const isInMain = !hasSchema(tokens) || tokens.text(1).toLowerCase() === "main";
   return SETTABLE.has(name) && isInMain ? "writes" : "refused";
 }
 
-/** Setting a PRAGMA to its default changes nothing, so it counts as a read. */
-function useOf(found: ScopedPragma | null): PragmaUse {
-  if (found === null) return "refused";
-  return found.isUsual ? "reads" : "switches";
-}
-
-/** Returns the result of a PRAGMA that is accepted and ignored, without calling SQLite. Returns null for any other PRAGMA. */
-export function answerPragma(tokens: SqlTokens): StatementResult | null {
-  return answerSetting(nameOf(tokens), argumentOf(tokens));
-}
-
 /** Rewrites `PRAGMA table_list` as a query, so that reserved tables can be filtered out. Returns null for any other PRAGMA. */
 export function queryOfTableList(tokens: SqlTokens): string | null {
-  if (nameOf(tokens) !== "table_list") return null;
-  const argument = argumentOf(tokens);
+  if (readName(tokens) !== "table_list") return null;
+  const argument = readArgument(tokens);
   const table = argument === null ? "" : `(${quoteText(argument)})`;
   const schema = hasSchema(tokens) ? ` WHERE schema = ${quoteText(tokens.text(1).toLowerCase())}` : "";
   return `SELECT * FROM pragma_table_list${table}${schema}`;
@@ -234,7 +234,7 @@ export function queryOfTableList(tokens: SqlTokens): string | null {
 
 /** True if the result can differ between nodes. `tokens` start with PRAGMA. */
 export function isPragmaNodeLocal(tokens: SqlTokens): boolean {
-  return isNodeLocal(nameOf(tokens)) && answerPragma(tokens) === null;
+  return isNodeLocal(readName(tokens)) && answerPragma(tokens) === null;
 }
 
 function isNodeLocal(name: string): boolean {
@@ -249,12 +249,12 @@ function nameIndex(tokens: SqlTokens): number {
   return hasSchema(tokens) ? 3 : 1;
 }
 
-function nameOf(tokens: SqlTokens): string {
+function readName(tokens: SqlTokens): string {
   return tokens.text(nameIndex(tokens)).toLowerCase();
 }
 
 /** Returns the argument after `=` or in parentheses, or null if there is none. */
-function argumentOf(tokens: SqlTokens): string | null {
+function readArgument(tokens: SqlTokens): string | null {
   const start = nameIndex(tokens) + 1;
   if (tokens.length <= start) return null;
   let argument = "";
@@ -268,10 +268,5 @@ export function isPragmaFunctionAllowed(name: string, statementReads: boolean): 
   // `pragma_list` is the name of a PRAGMA, not of a function.
   if (name === "list") return true;
   if (isNodeLocal(name)) return statementReads;
-  return [READING, READABLE, SETTINGS, SETTABLE, new Set(SCOPED_PRAGMAS)].some((names) => names.has(name));
+  return SUPPORTED.has(name);
 }
-
-/** The supported PRAGMAs, formatted for error messages. */
-export const ALLOWED_PRAGMAS: string = [...READING, ...READABLE, ...SETTINGS, ...SETTABLE, ...SCOPED_PRAGMAS]
-  .sort()
-  .join(", ");

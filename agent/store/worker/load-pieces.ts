@@ -106,13 +106,7 @@ const ORPHAN_HINT =
   " List these rows with: sqlite3 FILE 'PRAGMA foreign_key_check'. Delete them or add the missing rows, then load the file again.";
 
 /** Turns the error result of a load into the error that its client gets. */
-export function loadRefused({
-  code,
-  message,
-}: {
-  readonly code: string;
-  readonly message: string;
-}): TrivetError {
+export function loadRefused({ code, message }: { code: string; message: string }): TrivetError {
   const hint = code === "constraint" && message.includes(" references a missing row ") ? ORPHAN_HINT : "";
   const text = `The database was not loaded, and nothing was changed. ${message}${hint}`;
   const error = new TrivetError(parseErrorCode(code), text);
