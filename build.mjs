@@ -19,7 +19,7 @@ const ON_DEMAND = [
   "agent/etcd/start-etcd-server.ts",
   "agent/membership/lifecycle/scheduled-backups.ts",
   "agent/store/backup/export-database.ts",
-  "agent/store/backup/try-load.ts",
+  "agent/store/backup/validate-upload.ts",
   "agent/failover/failover.ts",
   "agent/kubernetes/node/kubernetes-box.ts",
   "agent/kubernetes/node/retire-box.ts",

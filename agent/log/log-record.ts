@@ -86,12 +86,12 @@ export interface EncodedRecord {
 }
 
 export function encodeRecord(record: LogRecord): EncodedRecord {
-  const frame = frameOfRecord(record);
+  const frame = toFrame(record);
   return { record, frame, bytes: frameBytes(frame.payload.length) };
 }
 
 /** A command's payload is not copied. */
-function frameOfRecord(record: LogRecord): FrameContent {
+function toFrame(record: LogRecord): FrameContent {
   const type = KINDS.indexOf(record.kind) + 1;
   const frame = ({ index, term }: LogPosition, payload: Uint8Array = EMPTY) => ({
     type,
@@ -121,7 +121,7 @@ function frameOfRecord(record: LogRecord): FrameContent {
 }
 
 /** Decodes a frame whose checksums are valid. Returns undefined if the content is invalid. The record shares no memory with the frame. */
-export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }): LogRecord | undefined {
+export function decodeRecord(frame: FrameContent & { readonly payload: Buffer }): LogRecord | undefined {
   const kind = KINDS[frame.type - 1];
   const { index, term, payload } = frame;
   switch (kind) {

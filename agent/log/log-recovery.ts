@@ -2,7 +2,7 @@ import { type Directory, isMediumError } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
-import { isEntry, LOG_FORMAT, recordOfFrame } from "./log-record.ts";
+import { decodeRecord, isEntry, LOG_FORMAT } from "./log-record.ts";
 import { LogState } from "./log-state.ts";
 import {
   LOG_START,
@@ -170,7 +170,7 @@ class Replay {
 
   #takeFrame({ offset, header, payload }: ValidFrame, segment: Segment): void {
     const corrupt = (what: string) => logCorrupt(`${segmentName(segment.number)} at offset ${offset}`, what);
-    const record = recordOfFrame({ payload, ...header });
+    const record = decodeRecord({ payload, ...header });
     if (record === undefined)
       throw corrupt(`a record of type ${header.type} has a valid checksum but invalid content`);
     if (record.kind === "segment") {
@@ -255,7 +255,7 @@ function wrongFormat({ number }: Segment, format: number): TrivetError {
 function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   const header = readFrameHeader(image, 0, number);
   const payload = header && readFramePayload(image, 0, header);
-  const head = header && payload && recordOfFrame({ ...header, payload });
+  const head = header && payload && decodeRecord({ ...header, payload });
   const whole = Math.max(SEGMENT_BYTES_MIN, head?.kind === "segment" ? head.bytes : 0);
   if (bytes >= whole) return;
   throw logCorrupt(
@@ -315,7 +315,7 @@ export async function repairLog(
     logger.log("warn", "Discarded an incomplete, unacknowledged write at the end of the Raft log.", fields);
     await wipe(directory, found.torn);
   }
-  return found.tail && (await confirm(directory, found.tail));
+  return found.tail && (await rewriteTail(directory, found.tail));
 }
 
 /** Overwrites the remains of a torn batch, which would be mistaken for corruption once newer batches precede them. */
@@ -333,7 +333,7 @@ async function wipe(directory: Directory, { segment, from, to }: TornBatch): Pro
  * Rewrites and syncs the last batch, which may be readable without being durable. The previous process may have died before its sync, or
  * after a failed sync, when the kernel marks pages as clean although they never reached the disk.
  */
-async function confirm(directory: Directory, tail: LogTail): Promise<OpenTail> {
+async function rewriteTail(directory: Directory, tail: LogTail): Promise<OpenTail> {
   const file = await directory.open(segmentName(tail.segment.number));
   try {
     await file.write(tail.offset, tail.image.subarray(tail.offset, tail.end));

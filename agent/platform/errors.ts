@@ -86,7 +86,7 @@ export const ERRORS = {
   "other-cluster": NODE_UNAVAILABLE,
   overloaded: { ...NODE_UNAVAILABLE, grpc: TOO_MANY },
   "snapshot-gone": NODE_UNAVAILABLE,
-  "snapshot-not-level": NODE_UNAVAILABLE,
+  "snapshot-not-ready": NODE_UNAVAILABLE,
   "store-busy": { ...NODE_UNAVAILABLE, grpc: TOO_MANY },
   "store-closed": { ...NODE_UNAVAILABLE, grpc: STOPPED },
   "store-damaged": { ...NODE_UNAVAILABLE, grpc: STOPPED, blocksStart: true },

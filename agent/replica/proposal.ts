@@ -1,12 +1,12 @@
 import { struct, uint } from "../platform/codec.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { UNSTAMPED_COMMAND, type UnstampedCommand } from "../store/command.ts";
-import { checkKvRequest, KvError, type KvMethod, textOf } from "../store/data/kv.ts";
+import { checkKvRequest, KvError, type KvMethod, keyToString } from "../store/data/kv.ts";
 import { type PutRequest, TXN_REQUEST, type TxnRequest } from "../store/data/kv-messages.ts";
 import { QUERY_MEMORY_MAX } from "../store/data/limits.ts";
 import { checkObjectWrites } from "../store/data/objects.ts";
 import { type ErrorResult, errorResult } from "../store/data/statement-error.ts";
-import { checkRequest, traitsOf } from "../store/sql/request-check.ts";
+import { checkRequest, collectTraits } from "../store/sql/request-check.ts";
 import type { SqlCheck } from "../store/sql/sql-check.ts";
 import type { WriteTraits } from "../store/sql/write-traits.ts";
 
@@ -54,7 +54,7 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
       }
       // SQLite would ignore scoped PRAGMAs if the statements did not run as one transaction.
       const transaction = proposal.transaction || checks.some((check) => check.ok && check.isScopedPragma);
-      return { ...proposal, transaction, traits: traitsOf(checks) };
+      return { ...proposal, transaction, traits: collectTraits(checks) };
     }
     case "open-session":
     case "clock-leap":
@@ -112,5 +112,5 @@ const REVISION_DIGITS_MAX = 19;
 
 /** kube-apiserver writes a revision to this key before it compacts. Rejecting that write would keep it from ever freeing space. */
 function announcesCompaction({ key, value }: PutRequest): boolean {
-  return textOf(key) === "compact_rev_key" && value.byteLength <= REVISION_DIGITS_MAX;
+  return keyToString(key) === "compact_rev_key" && value.byteLength <= REVISION_DIGITS_MAX;
 }

@@ -1,9 +1,9 @@
 import { TrivetError } from "../platform/trivet-error.ts";
 import { STATEMENTS_MAX, TOKENS_MAX } from "../store/data/limits.ts";
 import type { SqlStatement } from "../store/data/types.ts";
-import { scopedPragmaOf } from "../store/sql/pragma-check.ts";
+import { parseScopedPragma } from "../store/sql/pragma-check.ts";
 import { checkStatement } from "../store/sql/sql-check.ts";
-import { FRAME, readSqlShape, statementsIn } from "../store/sql/sql-shape.ts";
+import { FRAME, readSqlShape, splitStatements } from "../store/sql/sql-shape.ts";
 import { tokenizeSql } from "../store/sql/sql-tokens.ts";
 import { isShortSql } from "./parse-queue.ts";
 
@@ -35,7 +35,7 @@ export function splitScript(script: string): readonly string[] {
       `The script exceeds the limit of ${TOKENS_MAX} SQL tokens. ${LOAD_AS_DATABASE}`,
     );
   }
-  const all = statementsIn(tokens);
+  const all = splitStatements(tokens);
   const statements = all.length > STATEMENTS_MAX ? joinInserts(all) : all;
   if (all.some((sql) => /^pragma\s+writable_schema\b/i.test(sql))) {
     throw new TrivetError(
@@ -51,7 +51,7 @@ export function splitScript(script: string): readonly string[] {
     );
   }
   // Keep BEGIN and COMMIT, because a PRAGMA's effect depends on whether it is between them.
-  if (statements.some((sql) => scopedPragmaOf(sql)?.isUsual === false)) return statements;
+  if (statements.some((sql) => parseScopedPragma(sql)?.isDefault === false)) return statements;
   // Drop BEGIN and COMMIT, because the whole script is one transaction anyway.
   return statements.filter((sql) => !isFrame(sql));
 }

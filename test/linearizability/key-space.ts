@@ -1,5 +1,5 @@
 import type { Message } from "../../agent/platform/protobuf.ts";
-import { textOf } from "../../agent/store/data/kv.ts";
+import { keyToString } from "../../agent/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   DELETE_RANGE_REQUEST,
@@ -269,7 +269,7 @@ export function describeOperation(input: Input, output: KvOutput | undefined): s
 
 /** Omits empty fields. */
 function describeMessage(value: unknown): string {
-  if (value instanceof Uint8Array) return JSON.stringify(textOf(value));
+  if (value instanceof Uint8Array) return JSON.stringify(keyToString(value));
   if (Array.isArray(value)) return `[${value.map(describeMessage).join(", ")}]`;
   if (typeof value !== "object" || value === null) return String(value);
   const fields = Object.entries(value).filter(([, field]) => field && field.length !== 0);

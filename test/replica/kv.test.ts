@@ -79,7 +79,7 @@ t.test("the leader's background work on the key space", async (t) => {
     kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ id, ttl }), TIMEOUT);
   const leasesOnceGone = (gone: number) =>
     until(`lease ${gone} ends`, 60_000, async () => {
-      const ids = (await store.ask({ kind: "kv-leases", id: 0 }, TIMEOUT)).leases.map(({ id }) => id);
+      const ids = (await store.readState({ kind: "kv-leases", id: 0 }, TIMEOUT)).leases.map(({ id }) => id);
       return ids.includes(gone) ? null : ids;
     });
   await grant(1, 600);

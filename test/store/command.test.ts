@@ -60,9 +60,9 @@ t.test("COMMAND.encode() rejects an invalid session or revision", async (t) => {
 });
 
 t.test("endOfLoad() finds the last command of a load, and no other", async (t) => {
-  const load = { kind: "load", timeMs: 1, session: { id: 1, sequence: 1 }, piece: null } as const;
-  for (const end of [load, { ...load, adds: true as const }, { ...load, keysPiece: null }])
+  const load = { kind: "load", timeMs: 1, session: { id: 1, sequence: 1 }, chunk: null } as const;
+  for (const end of [load, { ...load, adds: true as const }, { ...load, keysChunk: null }])
     t.strictSame(endOfLoad(COMMAND.encode(end)), end);
-  for (const other of [{ ...load, piece: seed }, commandWith([])])
+  for (const other of [{ ...load, chunk: seed }, commandWith([])])
     t.equal(endOfLoad(COMMAND.encode(other)), null);
 });

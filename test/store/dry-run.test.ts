@@ -229,10 +229,10 @@ t.test("dryRun() of a batch", async (t) => {
   });
 
   t.test("skips a command that its session has answered", async (t) => {
-    const hasAnswer = (sequence: number) =>
-      node.store.hasAnswer({ id, sequence }, 0, { timeoutMs: LONG_TIMEOUT_MS });
+    const hasResponse = (sequence: number) =>
+      node.store.hasResponse({ id, sequence }, 0, { timeoutMs: LONG_TIMEOUT_MS });
     await node.applyNext((index) => entry(index, ["INSERT INTO t VALUES (1)"], false, { id, sequence: 1 }));
-    t.strictSame([await hasAnswer(1), await hasAnswer(2)], [true, false]);
+    t.strictSame([await hasResponse(1), await hasResponse(2)], [true, false]);
     t.strictSame(await node.dryRunBatch([command(ENDLESS_WRITE, 1)]), { passed: 1, error: null });
   });
 

@@ -1,9 +1,9 @@
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { ChangePage, changeOf, type KvChange, type KvView } from "../../agent/store/data/kv.ts";
+import { ChangePage, createChange, type KvChange, type KvView } from "../../agent/store/data/kv.ts";
 import type { StateRequest, StateResponse } from "../../agent/store/data/types.ts";
 import { bytesOf, type KvState, keyValueOf, type ModelEvent, stepKv, within } from "./kv-model.ts";
 
-/** `Store.ask`, answered by the model of the key space. */
+/** `Store.readState`, answered by the model of the key space. */
 export function askKv(state: KvState, question: StateRequest): StateResponse {
   const { revision, compactedRevision } = state;
   const { kind } = question;
@@ -39,5 +39,5 @@ export function kvViewOf({ revision, compactedRevision, leases }: KvState): KvVi
 }
 
 export function kvChangeOf({ revision, key, before, after }: ModelEvent): KvChange {
-  return changeOf(revision, bytesOf(key), after && keyValueOf(after), before && keyValueOf(before));
+  return createChange(revision, bytesOf(key), after && keyValueOf(after), before && keyValueOf(before));
 }

@@ -1,4 +1,10 @@
-import { KvError, type KvErrorCode, type KvLease, type KvMethod, textOf } from "../../agent/store/data/kv.ts";
+import {
+  KvError,
+  type KvErrorCode,
+  type KvLease,
+  type KvMethod,
+  keyToString,
+} from "../../agent/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   type Compare,
@@ -169,7 +175,7 @@ class Run {
   }
 
   #put(request: PutRequest): Omit<PutResponse, "header"> {
-    const key = textOf(request.key);
+    const key = keyToString(request.key);
     const before = this.state.rows.find((row) => row.key === key) ?? null;
     if (before === null && (request.ignoreValue || request.ignoreLease))
       throw new KvError("kv-key-not-found");
@@ -177,7 +183,7 @@ class Run {
     const modRevision = this.#before.revision + 1;
     this.#change(key, before, {
       key,
-      value: before && request.ignoreValue ? before.value : textOf(request.value),
+      value: before && request.ignoreValue ? before.value : keyToString(request.value),
       createRevision: before?.createRevision ?? modRevision,
       modRevision,
       version: (before?.version ?? 0) + 1,
@@ -251,7 +257,7 @@ const NO_ROW: Row = { key: "", value: "", createRevision: 0, modRevision: 0, ver
 function holds(compare: Compare, rows: readonly Row[]): boolean {
   const field = COMPARE_TARGETS[Number(compare.target)] ?? "version";
   if (rows.length === 0) return field !== "value" && holds(compare, [NO_ROW]);
-  const wanted = field === "value" ? textOf(compare.value) : Number(compare[field]);
+  const wanted = field === "value" ? keyToString(compare.value) : Number(compare[field]);
   return rows.every(({ [field]: found }) => {
     return [found === wanted, found > wanted, found < wanted, found !== wanted][Number(compare.result)];
   });
@@ -262,7 +268,7 @@ function order<T>(one: T, other: T): number {
 }
 
 export function within<T extends { readonly key: string }>(range: KeyRange, all: readonly T[]): readonly T[] {
-  const [first, end] = [textOf(range.key), textOf(range.rangeEnd)];
+  const [first, end] = [keyToString(range.key), keyToString(range.rangeEnd)];
   return all.filter(({ key }) => (end === "" ? key === first : key >= first && (end === "\0" || key < end)));
 }
 
@@ -275,7 +281,7 @@ export function keyValueOf(row: Row): KeyValue {
 }
 
 function rowOf(kv: KeyValue): Row {
-  return { ...kv, key: textOf(kv.key), value: textOf(kv.value) } as Row;
+  return { ...kv, key: keyToString(kv.key), value: keyToString(kv.value) } as Row;
 }
 
 export function modelEventOf({ type, kv, prevKv }: ReturnType<typeof KV_EVENT.decode>): ModelEvent {

@@ -65,7 +65,7 @@ const remove = (node: StoreNode, key: string, rangeEnd = "") =>
   );
 
 async function range(node: StoreNode, request: Partial<RangeRequest>) {
-  const found = await node.store.ask(
+  const found = await node.store.readState(
     { kind: "kv-range", request: RANGE_REQUEST.encode(request) },
     LONG_TIMEOUT,
   );
@@ -113,7 +113,10 @@ t.test("the store returns the same responses and changes as the model", async (t
       },
       { kind: "kv-leases", id: random.pick([0, ...model.leases.map(({ id }) => id)]) },
     ] as const)
-      deepEqual(comparable(await node.store.ask(request, LONG_TIMEOUT)), comparable(askKv(model, request)));
+      deepEqual(
+        comparable(await node.store.readState(request, LONG_TIMEOUT)),
+        comparable(askKv(model, request)),
+      );
   }
   for (const method of ["txn", "delete-range", "lease-revoke", "lease-expire"])
     t.ok(outcomes.has(`${method} of several keys`), method);
@@ -123,7 +126,9 @@ t.test("the store returns the same responses and changes as the model", async (t
 
 async function send(node: StoreNode, { method, request }: KvInput): Promise<KvOutput> {
   if (method === "range")
-    return node.store.ask({ kind: "kv-range", request }, LONG_TIMEOUT).catch((error: KvError) => error.code);
+    return node.store
+      .readState({ kind: "kv-range", request }, LONG_TIMEOUT)
+      .catch((error: KvError) => error.code);
   checkKvRequest(method, request);
   const result = await write(node, method, request);
   if (result?.kind === "kv") return result;

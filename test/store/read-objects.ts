@@ -11,7 +11,7 @@ import { LONG_TIMEOUT_MS } from "./store-node.ts";
 const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 
 export function getObject(store: Store, key: ObjectKey) {
-  return store.ask({ kind: "get-object", key }, LONG_TIMEOUT);
+  return store.readState({ kind: "get-object", key }, LONG_TIMEOUT);
 }
 
 export function listObjects(
@@ -19,7 +19,7 @@ export function listObjects(
   wanted: Partial<ObjectRange> & { readonly kind: string; readonly limit: number },
 ) {
   const { kind, namespace = null, after = null, limit } = wanted;
-  return store.ask({ kind: "list-objects", range: { kind, namespace, after }, limit }, LONG_TIMEOUT);
+  return store.readState({ kind: "list-objects", range: { kind, namespace, after }, limit }, LONG_TIMEOUT);
 }
 
 /** A page of the events after a revision. Here, `compactedRevision` is the last one that is gone. */
@@ -31,7 +31,7 @@ export async function objectHistory(store: Store, after: number, limits: PageLim
     revision: after + 1,
     limits,
   } as const;
-  const { changes, revision, compactedRevision } = await store.ask(request, LONG_TIMEOUT);
+  const { changes, revision, compactedRevision } = await store.readState(request, LONG_TIMEOUT);
   return {
     revision,
     events: changes.map(decodeObjectEvent),

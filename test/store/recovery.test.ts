@@ -272,7 +272,7 @@ t.test("apply() does not reapply an entry to the file that is ahead of the other
     const newest = { index: position.index + 2, term: 1 };
     t.same(node.store.newest, newest);
     // A snapshot would mix two positions, and its membership would match no position in the receiver's log.
-    await t.rejects(node.store.openSnapshot(), { code: "snapshot-not-level" });
+    await t.rejects(node.store.openSnapshot(), { code: "snapshot-not-ready" });
     const results = await node.store.apply(next);
     t.same(node.store.newest, newest);
     await (await node.store.openSnapshot()).close();

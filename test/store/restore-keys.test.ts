@@ -13,7 +13,7 @@ import type { StoreEntry } from "../../agent/store/data/types.ts";
 import { withUnjournaled } from "../../agent/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 import type { BackupPart } from "../../agent/store/store.ts";
-import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/load-pieces.ts";
+import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/prepare-load.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { commandEntry, LONG_TIMEOUT_MS, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 
@@ -50,11 +50,11 @@ async function stray(node: StoreNode): Promise<void> {
 }
 
 async function contentOf(node: StoreNode) {
-  const { answer } = await node.store.ask(
+  const { answer } = await node.store.readState(
     { kind: "kv-range", request: RANGE_REQUEST.encode(ALL_KEYS) },
     LONG_TIMEOUT,
   );
-  const { leases } = await node.store.ask({ kind: "kv-leases", id: 0 }, LONG_TIMEOUT);
+  const { leases } = await node.store.readState({ kind: "kv-leases", id: 0 }, LONG_TIMEOUT);
   const etcd = { keys: RANGE_RESPONSE.decode(answer).kvs, leases: leases.map(({ id, ttl }) => [id, ttl]) };
   // The schema has page numbers, which may differ.
   const sql = Object.entries(await node.dump()).filter(([table]) => table !== "sqlite_schema");
@@ -70,9 +70,9 @@ async function planRestore(node: StoreNode, only?: BackupPart): Promise<readonly
   await node.applyNext(sessionEntry);
   const id = node.store.applied.index;
   const steps: Step[] = [];
-  for await (const pieces of readParts(path, await prepareLoad(path, systemClock, { leaveBytes: 0, only }))) {
+  for await (const chunks of readParts(path, await prepareLoad(path, systemClock, { leaveBytes: 0, only }))) {
     const session = { id, sequence: steps.length + 1 };
-    steps.push((index) => commandEntry(index, { kind: "load", timeMs: timeOf(index), session, ...pieces }));
+    steps.push((index) => commandEntry(index, { kind: "load", timeMs: timeOf(index), session, ...chunks }));
   }
   await cleanUpLoad(path);
   return steps;

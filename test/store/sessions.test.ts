@@ -1,5 +1,5 @@
 import t from "tap";
-import { SESSION_ANSWER_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../../agent/store/data/limits.ts";
+import { SESSION_RESPONSE_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SessionGuard } from "../../agent/store/data/types.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject } from "./read-objects.ts";
@@ -97,7 +97,7 @@ t.test("commands of a session", async (t) => {
   });
 
   t.test("apply() does not keep a result that is too large, but keeps the command's changes", async (t) => {
-    const sql = `INSERT INTO t VALUES (40, hex(zeroblob(${SESSION_ANSWER_BYTES_MAX}))) RETURNING b`;
+    const sql = `INSERT INTO t VALUES (40, hex(zeroblob(${SESSION_RESPONSE_BYTES_MAX}))) RETURNING b`;
     t.match(await execute(node, { id, sequence: 40 }, sql), [{ kind: "rows" }]);
     t.match(await execute(node, { id, sequence: 40 }, sql), [{ kind: "error", code: "answer-too-large" }]);
     t.same(await node.rows("SELECT count(*) FROM t WHERE a = 40"), [[1]]);

@@ -6,9 +6,9 @@ import { promisify } from "node:util";
 import t, { type Test } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
-import { statementsIn } from "../../agent/store/sql/sql-shape.ts";
+import { splitStatements } from "../../agent/store/sql/sql-shape.ts";
 import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
-import { prepareLoad, readPieces } from "../../agent/store/worker/load-pieces.ts";
+import { prepareLoad, readChunks } from "../../agent/store/worker/prepare-load.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
@@ -65,14 +65,14 @@ t.setTimeout(300_000);
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 
 /** Counts the chunks of unfinished loads. It uses dbstat, because a query may not name their table. */
-const PIECES_LEFT = "SELECT sum(ncell) FROM dbstat WHERE name GLOB '_triv*_load'";
+const CHUNKS_LEFT = "SELECT sum(ncell) FROM dbstat WHERE name GLOB '_triv*_load'";
 
-/** An entry with one chunk of a database, or the end of the load if `piece` is null. */
+/** An entry with one chunk of a database, or the end of the load if `chunk` is null. */
 const loadEntry =
-  (id: number, sequence: number, piece: Uint8Array | null, adds = false) =>
+  (id: number, sequence: number, chunk: Uint8Array | null, adds = false) =>
   (index: number) =>
     commandEntry(index, {
-      ...{ kind: "load", timeMs: timeOf(index), session: { id, sequence }, piece },
+      ...{ kind: "load", timeMs: timeOf(index), session: { id, sequence }, chunk },
       ...(adds && { adds }),
     });
 
@@ -81,11 +81,11 @@ async function load(node: StoreNode, path: string, adds = false): Promise<Comman
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);
   let sequence = 0;
-  const send = (piece: Uint8Array | null): Promise<CommandResult> => {
+  const send = (chunk: Uint8Array | null): Promise<CommandResult> => {
     sequence += 1;
-    return node.applyNext(loadEntry(id, sequence, piece, adds && piece === null));
+    return node.applyNext(loadEntry(id, sequence, chunk, adds && chunk === null));
   };
-  for await (const piece of readPieces(path)) await send(piece);
+  for await (const chunk of readChunks(path)) await send(chunk);
   return send(null);
 }
 
@@ -111,7 +111,7 @@ t.test("backUp() creates an ordinary database that can be restored unchanged", a
   t.strictSame(await other.rows("PRAGMA user_version"), [[12]]);
   t.strictSame(await other.rows("SELECT rowid FROM words WHERE words MATCH 'legs'"), [[7]]);
   t.strictSame(await other.rows("SELECT rowid FROM names WHERE names MATCH 'five'"), [[-5]]);
-  t.strictSame(await other.rows(PIECES_LEFT), [[0]]);
+  t.strictSame(await other.rows(CHUNKS_LEFT), [[0]]);
 
   for (const each of [node, other]) {
     await each.execute(["INSERT INTO parent VALUES (3, 'three')", "INSERT INTO words VALUES ('legs again')"]);
@@ -154,7 +154,7 @@ t.test("a database can be added to the existing data", async (t) => {
   const before = await node.dump();
   t.match(await load(node, path, true), [{ kind: "error", message: /table .* already exists/ }]);
   t.strictSame(await node.dump(), before, "nothing was changed");
-  t.strictSame(await node.rows(PIECES_LEFT), [[0]]);
+  t.strictSame(await node.rows(CHUNKS_LEFT), [[0]]);
 });
 
 t.test("backUp() as SQL recreates the same data", async (t) => {
@@ -163,7 +163,7 @@ t.test("backUp() as SQL recreates the same data", async (t) => {
   await node.store.backUp(path, { ...DATABASE, format: "sql" });
   const sql = await readFile(path, "utf8");
   t.notMatch(sql, /\r/, "sqlite3 would strip a carriage return at the end of a line");
-  const statements = statementsIn(tokenizeSql(sql));
+  const statements = splitStatements(tokenizeSql(sql));
   t.match(statements, { 0: "PRAGMA foreign_keys=OFF", 1: "BEGIN TRANSACTION" });
   t.equal(statements.at(-1), "COMMIT");
   const other = await createNode(t);
@@ -363,7 +363,7 @@ t.test("a database that cannot be loaded leaves the old one unchanged on every n
     t.strictSame(await node.dump(), before);
     await node.execute(["INSERT INTO t VALUES (2)"]);
     t.strictSame(await node.rows("SELECT a FROM t"), [[1], [2]]);
-    t.strictSame(await node.rows(PIECES_LEFT), [[0]]);
+    t.strictSame(await node.rows(CHUNKS_LEFT), [[0]]);
   }
   const [one, other] = nodes;
   t.strictSame(one?.store.digest, other?.store.digest);
@@ -377,7 +377,7 @@ t.test("an interrupted load changes nothing, and a copy of the node can finish i
   const before = await node.dump();
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);
-  for await (const piece of readPieces(path)) await node.applyNext(loadEntry(id, 1, piece));
+  for await (const chunk of readChunks(path)) await node.applyNext(loadEntry(id, 1, chunk));
   await node.reopen();
   t.strictSame(await node.dump(), before);
 
@@ -404,7 +404,7 @@ t.test("a load cancels another unfinished load", async (t) => {
   for (const _ of ids) await node.applyNext(sessionEntry);
   const [earlier = 0, later = 0] = ids;
   for (const id of ids)
-    for await (const piece of readPieces(path)) await node.applyNext(loadEntry(id, 1, piece));
+    for await (const chunk of readChunks(path)) await node.applyNext(loadEntry(id, 1, chunk));
   t.match(await node.applyNext(loadEntry(earlier, 2, new Uint8Array(9))), [{ code: "load-superseded" }]);
   t.match(await node.applyNext(loadEntry(earlier, 3, null)), [{ code: "load-superseded" }]);
   t.strictSame(await node.dump(), before);
@@ -421,15 +421,15 @@ t.test(
       await node.applyNext(sessionEntry);
       return node.applyNext(loadEntry(id, 1, new Uint8Array(bytes)));
     };
-    const piecesAfter = async (minutes: number): Promise<unknown> => {
+    const chunksAfter = async (minutes: number): Promise<unknown> => {
       await node.applyNext((index) =>
         commandEntry(index, { kind: "open-session", timeMs: timeOf(index) + minutes * 60_000 }),
       );
-      return node.rows(PIECES_LEFT);
+      return node.rows(CHUNKS_LEFT);
     };
     await begin(100_000);
     t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
-    t.strictSame([await piecesAfter(9), await piecesAfter(11)], [[[1]], [[0]]]);
+    t.strictSame([await chunksAfter(9), await chunksAfter(11)], [[[1]], [[0]]]);
   },
 );
 
@@ -456,7 +456,7 @@ t.test("a restore that is killed at any sync or rename is repeated from the log"
   t.teardown(() => node.remove());
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);
-  for await (const piece of readPieces(path)) await node.applyNext(loadEntry(id, 1, piece));
+  for await (const chunk of readChunks(path)) await node.applyNext(loadEntry(id, 1, chunk));
   const end = loadEntry(id, 2, null)((await node.store.checkpoint()).index + 1);
   const copies = `${node.directory}-killed`;
   await mkdir(copies);

@@ -14,8 +14,8 @@ function startWaiting(control: WorkerControl): Worker {
     const control = new WorkerControl(workerData);
     control.send(10);
     parentPort.postMessage("sent");
-    control.waitUntilTaken(9);
-    parentPort.postMessage(control.untakenBytes);
+    control.waitUntilRead(9);
+    parentPort.postMessage(control.unreadBytes);
   `;
   const url = new URL(`data:text/javascript,${encodeURIComponent(code)}`);
   return new Worker(url, { workerData: control.buffer, execArgv: [] });

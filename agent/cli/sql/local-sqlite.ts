@@ -5,7 +5,7 @@ import { SqliteError, toErrorResult } from "../../store/data/statement-error.ts"
 import type { PreparedStatement } from "../../store/engine/prepared-statement.ts";
 import { SqliteConnection } from "../../store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
-import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
+import { parseScopedPragma } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
@@ -65,8 +65,8 @@ export class ScriptDatabase {
     const check = checkStatement(sql);
     if (!check.ok && check.frame === undefined)
       throw new TrivetError(check.code, `${check.message} ${UNTOUCHED}`);
-    if (!check.ok || check.answer !== null) return;
-    const found = scopedPragmaOf(sql);
+    if (!check.ok || check.result !== null) return;
+    const found = parseScopedPragma(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
     else if (this.#areKeysOff || isDumpStatement(check)) this.#execute(check.sql);
     else throw needsKeys(sql);

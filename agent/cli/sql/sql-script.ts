@@ -1,7 +1,7 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { joinInserts } from "../../replica/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../store/data/limits.ts";
-import { readScopedPragma, type ScopedPragma, scopedPragmaOf } from "../../store/sql/pragma-check.ts";
+import { parseScopedPragma, readScopedPragma, type ScopedPragma } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../store/sql/sql-shape.ts";
 
@@ -101,7 +101,7 @@ export class SqlScript {
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
     // Trailing PRAGMAs would have no effect on a later script. Send them anyway, so that the node refuses them with an explanation.
-    const isInVain = left.length > 0 && left.every((sql) => scopedPragmaOf(sql) !== null);
+    const isInVain = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
     return isInVain ? { statements: left, isTransaction: true } : rest;
   }
 
@@ -121,7 +121,7 @@ export class SqlScript {
     if (found === null) return this.#add(sql);
     if (found.name === "foreign_keys")
       return this.#begunAt === null ? this.#switchKeys(sql, found) : this.#add(sql);
-    if (found.isUsual) this.#held.delete(found.name);
+    if (found.isDefault) this.#held.delete(found.name);
     else this.#held.set(found.name, sql);
     this.#areHeldInVain = true;
     return this.#collected === null ? null : this.#add(sql);
@@ -225,7 +225,7 @@ export class SqlScript {
 
 /** Whether `sql` has no effect by itself, because it is transaction control or a scoped PRAGMA. */
 export function isFrame(sql: string): boolean {
-  return scopedPragmaOf(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
+  return parseScopedPragma(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
 }
 
 function rolledBack(): TrivetError {

@@ -63,7 +63,10 @@ export async function hasEnded({
   store,
   recovered,
 }: Pick<ReplicaOptions, "store" | "recovered">): Promise<boolean> {
-  const { object } = await store.ask({ kind: "get-object", key: END_KEY }, { timeoutMs: START_TIMEOUT_MS });
+  const { object } = await store.readState(
+    { kind: "get-object", key: END_KEY },
+    { timeoutMs: START_TIMEOUT_MS },
+  );
   return object !== null && isClusterEnd(object, logOf(recovered));
 }
 

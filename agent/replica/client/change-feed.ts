@@ -7,9 +7,9 @@ import {
   changeBytes,
   isOpen,
   type KvChange,
+  keyToString,
   type PageLimits,
   type Space,
-  textOf,
 } from "../../store/data/kv.ts";
 import type { KeyRange } from "../../store/data/kv-messages.ts";
 import type { Spaces } from "../../store/store.ts";
@@ -38,7 +38,7 @@ interface ChangeFeedOptions extends Pick<Context, "scope" | "clock"> {
   readonly limits?: FeedLimits | undefined;
 }
 
-/** The keys from `first` (inclusive) to `end` (exclusive), converted with `textOf`. Strings compare much faster than buffers. */
+/** The keys from `first` (inclusive) to `end` (exclusive), converted with `keyToString`. Strings compare much faster than buffers. */
 interface Interval {
   readonly first: string;
   readonly end: string;
@@ -150,7 +150,7 @@ export class ChangeFeed {
     const { space, store } = this.#options;
     const request = { kind: "history", space, range, revision: from, limits: this.#limits.page } as const;
     try {
-      const { changes, revision, compactedRevision } = await store.ask(request, {
+      const { changes, revision, compactedRevision } = await store.readState(request, {
         timeoutMs: PAGE_TIMEOUT_MS,
       });
       if (from < compactedRevision) return { changes: [], revision, compactedRevision };
@@ -181,7 +181,7 @@ export class ChangeFeed {
 
   #add(changes: readonly KvChange[], revision: number): void {
     for (const change of changes) {
-      const key = textOf(change.key);
+      const key = keyToString(change.key);
       this.#recent.push({ key, change });
       this.#bytes += changeBytes(change);
       for (const watcher of this.#watchers) if (contains(watcher, key)) watcher.wake(change.revision);
@@ -209,13 +209,13 @@ export class ChangeFeed {
   }
 }
 
-/** Sorts after every key that `textOf` can return. */
+/** Sorts after every key that `keyToString` can return. */
 const BEYOND_ALL_KEYS = "\u0100";
 
 function intervalOf({ key, rangeEnd }: KeyRange): Interval {
-  const first = textOf(key);
+  const first = keyToString(key);
   if (rangeEnd.byteLength === 0) return { first, end: `${first}\0` };
-  return { first, end: isOpen(rangeEnd) ? BEYOND_ALL_KEYS : textOf(rangeEnd) };
+  return { first, end: isOpen(rangeEnd) ? BEYOND_ALL_KEYS : keyToString(rangeEnd) };
 }
 
 function contains({ first, end }: Interval, key: string): boolean {

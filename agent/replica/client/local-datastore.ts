@@ -108,7 +108,7 @@ export class LocalDatastore implements Datastore {
         await request.use(store);
         return { kind };
       default:
-        return store.ask(request, { timeoutMs: Math.max(deadline.remainingMs, PAGE_MS_MIN) });
+        return store.readState(request, { timeoutMs: Math.max(deadline.remainingMs, PAGE_MS_MIN) });
     }
   }
 

@@ -68,7 +68,7 @@ function commandsToRaise(
 ): readonly Command[] {
   // The store may not have applied the whole log.
   const logged = entries.flatMap((entry) => (entry.kind === "command" ? COMMAND.decode(entry.command) : []));
-  if (store.kv.bytes === 0 && !logged.some((command) => command.kind === "kv" || "keysPiece" in command))
+  if (store.kv.bytes === 0 && !logged.some((command) => command.kind === "kv" || "keysChunk" in command))
     return [];
   const timeMs = logged.at(-1)?.timeMs ?? store.lastTimeMs;
   return [{ kind: "kv", timeMs, session: null, method: "raise-revision", request: new Uint8Array(0) }];

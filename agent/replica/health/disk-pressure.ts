@@ -1,7 +1,7 @@
 import type { Context } from "../../platform/async/context.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
-import { LOAD_PIECE_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
+import { LOAD_CHUNK_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import { type DiskWatch, describeSpace, nextDiskState, reserveBytes } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
@@ -176,9 +176,9 @@ export class DiskPressure {
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
       case "load": {
-        // The node that received the file has checked that it fits. The first piece is empty, and the last step needs no new space.
-        const fits = (proposal.session.sequence - 1) * LOAD_PIECE_BYTES_MAX <= this.#limit(true).bytesMax;
-        return proposal.piece === null ? !proposal.adds : fits;
+        // The node that received the file has checked that it fits. The first chunk is empty, and the last step needs no new space.
+        const fits = (proposal.session.sequence - 1) * LOAD_CHUNK_BYTES_MAX <= this.#limit(true).bytesMax;
+        return proposal.chunk === null ? !proposal.adds : fits;
       }
       default:
         // Clients open a session before they write, and the number of sessions is bounded.

@@ -1,6 +1,6 @@
 import type { Entry } from "../../raft/types.ts";
 import { COMMAND } from "../../store/command.ts";
-import { textOf } from "../../store/data/kv.ts";
+import { keyToString } from "../../store/data/kv.ts";
 import { TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../store/data/objects.ts";
 import type { KvCommand } from "../../store/data/types.ts";
@@ -99,6 +99,6 @@ export function addsToDefaults({ method, request }: KvCommand): boolean {
 
 function putsOtherKey({ success, failure }: TxnRequest): boolean {
   return [...success, ...failure].some(
-    ({ put, txn }) => txn !== null || (put !== null && !DEFAULT_KEY.test(textOf(put.key))),
+    ({ put, txn }) => txn !== null || (put !== null && !DEFAULT_KEY.test(keyToString(put.key))),
   );
 }

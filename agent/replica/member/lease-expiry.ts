@@ -136,7 +136,10 @@ export class LeaseExpiry {
   async #findRenewable(): Promise<readonly KvLease["id"][]> {
     // After the barrier, the store has every keep-alive that an earlier leader acknowledged.
     await this.#propose(BARRIER);
-    const { leases } = await this.#options.store.ask({ kind: "kv-leases", id: 0 }, { timeoutMs: TIMEOUT_MS });
+    const { leases } = await this.#options.store.readState(
+      { kind: "kv-leases", id: 0 },
+      { timeoutMs: TIMEOUT_MS },
+    );
     // A lease with more time left than it was granted comes from a leader whose clock was ahead.
     const latestMs = this.#options.clock.wallMs() + SLOWED_MS_MAX;
     return leases

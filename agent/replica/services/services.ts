@@ -3,8 +3,8 @@ import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { isWithin, type KvChange } from "../../store/data/kv.ts";
-import { decodeObjectEvent, type ObjectEvent, rangeOfObjects } from "../../store/data/objects.ts";
-import { checkRequest, traitsOf } from "../../store/sql/request-check.ts";
+import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
+import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { KvService } from "../kv-service.ts";
@@ -48,7 +48,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const plan = planWrite(statements, checks, { wantsTransaction, ...known });
       const { accepted, transaction } = plan;
       if (accepted.length === 0) return plan.complete([]);
-      const traits = traitsOf(plan.checks);
+      const traits = collectTraits(plan.checks);
       const result = await datastore.write(
         { kind: "sql", session, transaction, statements: accepted, traits },
         deadline,
@@ -115,7 +115,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
       return from;
     },
     async changes({ after, filter, waitMs, signal }) {
-      const watched = { space: "objects", range: rangeOfObjects(filter) } as const;
+      const watched = { space: "objects", range: objectKeyRange(filter) } as const;
       const page = await datastore.watch(watched, after + 1, { deadline: within(waitMs), signal });
       if (page.compactedRevision !== null) throw revisionCompacted(after, page.compactedRevision - 1);
       return { changes: groupObjectChanges(page.changes, filter), revision: page.revision };
@@ -129,7 +129,7 @@ export function groupObjectChanges(
   filter: ObjectFilter,
 ): readonly ObjectChange[] {
   const entries: { readonly revision: number; readonly events: ObjectEvent[] }[] = [];
-  const range = rangeOfObjects(filter);
+  const range = objectKeyRange(filter);
   for (const event of changes.filter(({ key }) => isWithin(key, range)).map(decodeObjectEvent)) {
     if (!passes(event, filter)) continue;
     const last = entries.at(-1);

@@ -7,7 +7,7 @@ import {
   type SqlStatement,
   type StatementResult,
 } from "../../store/data/types.ts";
-import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
+import { parseScopedPragma } from "../../store/sql/pragma-check.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
 import { readSqlShape, restoresStatistics } from "../../store/sql/sql-shape.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
@@ -80,7 +80,7 @@ export function planWrite(
     if (isSkipped(check, nth)) return NOTHING_CHANGED;
     // A trailing PRAGMA is allowed in a script with BEGIN and COMMIT, such as the dump of an empty database.
     if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
-    return statementRefusal(check) ?? (check.ok ? check.answer : null);
+    return statementRefusal(check) ?? (check.ok ? check.result : null);
   });
   const mayEnd = (preset: StatementResult | null): boolean =>
     preset?.kind === "error" &&
@@ -113,7 +113,7 @@ export function planWrite(
 
 /** True if the statement can enter the log unchanged, which is the common case. */
 function needsNoRewrite(check: SqlCheck, statement: SqlStatement | undefined): boolean {
-  return check.ok && check.answer === null && !check.isNodeSpecific && check.sql === statement?.sql;
+  return check.ok && check.result === null && !check.isNodeSpecific && check.sql === statement?.sql;
 }
 
 /** A dump clears `sqlite_sequence` if its database ever had a table with AUTOINCREMENT, even if no such table remains. */
@@ -157,7 +157,7 @@ function relaxForeignKeys(
   const additions = new Map<number, string>();
   let [hint, start, areOn, isExplicit] = ["", 0, true, false];
   for (let end = 0; end <= given.length; end++) {
-    const found = scopedPragmaOf(given[end]?.sql ?? "");
+    const found = parseScopedPragma(given[end]?.sql ?? "");
     if (end < given.length && found?.name !== "foreign_keys") continue;
     const part = [given.slice(start, end), givenChecks.slice(start, end)] as const;
     const region = areOn
@@ -288,7 +288,7 @@ function findIgnoredPragmas(
     const check = checks[nth];
     const frame = check && frameOf(check);
     if (frame !== undefined) isWithin = frame === "begin";
-    const found = scopedPragmaOf(sql);
+    const found = parseScopedPragma(sql);
     if (found?.name !== "foreign_keys") continue;
     if (!isWithin) isOff = !found.isOn;
     else if (isOff && found.isOn) late.push(nth);

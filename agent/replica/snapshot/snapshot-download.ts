@@ -5,10 +5,10 @@ import { text } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";
 import {
-  bytesOf,
   type SnapshotFileName,
   type SnapshotManifest,
   type SnapshotReceiver,
+  snapshotBytes,
 } from "../../store/data/snapshot.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import { isStoreEnded } from "../../store/store.ts";
@@ -112,7 +112,7 @@ export class SnapshotDownload {
   ): Promise<void> {
     const { source } = this;
     const { position } = manifest;
-    const totalBytes = bytesOf(manifest);
+    const totalBytes = snapshotBytes(manifest);
     let receivedBytes = 0;
     this.#progress = { source, position, receivedBytes, totalBytes };
     // The workers share one iterator, so each chunk is taken once.

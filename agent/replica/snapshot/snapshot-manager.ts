@@ -3,7 +3,7 @@ import { pause } from "../../platform/clock.ts";
 import { isDiskFullError } from "../../platform/files/directory.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
-import { bytesOf, contradicts, type SnapshotReceiver } from "../../store/data/snapshot.ts";
+import { contradicts, type SnapshotReceiver, snapshotBytes } from "../../store/data/snapshot.ts";
 import { isStoreEnded } from "../../store/store.ts";
 import { type DiskWatch, describeShortfall, reserveBytes } from "../disk-state.ts";
 import { nodeIdOf } from "../member-id.ts";
@@ -212,7 +212,7 @@ export class SnapshotManager {
   async #open({ request, download }: Attempt): Promise<OpenedSnapshot> {
     const { raft, onForked } = this.#options;
     const opened = await download.open(minSnapshotIndex(request, this.#member()));
-    this.#offeredBytes = bytesOf(opened.manifest);
+    this.#offeredBytes = snapshotBytes(opened.manifest);
     if (!(await this.#fits(this.#offeredBytes))) {
       // mark: replica: a snapshot does not fit on the disk
       const lack = describeShortfall(this.#lackBytes);

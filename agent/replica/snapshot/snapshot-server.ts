@@ -6,10 +6,10 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import {
-  bytesOf,
   SNAPSHOT_FILES,
   type SnapshotManifest,
   type StoreSnapshot,
+  snapshotBytes,
   snapshotGone,
 } from "../../store/data/snapshot.ts";
 import type { StoredConfiguration } from "../../store/data/types.ts";
@@ -179,7 +179,7 @@ export class SnapshotServer {
   get sentShare(): number {
     const { phase, snapshot = null, sentBytes = 0 } = this.#transfer ?? {};
     if (phase === "opening") return 0;
-    return snapshot === null ? 1 : sentBytes / bytesOf(snapshot);
+    return snapshot === null ? 1 : sentBytes / snapshotBytes(snapshot);
   }
 
   /** The receiver needs the log entries after this index. Null if there is no receiver. */
@@ -268,7 +268,7 @@ export class SnapshotServer {
     logger.log("info", "Sending a snapshot.", {
       to: transfer.receiver,
       index: transfer.index,
-      bytes: bytesOf(snapshot),
+      bytes: snapshotBytes(snapshot),
     });
     return snapshot;
   }
@@ -282,7 +282,7 @@ export class SnapshotServer {
       0,
       snapshot.files.findIndex((file) => file.name === name),
     );
-    const endBytes = Math.min(bytesOf({ files: before }) + offset + length, bytesOf(snapshot));
+    const endBytes = Math.min(snapshotBytes({ files: before }) + offset + length, snapshotBytes(snapshot));
     if (endBytes > transfer.sentBytes) {
       transfer.sentBytes = endBytes;
       this.#progressed(transfer);
@@ -302,7 +302,7 @@ export class SnapshotServer {
   }
 
   #close(transfer: Transfer): void {
-    if (transfer.snapshot === null || transfer.sentBytes < bytesOf(transfer.snapshot)) {
+    if (transfer.snapshot === null || transfer.sentBytes < snapshotBytes(transfer.snapshot)) {
       this.end("the receiver cancelled the download");
       return;
     }

@@ -2,7 +2,7 @@ import { join } from "node:path";
 import { addDatabase } from "../backup/add-database.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import { stageRestored } from "../backup/restored-file.ts";
-import type { LoadCommand, RanCommand } from "../data/types.ts";
+import type { EntryOutcome, LoadCommand } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { SchemaTraits } from "../store.ts";
 import { CommandRunner } from "./command-runner.ts";
@@ -44,10 +44,10 @@ export class AppFile extends ReplicatedDatabase {
   }
 
   /** Applies the part of a load that belongs to `app.db`. */
-  load(index: number, command: LoadCommand): RanCommand {
+  load(index: number, command: LoadCommand): EntryOutcome {
     return this.execute(index, command, () => {
       const result = this.loader.run(command, index);
-      if (command.piece === null) this.runner.noteSchemaChange();
+      if (command.chunk === null) this.runner.noteSchemaChange();
       return { results: [result] };
     });
   }

@@ -53,7 +53,7 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
     if (session !== null && sessionIds.has(session.id)) break;
     if (session !== null) sessionIds.add(session.id);
     Atomics.store(started, 0, nth);
-    if (session !== null && app.hasAnswer(session, timeMs)) continue;
+    if (session !== null && app.hasResponse(session, timeMs)) continue;
     const refusal = runCommand(app, command, limit.mayGrow);
     if (refusal !== null) return refusal;
     // After a slow or large command, the next one would not get its full limits.

@@ -1,9 +1,9 @@
 import type { DatabaseLoader } from "../backup/database-loader.ts";
 import { RESULTS } from "../data/codecs.ts";
 import { type Changes, changeBytes, NO_CHANGES } from "../data/kv.ts";
-import { SESSION_ANSWER_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../data/limits.ts";
+import { SESSION_RESPONSE_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../data/limits.ts";
 import { errorResult } from "../data/statement-error.ts";
-import { type CommandResult, NOTHING_RAN, type RanCommand, type SessionGuard } from "../data/types.ts";
+import { type CommandResult, type EntryOutcome, NO_OUTCOME, type SessionGuard } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 /**
@@ -40,7 +40,7 @@ export abstract class ReplicatedDatabase {
   }
 
   /** Also removes expired sessions and abandoned loads, and evicts the least recently used session if the table is full. */
-  openSession(index: number, timeMs: number): RanCommand {
+  openSession(index: number, timeMs: number): EntryOutcome {
     const { file } = this;
     file.begin();
     file.run("DELETE FROM _trivet_sessions WHERE used_ms < ?", [timeMs - SESSION_TTL_MS]);
@@ -63,8 +63,8 @@ export abstract class ReplicatedDatabase {
     this.file.run("UPDATE _trivet_sessions SET used_ms = used_ms + ?", [ms]);
   }
 
-  /** See `Store.hasAnswer`. Changes nothing. */
-  hasAnswer({ id, sequence }: SessionGuard, timeMs: number): boolean {
+  /** See `Store.hasResponse`. Changes nothing. */
+  hasResponse({ id, sequence }: SessionGuard, timeMs: number): boolean {
     const session = this.#readSession(id, timeMs);
     return session === null || sequence <= session.sequence;
   }
@@ -74,8 +74,8 @@ export abstract class ReplicatedDatabase {
     index: number,
     { session, timeMs }: { readonly session: SessionGuard | null; readonly timeMs: number },
     run: () => { readonly results: CommandResult; readonly changes?: Changes },
-  ): RanCommand {
-    if (this.has(index)) return NOTHING_RAN;
+  ): EntryOutcome {
+    if (this.has(index)) return NO_OUTCOME;
     this.file.begin();
     const known = session && this.#findResponse(session, index, timeMs);
     if (known !== null) return this.#addToDigest(index, known);
@@ -88,7 +88,7 @@ export abstract class ReplicatedDatabase {
           session.sequence,
           index,
           timeMs,
-          encoded.length > SESSION_ANSWER_BYTES_MAX ? null : encoded,
+          encoded.length > SESSION_RESPONSE_BYTES_MAX ? null : encoded,
           session.id,
         ],
       );
@@ -100,7 +100,7 @@ export abstract class ReplicatedDatabase {
     results: CommandResult,
     changes = NO_CHANGES,
     encoded = RESULTS.encode(results),
-  ): RanCommand {
+  ): EntryOutcome {
     this.file.addToDigest(index, "results", encoded);
     let bytes = encoded.byteLength;
     for (const change of [...changes.objects, ...changes.kv]) bytes += changeBytes(change);

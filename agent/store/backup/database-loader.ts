@@ -1,7 +1,7 @@
 import { rmSync } from "node:fs";
 import { inflateRawSync } from "node:zlib";
 import { invariant } from "../../platform/invariant.ts";
-import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
+import { LOAD_CHUNK_BYTES_MAX } from "../data/limits.ts";
 import { errorResult, SqliteError, StatementError, toErrorResult } from "../data/statement-error.ts";
 import { type LoadCommand, NOTHING_CHANGED, type StatementResult } from "../data/types.ts";
 import { requireIntact } from "../engine/database-check.ts";
@@ -11,7 +11,7 @@ import { withFile, writeWhole } from "../engine/sync-files.ts";
 
 /** The chunks of unfinished loads, in log order. They are stored in the database so that snapshots include them. */
 export const LOAD_SCHEMA = [
-  "CREATE TABLE IF NOT EXISTS _trivet_load (id INTEGER PRIMARY KEY, session INTEGER NOT NULL, piece BLOB NOT NULL) STRICT",
+  "CREATE TABLE IF NOT EXISTS _trivet_load (id INTEGER PRIMARY KEY, session INTEGER NOT NULL, chunk BLOB NOT NULL) STRICT",
 ] as const;
 
 /** The file in which the chunks are assembled. */
@@ -23,7 +23,7 @@ const ABANDONED_AFTER_MS = 10 * 60_000;
 const SUPERSEDED = errorResult("load-superseded", "Another load started before this one finished.");
 
 /** Loads a verified database into the file and returns its number of rows. Throws `SqliteError` or `StatementError`. */
-type TakeDatabase = (source: SqliteConnection, command: LoadCommand) => number;
+type InstallDatabase = (source: SqliteConnection, command: LoadCommand) => number;
 
 /**
  * Loads whole databases. A database arrives in chunks, one per log entry, and a final entry loads it atomically. The old data stays in
@@ -31,15 +31,15 @@ type TakeDatabase = (source: SqliteConnection, command: LoadCommand) => number;
  */
 export class DatabaseLoader {
   readonly #file: DatabaseFile;
-  readonly #take: TakeDatabase;
+  readonly #install: InstallDatabase;
   readonly #path: string;
   /** A cache, which every change resets to undefined. */
   #waitingBytes: number | undefined;
 
   /** `path` is the temporary file in which a database is assembled. */
-  constructor(file: DatabaseFile, path: string, take: TakeDatabase) {
+  constructor(file: DatabaseFile, path: string, install: InstallDatabase) {
     this.#file = file;
-    this.#take = take;
+    this.#install = install;
     this.#path = path;
     // Remove the file that a crash may have left.
     rmSync(path, { force: true });
@@ -47,7 +47,7 @@ export class DatabaseLoader {
 
   /** The total size of the stored chunks. */
   get waitingBytes(): number {
-    this.#waitingBytes ??= Number(this.#file.readNumber("SELECT total(length(piece)) FROM _trivet_load"));
+    this.#waitingBytes ??= Number(this.#file.readNumber("SELECT total(length(chunk)) FROM _trivet_load"));
     return this.#waitingBytes;
   }
 
@@ -56,19 +56,19 @@ export class DatabaseLoader {
    * `rowsAffected` is the number of loaded rows for the final command. For the first chunk, it is the bytes dropped from earlier loads.
    */
   run(command: LoadCommand, index: number): StatementResult {
-    const { session, piece, keysPiece } = command;
+    const { session, chunk, keysChunk } = command;
     this.#waitingBytes = undefined;
     // A two-file load must finish in both files or in neither, so a one-file load must not cancel it. The sign distinguishes the two.
-    const owner = keysPiece === undefined ? session.id : -session.id;
+    const owner = keysChunk === undefined ? session.id : -session.id;
     // Allow one load at a time, because the chunks of an earlier attempt would waste space on every node.
     let droppedBytes = 0;
-    if (piece !== null && session.sequence === 1) {
+    if (chunk !== null && session.sequence === 1) {
       const earlier = `FROM _trivet_load WHERE sign(session) = ${Math.sign(owner)}`;
-      droppedBytes = Number(this.#file.readNumber(`SELECT total(length(piece)) ${earlier}`));
+      droppedBytes = Number(this.#file.readNumber(`SELECT total(length(chunk)) ${earlier}`));
       this.#file.run(`DELETE ${earlier}`);
     } else if (!this.#hasBegun(owner)) return SUPERSEDED;
-    if (piece !== null) {
-      this.#file.run("INSERT INTO _trivet_load VALUES (?, ?, ?)", [index, owner, piece]);
+    if (chunk !== null) {
+      this.#file.run("INSERT INTO _trivet_load VALUES (?, ?, ?)", [index, owner, chunk]);
       return { ...NOTHING_CHANGED, rowsAffected: droppedBytes };
     }
     try {
@@ -103,13 +103,13 @@ export class DatabaseLoader {
 
   /** Writes the chunks to the temporary file. Returns false if all of them are empty. */
   #assemble(session: number): boolean {
-    const pieces = "SELECT piece FROM _trivet_load WHERE session = ? AND length(piece) > 0 ORDER BY id";
+    const chunks = "SELECT chunk FROM _trivet_load WHERE session = ? AND length(chunk) > 0 ORDER BY id";
     let end = 0;
     withFile(this.#path, "w", (output) =>
-      this.#file.read(pieces, [session], (row) => {
-        const piece = row.readColumn(0);
-        invariant(piece instanceof Uint8Array, "a piece of a database is a blob");
-        end = writeWhole(output, unpack(piece), end);
+      this.#file.read(chunks, [session], (row) => {
+        const chunk = row.readColumn(0);
+        invariant(chunk instanceof Uint8Array, "a chunk of a database is a blob");
+        end = writeWhole(output, inflate(chunk), end);
         return true;
       }),
     );
@@ -119,7 +119,7 @@ export class DatabaseLoader {
   #load(command: LoadCommand): number {
     return withReadOnly(this.#file.connection.wasm, this.#path, (source) => {
       requireDatabase(source);
-      return this.#take(source, command);
+      return this.#install(source, command);
     });
   }
 }
@@ -134,9 +134,9 @@ export function requireDatabase(source: SqliteConnection): void {
   }
 }
 
-function unpack(piece: Uint8Array): Uint8Array {
+function inflate(chunk: Uint8Array): Uint8Array {
   try {
-    return inflateRawSync(piece, { maxOutputLength: LOAD_PIECE_BYTES_MAX });
+    return inflateRawSync(chunk, { maxOutputLength: LOAD_CHUNK_BYTES_MAX });
   } catch {
     throw new StatementError("not-a-database", "A chunk of the uploaded database cannot be decompressed.");
   }

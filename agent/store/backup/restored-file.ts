@@ -23,7 +23,7 @@ const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_t
 
 /**
  * Moves the verified database at `path`, which `source` has open, to `restored.db`, and returns its number of rows.
- * Throws a `StatementError` if `tryLoad` has not prepared the file, because no node could open it as `app.db`.
+ * Throws a `StatementError` if `validateUpload` has not prepared the file, because no node could open it as `app.db`.
  */
 export function stageRestored(source: SqliteConnection, path: string, directory: string): number {
   if (source.readValue("PRAGMA page_size") !== PAGE_BYTES || source.readRows(RESERVED_TABLES).length > 0)

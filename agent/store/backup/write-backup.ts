@@ -36,11 +36,11 @@ export async function writeBackup(
 }
 
 async function requireFreeSpace(directory: string, bytes: number): Promise<void> {
-  const lackBytes = bytes - (await diskSpaceAt(directory).freeBytes());
-  if (lackBytes <= 0) return;
+  const missingBytes = bytes - (await diskSpaceAt(directory).freeBytes());
+  if (missingBytes <= 0) return;
   throw new TrivetError(
     "no-backup-space",
-    `The backup needs ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space in ${directory}. Nothing was written. Use \`trivet backup FILE\` to save it to another disk.`,
+    `The backup needs ${Math.ceil(missingBytes / 2 ** 20)} MiB more free space in ${directory}. Nothing was written. Use \`trivet backup FILE\` to save it to another disk.`,
   );
 }
 

@@ -106,7 +106,7 @@ export interface KvChange {
 }
 
 /** `kv` is null for a deletion, and `prevKv` is null for a new key. The result shares no memory with the arguments. */
-export function changeOf(
+export function createChange(
   revision: number,
   key: Uint8Array,
   kv: KeyValue | null,
@@ -279,7 +279,7 @@ function writtenBy(operations: readonly RequestOp[]): Written {
     if (range !== null) requireKey(range.key);
     if (put !== null) {
       checkPut(put);
-      add(all, { puts: new Set([textOf(put.key)]), deletes: [] });
+      add(all, { puts: new Set([keyToString(put.key)]), deletes: [] });
     } else if (deleteRange !== null) {
       requireKey(deleteRange.key);
       add(all, { puts: new Set(), deletes: [deleteRange] });
@@ -302,7 +302,7 @@ function add(all: Written, more: Written): void {
 }
 
 /** Converts with one character per byte, because a key need not be valid UTF-8. */
-export function textOf(key: Uint8Array): string {
+export function keyToString(key: Uint8Array): string {
   return Buffer.from(key.buffer, key.byteOffset, key.byteLength).toString("latin1");
 }
 

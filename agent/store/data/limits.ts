@@ -14,7 +14,7 @@ export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 export const TOKENS_MAX = 256 * 1024;
 
 /** The uncompressed size of one chunk of a database load. */
-export const LOAD_PIECE_BYTES_MAX = 512 * 1024;
+export const LOAD_CHUNK_BYTES_MAX = 512 * 1024;
 
 /** Object writes in one command. */
 export const OBJECT_WRITES_MAX = 128;
@@ -30,7 +30,7 @@ export const SESSIONS_MAX = 4096;
 /** Measured in log time from a session's last use. A node that was disconnected for a day can still retry safely. */
 export const SESSION_TTL_MS = 24 * 3_600_000;
 /** A session does not keep a response that is larger than this. */
-export const SESSION_ANSWER_BYTES_MAX = 4096;
+export const SESSION_RESPONSE_BYTES_MAX = 4096;
 
 /** The oldest object changes are dropped when the history exceeds either limit. The limits must be the same on all nodes. */
 export const HISTORY_EVENTS_MAX = 10_000;
@@ -127,7 +127,7 @@ export const SLICE_BYTES_MAX = 1024 * 1024;
 export const CALLS_IN_FLIGHT_MAX = 16;
 
 /** The worker starts no new query while the main thread has more than this in unread responses. */
-export const UNTAKEN_BYTES_MAX = 1024 * 1024;
+export const UNREAD_BYTES_MAX = 1024 * 1024;
 
 /** Queries that are queued or running. Further ones are rejected with `store-busy`. */
 export const QUERIES_MAX = 1024;
@@ -154,8 +154,8 @@ export const CLOSE_TIMEOUT_MS = 5_000;
  */
 export const WRITE_WAIT_MS_MAX = 1_000;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
-export const HOLD_UP_SHARE = 0.1;
+export const READ_BLOCKING_SHARE = 0.1;
 /** Once queries have used up their share, no query starts until this much of it has built up again. */
-export const HOLD_UP_MS_MIN = 200;
+export const READ_BLOCKING_MS_MIN = 200;
 /** A faster query is neither charged nor cancelled, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;

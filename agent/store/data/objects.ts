@@ -165,7 +165,7 @@ export function decodeObject({ key, value, modRevision, createRevision }: KeyVal
 }
 
 /** Returns the smallest key range that contains all matching objects. */
-export function rangeOfObjects({ kind, namespace, name }: Partial<ObjectKey>): KeyRange {
+export function objectKeyRange({ kind, namespace, name }: Partial<ObjectKey>): KeyRange {
   if (kind === undefined) return ALL_KEYS;
   if (namespace !== undefined && name !== undefined)
     return { key: encodeObjectKey({ kind, namespace, name }), rangeEnd: new Uint8Array(0) };

@@ -39,7 +39,7 @@ export function contradicts(
 }
 
 /** Returns the total size of both files. */
-export function bytesOf({ files }: Pick<SnapshotManifest, "files">): number {
+export function snapshotBytes({ files }: Pick<SnapshotManifest, "files">): number {
   return files.reduce((sum, { bytes }) => sum + bytes, 0);
 }
 
@@ -77,7 +77,7 @@ export interface SnapshotStore {
   /**
    * Opens a snapshot of everything applied so far. If one is already open, it is shared, so check its position. Hashes the files first,
    * calling `onProgress` as it goes. Rejects with `snapshot-gone` if the snapshot ends meanwhile, `snapshot-failed` on a disk error, and
-   * `snapshot-not-level` while one file is ahead of the other (see `Store.newest`).
+   * `snapshot-not-ready` while one file is ahead of the other (see `Store.newest`).
    */
   openSnapshot(onProgress?: () => void): Promise<StoreSnapshot>;
   /** Rejects with `store-busy` while another snapshot is being received. A partial transfer does not survive a restart. */
@@ -106,9 +106,9 @@ export function snapshotGone(reason: string): TrivetError {
 }
 
 /** Such a snapshot would give its receiver a membership or rows from entries that are not in the receiver's log. */
-export function snapshotNotLevel({ index }: LogPosition): TrivetError {
+export function snapshotNotReady({ index }: LogPosition): TrivetError {
   return new TrivetError(
-    "snapshot-not-level",
+    "snapshot-not-ready",
     `Snapshot not ready: the databases are still recovering from a crash. Retry when they reach log entry ${index}.`,
   );
 }

@@ -32,7 +32,7 @@ export function requireIntact(connection: SqliteConnection): void {
   } catch (error) {
     // The user's schema made the check fail, which is no evidence of corruption.
     if (!(error instanceof SqliteError) || error.isEnvironmental) throw error;
-    // mark: store: a database could not be checked because of what the user has made in it
+    // mark: store: a database could not be checked because of the user's schema
   } finally {
     connection.run("PRAGMA ignore_check_constraints = OFF");
   }

@@ -52,7 +52,7 @@ const SUM_BYTES = 4;
 const CHANGES_BYTES = 4 + STATE_BYTES;
 const CHANGE_BYTES = 8;
 /** The number of checksums that are read or written at a time. */
-const PIECE_SUMS = 64 * 1024;
+const CHUNK_SUMS = 64 * 1024;
 /** The file is compacted once the appended changes exceed both this size and the size of the table. */
 const APPENDED_BYTES_MIN = 64 * 1024;
 
@@ -138,9 +138,9 @@ export class PageSums {
   /** Durably and atomically rewrites the whole file. */
   save(): void {
     const temporary = `${this.#path}.new`;
-    const pieces = [...encodeSums(this.table.sums, this.#isOpen, this.#mark)];
+    const chunks = [...encodeSums(this.table.sums, this.#isOpen, this.#mark)];
     const end = writeAndSync(temporary, "w", (file) =>
-      pieces.reduce((at, piece) => writeWhole(file, piece, at), 0),
+      chunks.reduce((at, chunk) => writeWhole(file, chunk, at), 0),
     );
     fs.renameSync(temporary, this.#path);
     syncDirectoryNow(dirname(this.#path));
@@ -194,9 +194,9 @@ export function* encodeSums(
   const state = encodeState({ mark, pageCount: sums.length });
   yield* [header, state];
   let crc = crc32(state);
-  for (const piece of splitSums(sums)) {
-    yield piece;
-    crc = crc32(piece, crc);
+  for (const chunk of splitSums(sums)) {
+    yield chunk;
+    crc = crc32(chunk, crc);
   }
   yield new Uint8Array(Uint32Array.of(crc).buffer);
 }
@@ -211,9 +211,9 @@ function readTable(file: number, size: number) {
   if (end > size) return null;
   const sums = new Uint32Array(pageCount);
   let crc = crc32(state);
-  for (const piece of splitSums(sums)) {
-    crc = crc32(readWhole(file, piece, at), crc);
-    at += piece.byteLength;
+  for (const chunk of splitSums(sums)) {
+    crc = crc32(readWhole(file, chunk, at), crc);
+    at += chunk.byteLength;
   }
   if (crc !== readWhole(file, Buffer.alloc(CRC_BYTES), at).readUInt32LE()) return null;
   return { table: new SumTable(sums), mark, end };
@@ -270,9 +270,9 @@ function decodeState(bytes: Buffer): SumsState {
 
 /** Yields views of `sums`. No view is empty, because zlib may reset the running CRC when its input is empty. */
 function* splitSums(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
-  for (let from = 0; from < sums.length; from += PIECE_SUMS) {
-    const piece = sums.subarray(from, from + PIECE_SUMS);
-    yield new Uint8Array(piece.buffer, piece.byteOffset, piece.byteLength);
+  for (let from = 0; from < sums.length; from += CHUNK_SUMS) {
+    const chunk = sums.subarray(from, from + CHUNK_SUMS);
+    yield new Uint8Array(chunk.buffer, chunk.byteOffset, chunk.byteLength);
   }
 }
 

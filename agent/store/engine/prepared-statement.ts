@@ -54,7 +54,7 @@ export class PreparedStatement {
    * Binds all parameters to the current row of `source`, without converting or copying the values. The bindings are valid until `source`
    * steps or resets. Both statements must belong to the same WebAssembly module.
    */
-  bindRowOf(source: PreparedStatement): void {
+  bindRow(source: PreparedStatement): void {
     for (let column = 0; column < this.parameterCount; column++)
       this.#check(this.#bindColumn(source.pointer, column));
   }

@@ -103,7 +103,7 @@ export class SqliteConnection {
     try {
       for (const row of rows) {
         insert ??= this.prepare(`INSERT INTO ${table} VALUES (${Array(row.columnCount).fill("?")})`);
-        insert?.bindRowOf(row);
+        insert?.bindRow(row);
         insert?.runToEnd();
         count += 1;
       }

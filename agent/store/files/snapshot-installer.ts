@@ -225,13 +225,13 @@ async function verifyStaged(
 }
 
 /** Syncs the file's contents, but not its directory entry. */
-async function writeDurably(directory: Directory, name: string, pieces: Iterable<Uint8Array>): Promise<void> {
+async function writeDurably(directory: Directory, name: string, chunks: Iterable<Uint8Array>): Promise<void> {
   const file = await directory.open(name);
   let offset = 0;
   try {
-    for (const piece of pieces) {
-      await file.write(offset, piece);
-      offset += piece.byteLength;
+    for (const chunk of chunks) {
+      await file.write(offset, chunk);
+      offset += chunk.byteLength;
     }
     await file.sync();
   } finally {

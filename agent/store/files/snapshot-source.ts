@@ -10,7 +10,7 @@ import {
   type StoreSnapshot,
   snapshotFailed,
   snapshotGone,
-  snapshotNotLevel,
+  snapshotNotReady,
 } from "../data/snapshot.ts";
 import { pageSum } from "../engine/page-sums.ts";
 
@@ -100,7 +100,7 @@ export class SnapshotSource {
     return { snapshot: this.#openFiles(ending.signal, onProgress), ending, listeners, readers: 0 };
   }
 
-  /** Pins and opens the files until `signal` aborts. Rejects with its reason, with `snapshot-not-level`, or with the disk's error. */
+  /** Pins and opens the files until `signal` aborts. Rejects with its reason, with `snapshot-not-ready`, or with the disk's error. */
   async #openFiles(signal: AbortSignal, onProgress: () => void): Promise<PinnedFiles> {
     this.#pins += 1;
     const { position, newest, configuration, terms, sums } = await this.#options.pin();
@@ -109,7 +109,7 @@ export class SnapshotSource {
     signal.throwIfAborted();
     signal.addEventListener("abort", () => this.#unpin(), { once: true });
     // mark: store: a snapshot was requested while one database was ahead of the other
-    if (newest.index !== position.index) throw snapshotNotLevel(newest);
+    if (newest.index !== position.index) throw snapshotNotReady(newest);
     const files = new Map<SnapshotFileName, DiskFile>();
     try {
       const described: ManifestFile[] = [];

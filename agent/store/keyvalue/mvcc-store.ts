@@ -1,7 +1,7 @@
 import type { Integer } from "../../platform/protobuf.ts";
 import {
   ChangePage,
-  changeOf,
+  createChange,
   isOpen,
   type KvChange,
   KvError,
@@ -205,7 +205,7 @@ export class MvccStore {
       const kv = readKv(row, 1);
       const before = row.readColumnType(6) === "null" ? null : readKv(row, 6);
       return page.add(
-        changeOf(Number(kv.modRevision), kv.key, row.readColumnType(5) === "null" ? null : kv, before),
+        createChange(Number(kv.modRevision), kv.key, row.readColumnType(5) === "null" ? null : kv, before),
       );
     });
     return { changes: page.changes, revision: page.cutAfter ?? last, compactedRevision };
@@ -220,7 +220,7 @@ export class MvccStore {
   }
 
   /** Counts the changes from revision `from` to `to` inclusive, and the bytes of the values that they wrote. */
-  weigh(from: number, to: number): readonly [changes: number, bytes: number] {
+  measure(from: number, to: number): readonly [changes: number, bytes: number] {
     const sql = `SELECT count(*), total(length(value)) FROM ${this.#log} WHERE id >= ${FIRST_ID} AND id < ${FIRST_ID}`;
     const read = (row: PreparedStatement) => [Number(row.readColumn(0)), Number(row.readColumn(1))] as const;
     return this.#file.readRow(sql, [from, to + 1], read) ?? [0, 0];
@@ -285,7 +285,7 @@ export class MvccStore {
         ? [null, null, null, null, null]
         : [before.modRevision, before.createRevision, before.version, before.lease, before.value]),
     ]);
-    this.#changes.push(changeOf(this.#writing, key, kv, before));
+    this.#changes.push(createChange(this.#writing, key, kv, before));
   }
 }
 

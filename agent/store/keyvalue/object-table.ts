@@ -14,7 +14,7 @@ import {
   type ObjectPrecondition,
   type ObjectRange,
   type ObjectWrite,
-  rangeOfObjects,
+  objectKeyRange,
   type StoredObject,
   UID_BYTES,
 } from "../data/objects.ts";
@@ -72,7 +72,7 @@ export class ObjectTable {
     const objects: StoredObject[] = [];
     let bytes = 0;
     let isComplete = true;
-    const all = rangeOfObjects(namespace === null ? { kind } : { kind, namespace });
+    const all = objectKeyRange(namespace === null ? { kind } : { kind, namespace });
     const next =
       after && encodeObjectKey({ kind, namespace: namespace ?? after.namespace, name: `${after.name}\0` });
     this.store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
@@ -151,7 +151,7 @@ export class ObjectTable {
   }
 
   #count(from: number, to: number, sign: 1 | -1): void {
-    const [changes, bytes] = this.store.weigh(from, to);
+    const [changes, bytes] = this.store.measure(from, to);
     this.#changes += sign * changes;
     this.#bytes += sign * bytes;
   }

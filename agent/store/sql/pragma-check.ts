@@ -20,7 +20,7 @@ export interface ScopedPragma {
   readonly name: string;
   readonly isOn: boolean;
   /** True if the value is the default. */
-  readonly isUsual: boolean;
+  readonly isDefault: boolean;
 }
 
 const ON = /^(?:on|yes|true|1)$/i;
@@ -37,14 +37,14 @@ export function readScopedPragma(tokens: SqlTokens): ScopedPragma | null {
   const isOn = readBoolean(tokens.text(nameIndex(tokens) + 2));
   const usual = DEFAULTS.get(name);
   if (usual === undefined || isOn === null) return null;
-  return { name, isOn, isUsual: isOn === usual };
+  return { name, isOn, isDefault: isOn === usual };
 }
 
 /** A scoped PRAGMA has at most this many tokens. */
 const SCOPED_PRAGMA_TOKENS_MAX = 8;
 
 /** Returns the scoped PRAGMA that `sql` sets, or null for any other statement. */
-export function scopedPragmaOf(sql: string): ScopedPragma | null {
+export function parseScopedPragma(sql: string): ScopedPragma | null {
   if (!/\bpragma\b/i.test(sql)) return null;
   const { verb, isExplain, tokens } = readSqlShape(sql, SCOPED_PRAGMA_TOKENS_MAX);
   return verb === "PRAGMA" && !isExplain ? readScopedPragma(tokens) : null;
@@ -55,7 +55,7 @@ export function hasScopedPragma({
   transaction,
   statements,
 }: Pick<SqlCommand, "transaction" | "statements">): boolean {
-  return transaction && statements.some(({ sql }) => scopedPragmaOf(sql)?.isUsual === false);
+  return transaction && statements.some(({ sql }) => parseScopedPragma(sql)?.isDefault === false);
 }
 
 /**
@@ -122,7 +122,7 @@ const SETTINGS: ReadonlySet<string> = new Set([
 ]);
 
 /** Returns the result of a PRAGMA that is emulated without calling SQLite. Returns null for any other PRAGMA. */
-export function answerPragma(tokens: SqlTokens): StatementResult | null {
+export function emulatePragma(tokens: SqlTokens): StatementResult | null {
   const [name, value] = [readName(tokens), readArgument(tokens)];
   if (ACTIONS.has(name)) return NOTHING_CHANGED;
   if (name === "wal_checkpoint") return singleRow({ busy: 0, log: 0, checkpointed: 0 });
@@ -215,8 +215,8 @@ export function classifyPragma(tokens: SqlTokens): PragmaUse {
   const name = readName(tokens);
   const scoped = readScopedPragma(tokens);
   // Setting a PRAGMA to its default changes nothing, so it counts as a read.
-  if (scoped !== null) return scoped.isUsual ? "reads" : "switches";
-  if (READING.has(name) || answerPragma(tokens) !== null) return "reads";
+  if (scoped !== null) return scoped.isDefault ? "reads" : "switches";
+  if (READING.has(name) || emulatePragma(tokens) !== null) return "reads";
   if (readArgument(tokens) === null) return SUPPORTED.has(name) ? "reads" : "refused";
   // The temp database exists on only one node and is lost when that node restarts.
   const isInMain = !hasSchema(tokens) || tokens.text(1).toLowerCase() === "main";
@@ -224,7 +224,7 @@ export function classifyPragma(tokens: SqlTokens): PragmaUse {
 }
 
 /** Rewrites `PRAGMA table_list` as a query, so that reserved tables can be filtered out. Returns null for any other PRAGMA. */
-export function queryOfTableList(tokens: SqlTokens): string | null {
+export function rewriteTableList(tokens: SqlTokens): string | null {
   if (readName(tokens) !== "table_list") return null;
   const argument = readArgument(tokens);
   const table = argument === null ? "" : `(${quoteText(argument)})`;
@@ -234,7 +234,7 @@ export function queryOfTableList(tokens: SqlTokens): string | null {
 
 /** True if the result can differ between nodes. `tokens` start with PRAGMA. */
 export function isPragmaNodeLocal(tokens: SqlTokens): boolean {
-  return isNodeLocal(readName(tokens)) && answerPragma(tokens) === null;
+  return isNodeLocal(readName(tokens)) && emulatePragma(tokens) === null;
 }
 
 function isNodeLocal(name: string): boolean {

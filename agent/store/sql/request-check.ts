@@ -46,15 +46,15 @@ function tooLarge(message: string): TrivetError {
 }
 
 /** Returns the traits of the statements that passed the check. */
-export function traitsOf(checks: readonly SqlCheck[]): readonly WriteTraits[] {
+export function collectTraits(checks: readonly SqlCheck[]): readonly WriteTraits[] {
   return checks.filter((check) => check.ok).map(({ traits }) => traits);
 }
 
 /** A query request, split into the statements that SQLite must run and those whose results are already known. */
 export interface QueryPlan {
-  readonly asked: readonly SqlStatement[];
-  /** Merges SQLite's results for `asked` with the known results, in request order. */
-  complete(answers: CommandResult): CommandResult;
+  readonly statements: readonly SqlStatement[];
+  /** Merges SQLite's results for `statements` with the known results, in request order. */
+  complete(results: CommandResult): CommandResult;
 }
 
 /**
@@ -63,26 +63,26 @@ export interface QueryPlan {
  */
 export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const checks = checkRequest(statements);
-  const known = checks.map(knownAnswer);
-  const asked: SqlStatement[] = [];
+  const known = checks.map(knownResult);
+  const toRun: SqlStatement[] = [];
   for (const [at, { parameters }] of statements.entries()) {
     const check = checks[at];
     // EXPLAIN keeps SQLite from running an unrecognized statement if it turns out to be valid.
     if (known[at] === null && check?.ok)
-      asked.push({ sql: check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql, parameters });
+      toRun.push({ sql: check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql, parameters });
   }
   return {
-    asked,
-    complete(answers) {
+    statements: toRun,
+    complete(results) {
       let next = 0;
-      return known.map((answer) => answer ?? answers[next++]).filter((answer) => answer !== undefined);
+      return known.map((result) => result ?? results[next++]).filter((result) => result !== undefined);
     },
   };
 }
 
-function knownAnswer(check: SqlCheck): StatementResult | null {
+function knownResult(check: SqlCheck): StatementResult | null {
   if (!check.ok) return errorResult(check.code, check.message);
-  if (check.answer !== null) return check.answer;
+  if (check.result !== null) return check.result;
   if (check.isReadOnly || check.isUnrecognized) return null;
   return errorResult(
     "read-only",

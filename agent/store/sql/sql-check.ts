@@ -5,11 +5,11 @@ import type { StatementResult } from "../data/types.ts";
 import { hideReserved } from "./hide-reserved.ts";
 import {
   ALLOWED_PRAGMAS,
-  answerPragma,
   classifyPragma,
+  emulatePragma,
   isPragmaFunctionAllowed,
   isPragmaNodeLocal,
-  queryOfTableList,
+  rewriteTableList,
 } from "./pragma-check.ts";
 import { FRAME, readSqlShape, type SqlShape } from "./sql-shape.ts";
 import type { SqlTokens } from "./sql-tokens.ts";
@@ -31,7 +31,7 @@ type SqlVerdict =
       /** The SQL to run: the original text, or a rewrite that hides the reserved tables. */
       readonly sql: string;
       /** The result of an ignored PRAGMA, which must not reach SQLite. Null for any other statement. */
-      readonly answer: StatementResult | null;
+      readonly result: StatementResult | null;
       readonly isReadOnly: boolean;
       /** True if the statement starts with no known verb. SQLite will report the syntax error. */
       readonly isUnrecognized: boolean;
@@ -108,7 +108,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
   return {
     ok: true,
     sql: reads && !shape.isExplain ? hideIn(sql, shape) : sql,
-    answer: shape.verb === "PRAGMA" ? answerPragma(shape.tokens) : null,
+    result: shape.verb === "PRAGMA" ? emulatePragma(shape.tokens) : null,
     isReadOnly: reads,
     isUnrecognized: !reads && !WRITES.has(shape.verb),
     isNodeSpecific,
@@ -118,7 +118,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
 }
 
 function hideIn(sql: string, { verb, tokens }: SqlShape): string {
-  const query = verb === "PRAGMA" ? queryOfTableList(tokens) : sql;
+  const query = verb === "PRAGMA" ? rewriteTableList(tokens) : sql;
   // Only `table_list` lists tables. Other PRAGMAs stay unchanged, because a subquery is not valid in them.
   if (query === null) return sql;
   return SUSPECT.test(query) ? hideReserved(query) : query;

@@ -40,7 +40,7 @@ export function readSqlShape(sql: string, countMax?: number): SqlShape {
 }
 
 /** Splits a text into its statements, verbatim and without the separating `;`. */
-export function statementsIn(all: SqlTokens): readonly string[] {
+export function splitStatements(all: SqlTokens): readonly string[] {
   const statements: string[] = [];
   for (let rest = all; ; ) {
     rest = rest.slice(skipSemicolons(rest, 0));

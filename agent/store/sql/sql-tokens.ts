@@ -107,8 +107,8 @@ export class SqlTokens {
   }
 
   /** Returns -1 if no token matches. */
-  findIndex(isSo: (at: number) => boolean): number {
-    for (let at = 0; at < this.length; at++) if (isSo(at)) return at;
+  findIndex(matches: (at: number) => boolean): number {
+    for (let at = 0; at < this.length; at++) if (matches(at)) return at;
     return -1;
   }
 
@@ -167,18 +167,18 @@ const LETTERS = 32;
 /** Indexes into `KEYWORDS`, bucketed by length and first letter. Most words hit an empty bucket and need no comparison. */
 const SIMILAR: (readonly number[] | undefined)[] = [];
 for (const [nth, word] of KEYWORDS.entries()) {
-  const slot = slotOf(word, 0, word.length);
-  SIMILAR[slot] = [...(SIMILAR[slot] ?? []), nth];
+  const bucket = findBucket(word, 0, word.length);
+  SIMILAR[bucket] = [...(SIMILAR[bucket] ?? []), nth];
 }
 
 /** Returns the index in `KEYWORDS` of the word from `start` to `end`, ignoring case, or -1. Allocates no substring. */
 function findKeyword(sql: string, start: number, end: number): number {
-  const similar = SIMILAR[slotOf(sql, start, end)];
+  const similar = SIMILAR[findBucket(sql, start, end)];
   if (similar === undefined) return -1;
   return similar.find((nth) => isSame(KEYWORDS[nth] ?? "", sql, start)) ?? -1;
 }
 
-function slotOf(text: string, start: number, end: number): number {
+function findBucket(text: string, start: number, end: number): number {
   return (end - start) * LETTERS + (text.charCodeAt(start) % LETTERS);
 }
 
@@ -283,17 +283,17 @@ function putToken({ tags, starts, ends }: TokenColumns, nth: number, sql: string
   const end = found === UNCLOSED ? sql.length : found;
   starts[nth] = start;
   ends[nth] = end;
-  if (isWord) tags[nth] = tagOfWord(sql, start, end);
-  else tags[nth] = found === UNCLOSED ? TAG_ILLEGAL : tagOfOther(kind, sql.charCodeAt(start));
+  if (isWord) tags[nth] = tagWord(sql, start, end);
+  else tags[nth] = found === UNCLOSED ? TAG_ILLEGAL : tagOther(kind, sql.charCodeAt(start));
   return end;
 }
 
-function tagOfWord(sql: string, start: number, end: number): number {
+function tagWord(sql: string, start: number, end: number): number {
   const keyword = findKeyword(sql, start, end);
   return keyword < 0 ? TAG_WORD : TAG_KEYWORD + keyword;
 }
 
-function tagOfOther(kind: number, first: number): number {
+function tagOther(kind: number, first: number): number {
   if (kind === CLASS_OTHER || kind === CLASS_COMMENT) return first;
   if (kind === CLASS_QUOTE) return first === APOSTROPHE ? TAG_STRING : TAG_NAME;
   return kind === CLASS_NAMED || kind === CLASS_NUMBERED ? TAG_PARAMETER : TAG_LITERAL;

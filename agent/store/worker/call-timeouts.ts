@@ -1,6 +1,11 @@
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { HOLD_UP_MS_MIN, HOLD_UP_SHARE, SLOW_CALL_MS, WRITE_WAIT_MS_MAX } from "../data/limits.ts";
+import {
+  READ_BLOCKING_MS_MIN,
+  READ_BLOCKING_SHARE,
+  SLOW_CALL_MS,
+  WRITE_WAIT_MS_MAX,
+} from "../data/limits.ts";
 import type { StoreQueryOptions } from "../store.ts";
 import { isRead } from "../worker-protocol.ts";
 import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
@@ -17,13 +22,13 @@ interface Write {
 export class CallTimeouts {
   readonly #clock: Clock;
   readonly #worker: WorkerSupervisor;
-  readonly #allowance: HoldUpAllowance;
+  readonly #allowance: BlockingAllowance;
   readonly #writes = new Set<Write>();
 
   constructor(clock: Clock, worker: WorkerSupervisor) {
     this.#clock = clock;
     this.#worker = worker;
-    this.#allowance = new HoldUpAllowance(clock.nowMs());
+    this.#allowance = new BlockingAllowance(clock.nowMs());
   }
 
   /** Awaits a cancellable call. Cancels it after `timeoutMs`, or soon after `unwanted` is aborted. */
@@ -91,8 +96,8 @@ export class CallTimeouts {
   }
 }
 
-/** A token bucket for the time that reads may block writes: `WRITE_WAIT_MS_MAX` in a burst, and `HOLD_UP_SHARE` in the long run. */
-export class HoldUpAllowance {
+/** A token bucket for the time that reads may block writes: `WRITE_WAIT_MS_MAX` in a burst, and `READ_BLOCKING_SHARE` in the long run. */
+export class BlockingAllowance {
   #leftMs = WRITE_WAIT_MS_MAX;
   #asOfMs: number;
 
@@ -101,7 +106,7 @@ export class HoldUpAllowance {
   }
 
   leftMs(nowMs: number): number {
-    const gainedMs = (nowMs - this.#asOfMs) * HOLD_UP_SHARE;
+    const gainedMs = (nowMs - this.#asOfMs) * READ_BLOCKING_SHARE;
     this.#leftMs = Math.min(WRITE_WAIT_MS_MAX, this.#leftMs + gainedMs);
     this.#asOfMs = nowMs;
     return this.#leftMs;
@@ -113,7 +118,7 @@ export class HoldUpAllowance {
 
   /** The time until a read may start; 0 if one may start now. */
   pauseMs(nowMs: number): number {
-    return Math.max(0, HOLD_UP_MS_MIN - this.leftMs(nowMs)) / HOLD_UP_SHARE;
+    return Math.max(0, READ_BLOCKING_MS_MIN - this.leftMs(nowMs)) / READ_BLOCKING_SHARE;
   }
 }
 

@@ -7,7 +7,7 @@ import type { CommandResult, StateResponse } from "../data/types.ts";
 
 const RUNNING_CALL = 0;
 const RUNNING_SINCE = 1;
-const UNTAKEN_BYTES = 2;
+const UNREAD_BYTES = 2;
 const THREAD_ID = 3;
 const FIRST_FLAG = 4;
 const THREAD_SELF = "/proc/thread-self";
@@ -66,38 +66,38 @@ export class WorkerControl {
   }
 
   isCancelled(id: number): boolean {
-    return Atomics.load(this.#cells, cellOf(id)) === id;
+    return Atomics.load(this.#cells, flagIndex(id)) === id;
   }
 
   cancel(id: number): void {
-    Atomics.store(this.#cells, cellOf(id), id);
+    Atomics.store(this.#cells, flagIndex(id), id);
   }
 
-  get untakenBytes(): number {
-    return Atomics.load(this.#cells, UNTAKEN_BYTES);
+  get unreadBytes(): number {
+    return Atomics.load(this.#cells, UNREAD_BYTES);
   }
 
   /** Called by the worker when it sends a result. */
   send(bytes: number): void {
-    Atomics.add(this.#cells, UNTAKEN_BYTES, bytes);
+    Atomics.add(this.#cells, UNREAD_BYTES, bytes);
   }
 
   /** Called by the main thread when it receives the result. */
   take(bytes: number): void {
-    Atomics.sub(this.#cells, UNTAKEN_BYTES, bytes);
-    Atomics.notify(this.#cells, UNTAKEN_BYTES);
+    Atomics.sub(this.#cells, UNREAD_BYTES, bytes);
+    Atomics.notify(this.#cells, UNREAD_BYTES);
   }
 
   /** Blocks the worker's thread until at most `bytesMax` are in transit. */
-  waitUntilTaken(bytesMax: number): void {
-    for (let bytes = this.untakenBytes; bytes > bytesMax; bytes = this.untakenBytes) {
-      Atomics.wait(this.#cells, UNTAKEN_BYTES, bytes);
+  waitUntilRead(bytesMax: number): void {
+    for (let bytes = this.unreadBytes; bytes > bytesMax; bytes = this.unreadBytes) {
+      Atomics.wait(this.#cells, UNREAD_BYTES, bytes);
     }
   }
 }
 
 /** The IDs of calls in flight are consecutive, so each has its own cell. */
-function cellOf(id: number): number {
+function flagIndex(id: number): number {
   return FIRST_FLAG + (id % CALLS_IN_FLIGHT_MAX);
 }
 
@@ -132,8 +132,8 @@ export function responseBytes(response: StateResponse): number {
   }
 }
 
-function sum<Part>(parts: readonly Part[], bytesOf: (part: Part) => number): number {
+function sum<Part>(parts: readonly Part[], measure: (part: Part) => number): number {
   let bytes = 0;
-  for (const part of parts) bytes += bytesOf(part);
+  for (const part of parts) bytes += measure(part);
   return bytes;
 }

@@ -205,7 +205,7 @@ export class WorkerSupervisor {
     try {
       await swapFiles();
     } catch (error) {
-      // mark: store: a snapshot was cut off while it took the place of the databases
+      // mark: store: replacing the databases with a snapshot failed
       this.#fail("store-failed", `a snapshot could not be installed: ${messageOf(error)}`);
     }
     this.#swapFiles = null;

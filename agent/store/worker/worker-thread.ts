@@ -5,7 +5,7 @@ import { Worker } from "node:worker_threads";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ExportOptions, ExportResult } from "../backup/export-database.ts";
-import type { TryLoadOptions, TryLoadResult } from "../backup/try-load.ts";
+import type { ValidateOptions, ValidateResult } from "../backup/validate-upload.ts";
 import { fileTimeoutMs } from "../data/limits.ts";
 import type { FileCheckResult } from "../engine/database-check.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
@@ -65,12 +65,12 @@ export function storeWorkerUrl(): URL {
 export type FileJob =
   | { readonly kind: "check"; readonly paths: readonly string[] }
   | ExportOptions
-  | TryLoadOptions;
+  | ValidateOptions;
 
 export interface FileJobResults {
   readonly check: FileCheckResult;
   readonly export: ExportResult;
-  readonly "try-load": TryLoadResult;
+  readonly validate: ValidateResult;
 }
 
 /**

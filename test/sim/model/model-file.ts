@@ -1,7 +1,7 @@
 import { crc32 } from "node:zlib";
 import { SLOWED_MS_MAX } from "../../../agent/replica/consensus/log-time.ts";
 import { COMMAND } from "../../../agent/store/command.ts";
-import { textOf } from "../../../agent/store/data/kv.ts";
+import { keyToString } from "../../../agent/store/data/kv.ts";
 import type { ObjectEvent } from "../../../agent/store/data/objects.ts";
 import type {
   Command,
@@ -143,9 +143,9 @@ export class ModelFile {
     return this.#current.objects;
   }
 
-  /** See `ModelSessions.hasAnswer`. */
-  hasAnswer(session: SessionGuard, timeMs: number): boolean {
-    return this.#current.sessions.hasAnswer(session, timeMs);
+  /** See `ModelSessions.hasResponse`. */
+  hasResponse(session: SessionGuard, timeMs: number): boolean {
+    return this.#current.sessions.hasResponse(session, timeMs);
   }
 
   read(key: string): string | null {
@@ -240,7 +240,7 @@ function take(content: Content, entry: StoreEntry, effect: Effect, wrong: Comman
 }
 
 function describeResult(result: CommandResult[number]): string {
-  return result.kind === "kv" ? `${result.revision} ${textOf(result.answer)}` : JSON.stringify(result);
+  return result.kind === "kv" ? `${result.revision} ${keyToString(result.answer)}` : JSON.stringify(result);
 }
 
 function runCommand(content: Content, index: number, command: Command, kind: FileKind): Effect {

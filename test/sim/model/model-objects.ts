@@ -1,6 +1,6 @@
 import {
   ChangePage,
-  changeOf,
+  createChange,
   type HistoryRequest,
   isWithin,
   type KvChange,
@@ -199,5 +199,5 @@ export function encodeObjectEvent({ revision, type, object }: ObjectEvent): KvCh
     version: 1,
     lease: 0,
   };
-  return type === "put" ? changeOf(revision, key, kv, null) : changeOf(revision, key, null, kv);
+  return type === "put" ? createChange(revision, key, kv, null) : createChange(revision, key, null, kv);
 }

@@ -38,7 +38,7 @@ export class ModelSessions {
   }
 
   /** True if `guard` would not execute the command. */
-  hasAnswer({ id, sequence }: SessionGuard, timeMs: number): boolean {
+  hasResponse({ id, sequence }: SessionGuard, timeMs: number): boolean {
     const session = this.#sessions.get(id);
     return session === undefined || session.usedMs < timeMs - SESSION_TTL_MS || sequence <= session.sequence;
   }

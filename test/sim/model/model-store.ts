@@ -129,11 +129,11 @@ export class ModelStore implements Store {
   }
 
   query(
-    { asked, complete }: QueryPlan,
+    { statements, complete }: QueryPlan,
     { timeoutMs }: { readonly timeoutMs: number },
   ): Promise<CommandResult> {
     const read = () =>
-      complete(asked.map((statement) => rowsOf(this.#files.app.read(operationOf(statement).key))));
+      complete(statements.map((statement) => rowsOf(this.#files.app.read(operationOf(statement).key))));
     return this.#work.do("read", read, timeoutMs);
   }
 
@@ -152,8 +152,8 @@ export class ModelStore implements Store {
     return this.#work.do("read", dryRun, timeoutMs).catch((error: unknown) => ({ passed: 0, error }));
   }
 
-  hasAnswer(session: SessionGuard, timeMs: number, { timeoutMs }: StoreQueryOptions): Promise<boolean> {
-    return this.#work.do("read", () => this.#files.app.hasAnswer(session, timeMs), timeoutMs);
+  hasResponse(session: SessionGuard, timeMs: number, { timeoutMs }: StoreQueryOptions): Promise<boolean> {
+    return this.#work.do("read", () => this.#files.app.hasResponse(session, timeMs), timeoutMs);
   }
 
   async checkpoint(): Promise<LogPosition> {
@@ -198,11 +198,11 @@ export class ModelStore implements Store {
     return this.#views.kv;
   }
 
-  ask<Request extends StateRequest>(
+  readState<Request extends StateRequest>(
     request: Request,
     options: { readonly timeoutMs: number },
   ): Promise<ResponseTo<Request>>;
-  ask(request: StateRequest, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateResponse> {
+  readState(request: StateRequest, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateResponse> {
     return this.#work.do("read", () => this.#answer(request), timeoutMs);
   }
 
@@ -260,7 +260,7 @@ export class ModelStore implements Store {
       app.checkpoint();
       state.checkpoint();
       if (app.position.index !== state.position.index) {
-        throw new TrivetError("snapshot-not-level", "A file of the model is ahead of the other.");
+        throw new TrivetError("snapshot-not-ready", "A file of the model is ahead of the other.");
       }
       const { configuration, terms } = state;
       const options = {

@@ -1,21 +1,25 @@
 import { t } from "tap";
-import { HOLD_UP_MS_MIN, HOLD_UP_SHARE, WRITE_WAIT_MS_MAX } from "../../agent/store/data/limits.ts";
+import {
+  READ_BLOCKING_MS_MIN,
+  READ_BLOCKING_SHARE,
+  WRITE_WAIT_MS_MAX,
+} from "../../agent/store/data/limits.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
-import { HoldUpAllowance } from "../../agent/store/worker/call-timeouts.ts";
+import { BlockingAllowance } from "../../agent/store/worker/call-timeouts.ts";
 import { entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
 t.test(
   "queries may block writes for one second at a time, and for a limited share of the time",
   async (t) => {
-    const allowance = new HoldUpAllowance(5_000);
+    const allowance = new BlockingAllowance(5_000);
     t.equal(allowance.leftMs(5_000), WRITE_WAIT_MS_MAX);
-    allowance.take(WRITE_WAIT_MS_MAX - HOLD_UP_MS_MIN, 5_000);
+    allowance.take(WRITE_WAIT_MS_MAX - READ_BLOCKING_MS_MIN, 5_000);
     t.equal(allowance.pauseMs(5_000), 0);
     allowance.take(WRITE_WAIT_MS_MAX, 5_000);
     t.equal(allowance.leftMs(5_000), 0, "the allowance never goes negative");
-    t.equal(allowance.pauseMs(5_000), HOLD_UP_MS_MIN / HOLD_UP_SHARE);
-    t.equal(allowance.leftMs(6_000), 1_000 * HOLD_UP_SHARE);
-    t.equal(allowance.pauseMs(5_000 + HOLD_UP_MS_MIN / HOLD_UP_SHARE), 0);
+    t.equal(allowance.pauseMs(5_000), READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE);
+    t.equal(allowance.leftMs(6_000), 1_000 * READ_BLOCKING_SHARE);
+    t.equal(allowance.pauseMs(5_000 + READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE), 0);
     t.equal(allowance.leftMs(1e9), WRITE_WAIT_MS_MAX);
   },
 );
@@ -48,7 +52,7 @@ t.test("a series of endless queries blocks writes for less time with each query"
   const [first = 0, ...others] = waitedMs;
   t.ok(first >= WRITE_WAIT_MS_MAX, `${first} ms`);
   t.ok(
-    others.every((ms) => ms >= HOLD_UP_MS_MIN && ms < WRITE_WAIT_MS_MAX),
+    others.every((ms) => ms >= READ_BLOCKING_MS_MIN && ms < WRITE_WAIT_MS_MAX),
     others.join(),
   );
 });

@@ -9,13 +9,13 @@ import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
+import { LOAD_CHUNK_BYTES_MAX } from "../data/limits.ts";
 import type { LoadCommand } from "../data/types.ts";
 import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
-/** The space a load needs, as a multiple of the file size: the pieces plus the whole file. Copied rows also pass through the WAL. */
+/** The space a load needs, as a multiple of the file size: the chunks plus the whole file. Copied rows also pass through the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
 export interface FreeSpace {
@@ -29,7 +29,7 @@ interface LoadOptions {
   readonly only?: BackupPart | undefined;
 }
 
-const pack = promisify(deflateRaw);
+const deflate = promisify(deflateRaw);
 
 /**
  * Verifies that the database at `path` can be loaded, and writes one file per part for `readParts`. Resolves with the parts. Rejects with
@@ -43,13 +43,13 @@ export async function prepareLoad(
   await verifyChecksum(path);
   requireFreeSpace(await ownFreeSpace(path), (await stat(path)).size + leaveBytes);
   const tempPath = `${path}-temp`;
-  const job = { kind: "try-load", path, tempPath, keysPath: keysFilePath(path), only } as const;
-  const tried = await runFileThread(storeWorkerUrl(), clock, job).finally(() =>
+  const job = { kind: "validate", path, tempPath, keysPath: keysFilePath(path), only } as const;
+  const checked = await runFileThread(storeWorkerUrl(), clock, job).finally(() =>
     rm(tempPath, { force: true }),
   );
-  if (tried.kind === "error") throw loadRefused(tried);
-  await requireWritable(tried.schema, clock);
-  const { parts } = tried;
+  if (checked.kind === "error") throw loadRefused(checked);
+  await requireWritable(checked.schema, clock);
+  const { parts } = checked;
   if (parts.length === 0)
     throw loadRefused({ code: "not-loadable", message: `The file has no ${only} data.` });
   return parts;
@@ -75,11 +75,11 @@ export async function ownFreeSpace(path: string): Promise<FreeSpace> {
 
 /** Throws `no-load-space` if the node has less than `bytes`. */
 export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
-  const lackBytes = bytes - freeBytes;
-  if (lackBytes <= 0) return;
+  const missingBytes = bytes - freeBytes;
+  if (missingBytes <= 0) return;
   throw new TrivetError(
     "no-load-space",
-    `The database was not loaded: ${name} needs at least ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space. Free some space, for example with DROP TABLE.`,
+    `The database was not loaded: ${name} needs at least ${Math.ceil(missingBytes / 2 ** 20)} MiB more free space. Free some space, for example with DROP TABLE.`,
   );
 }
 
@@ -94,7 +94,7 @@ async function verifyChecksum(path: string): Promise<void> {
   const expected = await buffer(createReadStream(path, { start: size }));
   await truncate(path, size);
   const hash = createHash("sha256");
-  for await (const piece of createReadStream(path)) hash.update(piece);
+  for await (const chunk of createReadStream(path)) hash.update(chunk);
   if (hash.digest().equals(expected)) return;
   throw loadRefused({
     code: "not-a-database",
@@ -126,35 +126,35 @@ async function requireWritable(schema: readonly string[], clock: Clock): Promise
   }
 }
 
-/** Reads the file at `path` as compressed pieces for `LoadCommand`. */
-export async function* readPieces(path: string): AsyncGenerator<Uint8Array, void, undefined> {
+/** Reads the file at `path` as compressed chunks for `LoadCommand`. */
+export async function* readChunks(path: string): AsyncGenerator<Uint8Array, void, undefined> {
   const file = await open(path);
   try {
     for (;;) {
-      const { bytesRead, buffer } = await file.read(Buffer.allocUnsafe(LOAD_PIECE_BYTES_MAX));
+      const { bytesRead, buffer } = await file.read(Buffer.allocUnsafe(LOAD_CHUNK_BYTES_MAX));
       if (bytesRead === 0) return;
-      yield await pack(buffer.subarray(0, bytesRead));
+      yield await deflate(buffer.subarray(0, bytesRead));
     }
   } finally {
     await file.close();
   }
 }
 
-type Pieces = Pick<LoadCommand, "piece" | "keysPiece">;
+type Chunks = Pick<LoadCommand, "chunk" | "keysChunk">;
 const EMPTY = new Uint8Array(0);
 
-/** Yields the pieces for each log entry of a load: an empty first piece, the data, and an end marker. */
+/** Yields the chunks for each log entry of a load: an empty first chunk, the data, and an end marker. */
 export async function* readParts(
   path: string,
   parts: readonly BackupPart[],
-): AsyncGenerator<Pieces, void, undefined> {
+): AsyncGenerator<Chunks, void, undefined> {
   const hasKeys = parts.includes("etcd");
-  yield { piece: EMPTY, ...(hasKeys && { keysPiece: EMPTY }) };
+  yield { chunk: EMPTY, ...(hasKeys && { keysChunk: EMPTY }) };
   if (parts.includes("sql"))
-    for await (const piece of readPieces(path)) yield { piece, ...(hasKeys && { keysPiece: EMPTY }) };
+    for await (const chunk of readChunks(path)) yield { chunk, ...(hasKeys && { keysChunk: EMPTY }) };
   if (hasKeys)
-    for await (const keysPiece of readPieces(keysFilePath(path))) yield { piece: EMPTY, keysPiece };
-  yield { piece: null, ...(hasKeys && { keysPiece: null }) };
+    for await (const keysChunk of readChunks(keysFilePath(path))) yield { chunk: EMPTY, keysChunk };
+  yield { chunk: null, ...(hasKeys && { keysChunk: null }) };
 }
 
 /** Removes the extra file that `prepareLoad` created next to `path`. */

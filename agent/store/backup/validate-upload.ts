@@ -19,8 +19,8 @@ import { requireDatabase } from "./database-loader.ts";
 import { copyUserData } from "./export-database.ts";
 
 /** A job that checks whether a database can be loaded, and prepares it for sending. */
-export interface TryLoadOptions {
-  readonly kind: "try-load";
+export interface ValidateOptions {
+  readonly kind: "validate";
   /** The database. The job replaces it with a compacted copy that holds only the user's data. */
   readonly path: string;
   /** A temporary file, which may remain if the job fails. */
@@ -32,7 +32,7 @@ export interface TryLoadOptions {
 }
 
 /** The statements that create the database's schema, or the reason why it cannot be loaded. */
-export type TryLoadResult =
+export type ValidateResult =
   | { readonly kind: "loadable"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
@@ -45,7 +45,10 @@ const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (typ
 /**
  * Validates an uploaded database and rewrites it in the layout of `app.db`. Every node will use the file, so the checks must be complete.
  */
-export function tryLoad(wasm: SqliteWasm, { path, tempPath, keysPath, only }: TryLoadOptions): TryLoadResult {
+export function validateUpload(
+  wasm: SqliteWasm,
+  { path, tempPath, keysPath, only }: ValidateOptions,
+): ValidateResult {
   wasm.memoryLimit = QUERY_MEMORY_MAX;
   try {
     refuseUtf16(path);
