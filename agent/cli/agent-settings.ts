@@ -14,7 +14,7 @@ import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { KEYS_FILE } from "../security/keys/cluster-keys.ts";
 import { type JoinToken, parseJoinToken } from "../security/keys/join-tokens.ts";
 import { parseCertificates } from "../tls/server-trust.ts";
-import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
+import type { FlagSpec, ParsedArguments } from "./command.ts";
 
 const LIST: readonly string[] = Object.values(SETTINGS)
   .filter(({ kind }) => kind.isList)
@@ -38,7 +38,7 @@ interface AgentSettings {
 }
 
 /** Loads the agent's settings from its arguments, environment and files. Throws a `ConfigError`. */
-export async function agentSettings(given: ParsedArguments, env: CommandIo["env"]): Promise<AgentSettings> {
+export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessEnv): Promise<AgentSettings> {
   const names = ["config", ...Object.values(SETTINGS).map(({ name }) => name)];
   const valueGiven = (name: string): string | readonly string[] | undefined =>
     LIST.includes(name) ? given.list(name) : given.text(name);
@@ -125,7 +125,7 @@ function otherCluster(token: JoinToken, { cluster }: Settings): ConfigError {
 
 /** Returns the paths that systemd passes to this service: our LoadCredential= files and the first RuntimeDirectory= (systemd.exec(5)). */
 function serviceOf(
-  env: CommandIo["env"],
+  env: NodeJS.ProcessEnv,
 ): Pick<Machine, "keyCredential" | "tokenCredential" | "siteCredential" | "runtimeDirectory"> {
   const credential = (name: string): string | null => {
     const path = join(env["CREDENTIALS_DIRECTORY"] ?? "", name);

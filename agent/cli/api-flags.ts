@@ -1,7 +1,7 @@
 import { accessSync, constants, readFileSync } from "node:fs";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import { messageOf } from "../platform/trivet-error.ts";
-import { type CommandIo, type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
+import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
 export const DEFAULT_API = "http://127.0.0.1:4001";
 /** The socket of an agent under systemd. Only root and the agent's user can access it. */
@@ -35,14 +35,15 @@ export const ONE_API_FLAG: FlagSpec = {
 };
 
 /** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
-export function apisOf(given: ParsedArguments, env: CommandIo["env"]): readonly ApiAddress[] {
-  const tokenFile = given.text("api-token-file") ?? env["TRIVET_API_TOKEN_FILE"];
-  const token = (tokenFile ? read(tokenFile, "the access token") : env["TRIVET_API_TOKEN"])?.trim() || null;
+export function apisOf(given: ParsedArguments): readonly ApiAddress[] {
+  const tokenFile = given.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
+  const token =
+    (tokenFile ? read(tokenFile, "the access token") : process.env["TRIVET_API_TOKEN"])?.trim() || null;
   if (token !== null && !/^[!-~]+$/.test(token))
     throw new UsageError("invalid access token: only printable ASCII without spaces is allowed");
-  const authorityFile = given.text("api-ca") ?? env["TRIVET_API_CA"];
+  const authorityFile = given.text("api-ca") ?? process.env["TRIVET_API_CA"];
   const authorities = authorityFile ? read(authorityFile, "the CA certificate") : null;
-  const named = givenUrls(given, env);
+  const named = givenUrls(given);
   const urls = named.length > 0 ? named : [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
   const apis = urls.map((url) => ({ url, token, authorities }));
   if (token !== null) for (const api of apis) assertConfidential(api);
@@ -60,9 +61,9 @@ function assertConfidential(api: ApiAddress): void {
 }
 
 /** Returns the API URLs from `--api` or `TRIVET_API`. May be empty. */
-export function givenUrls(given: ParsedArguments, env: CommandIo["env"]): readonly string[] {
+export function givenUrls(given: ParsedArguments): readonly string[] {
   if (given.has("api")) return given.list("api").map((text) => parseUrl(text, "--api"));
-  const fromEnv = (env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
+  const fromEnv = (process.env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
   return fromEnv.filter((text) => text !== "").map((text) => parseUrl(text, "TRIVET_API"));
 }
 

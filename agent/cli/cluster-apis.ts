@@ -1,6 +1,6 @@
 import { type AgentStatus, localApiUrls } from "../membership/view/agent-status.ts";
 import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
-import type { CommandIo, ParsedArguments } from "./command.ts";
+import type { ParsedArguments } from "./command.ts";
 import { fetchStatus } from "./format-status.ts";
 import { printable } from "./text-table.ts";
 
@@ -16,18 +16,15 @@ const NEXT_TIMEOUT_MS = 5_000;
  *
  * If the default API does not respond, a node on a later port is used only if the default API belongs to its cluster.
  */
-export async function clusterApisOf(
-  given: ParsedArguments,
-  { env, stderr }: Pick<CommandIo, "env" | "stderr">,
-): Promise<readonly ApiAddress[]> {
-  const apis = apisOf(given, env);
+export async function clusterApisOf(given: ParsedArguments): Promise<readonly ApiAddress[]> {
+  const apis = apisOf(given);
   const [usual] = apis;
   // Never send an access token to a port that the user did not choose.
-  if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given, env).length > 0) return apis;
+  if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given).length > 0) return apis;
   const status = await fetchStatus(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
     const which = other && printable(`${other.node.name} of cluster ${other.cluster.name}`);
-    if (which) stderr.write(`trivet: ${DEFAULT_API} is not responding; using ${which}\n`);
+    if (which) process.stderr.write(`trivet: ${DEFAULT_API} is not responding; using ${which}\n`);
     return other;
   });
   const clusterId = status?.cluster.id;

@@ -3,9 +3,6 @@ import { ConfigError, didYouMean } from "../config/config-error.ts";
 import { errorTraits } from "../platform/errors.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 
-/** The parts of the process that a command may use. */
-export type CommandIo = Pick<NodeJS.Process, "stdin" | "stdout" | "stderr" | "env">;
-
 /** A command that only groups subcommands, such as `trivet fleet` or `trivet` itself. */
 export interface CommandGroup {
   readonly name: string;
@@ -25,7 +22,7 @@ export interface Command
   readonly flags?: readonly FlagSpec[];
   readonly examples?: readonly { readonly line: string; readonly does: string }[];
   /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
-  run(given: ParsedArguments, io: CommandIo): Promise<number> | Promise<void>;
+  run(given: ParsedArguments): Promise<number> | Promise<void>;
 }
 
 export interface FlagSpec {
@@ -234,12 +231,12 @@ export function exitCodeOf(error: unknown): number {
 
 export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSON" };
 
-/** Prints `answer` as JSON if --json was given, and `text` otherwise. Appends a newline. */
-export function printAnswer(
-  given: ParsedArguments,
-  { stdout }: Pick<CommandIo, "stdout">,
-  answer: unknown,
-  text: string,
-): void {
-  stdout.write(`${given.has("json") ? JSON.stringify(answer, null, 2) : text}\n`);
+/** Prints `result` as JSON if --json was given, and `text` otherwise. Appends a newline. */
+export function printAnswer(given: ParsedArguments, result: unknown, text: string): void {
+  printLines([given.has("json") ? JSON.stringify(result, null, 2) : text]);
+}
+
+/** Returns false if the caller should wait for stdout to drain. */
+export function printLines(lines: readonly string[]): boolean {
+  return process.stdout.write(lines.map((line) => `${line}\n`).join(""));
 }

@@ -56,8 +56,8 @@ const MOST: CommandGroup["subcommands"] = [
     name: "version",
     summary: "print the version",
     flags: [JSON_FLAG],
-    run: async (given, io) => {
-      printAnswer(given, io, { version: VERSION }, `trivet ${VERSION}`);
+    run: async (given) => {
+      printAnswer(given, { version: VERSION }, `trivet ${VERSION}`);
     },
   },
 ];

@@ -78,8 +78,8 @@ export function completionCommand(others: CommandGroup["subcommands"]): CommandG
     name,
     summary: `print the completion script for ${name}`,
     examples: [{ line: `eval "$(trivet completion ${name})"`, does: `add this line to ~/.${name}rc` }],
-    async run(_, { stdout }) {
-      stdout.write(`${preamble}${scriptFor([...others, completion])}`);
+    async run() {
+      process.stdout.write(`${preamble}${scriptFor([...others, completion])}`);
     },
   });
   const completion: CommandGroup = {

@@ -28,7 +28,7 @@ async function run(invocation: Invocation): Promise<number> {
   const { command, path, rest, isHelp } = invocation;
   if ("run" in command && !isHelp) {
     const given = parseArguments(command, rest, path);
-    if (!given.has("help")) return (await command.run(given, process)) ?? EXIT_CODE.done;
+    if (!given.has("help")) return (await command.run(given)) ?? EXIT_CODE.done;
   }
   const text = path === "trivet" ? helpText(command.subcommands ?? []) : commandHelpText(command, path);
   const isRequested = isHelp || "run" in command;

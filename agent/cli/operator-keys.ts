@@ -10,7 +10,7 @@ import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.
 import { KEYS_FILE, parseStoredKeys } from "../security/keys/cluster-keys.ts";
 import { operatorToken } from "../security/keys/operator-token.ts";
 import { type ApiAddress, apisOf, isLoopbackApi } from "./api-flags.ts";
-import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
+import type { FlagSpec, ParsedArguments } from "./command.ts";
 
 /** For commands that require read access to the agent's data directory. */
 export const DATA_FLAG: FlagSpec = {
@@ -19,7 +19,7 @@ export const DATA_FLAG: FlagSpec = {
   doc: `the agent's data directory; you need read access (TRIVET_DATA; default ${SETTINGS.data.defaultOf()})`,
 };
 
-export function dataOf(given: ParsedArguments, env: CommandIo["env"]): string {
+export function dataOf(given: ParsedArguments, env = process.env): string {
   return given.text("data") ?? (env["TRIVET_DATA"] || SETTINGS.data.defaultOf());
 }
 
@@ -30,8 +30,8 @@ export function keysIn(dataPath: string): KeyRing {
 }
 
 /** Returns the key that the local agent currently encrypts with. Throws the same errors as `keysIn`. */
-export function keyInUse(given: ParsedArguments, env: CommandIo["env"]): ClusterKey {
-  const dataPath = dataOf(given, env);
+export function keyInUse(given: ParsedArguments): ClusterKey {
+  const dataPath = dataOf(given);
   const { keys, inUse } = keysIn(dataPath);
   const key = keys.find(({ number }) => number === inUse);
   if (key === undefined) throw new TrivetError("no-keys", `No active cluster key found in ${dataPath}.`);
@@ -45,12 +45,12 @@ export function keyInUse(given: ParsedArguments, env: CommandIo["env"]): Cluster
  */
 export function apisForAdmin(
   given: ParsedArguments,
-  env: CommandIo["env"],
-  apis = apisOf(given, env),
+  apis = apisOf(given),
+  dataPath = dataOf(given),
 ): readonly ApiAddress[] {
   return apis.map((api) => {
     if (api.token !== null || !isLoopbackApi(api) || !api.url.startsWith("http:")) return api;
-    const identity = identityIn(given, env);
+    const identity = identityIn(given, dataPath);
     if (identity === null) return api;
     const port = Number(new URL(api.url).port || 80);
     return {
@@ -60,9 +60,9 @@ export function apisForAdmin(
   });
 }
 
-function identityIn(given: ParsedArguments, env: CommandIo["env"]): KeyObject | null {
+function identityIn(given: ParsedArguments, dataPath: string): KeyObject | null {
   try {
-    return readIdentity(dataOf(given, env)).privateKey;
+    return readIdentity(dataPath).privateKey;
   } catch (error) {
     if (isTrivetError(error, "no-keys") && !given.has("data")) return null;
     throw error;

@@ -9,30 +9,28 @@ const MIB = 2 ** 20;
 
 /** Shows the progress of a large transfer on one line. Prints nothing unless stderr is a terminal. */
 export class Progress {
-  readonly #stderr: NodeJS.Process["stderr"];
   readonly #what: string;
   #bytes = 0;
   #shownMs = 0;
 
-  constructor(stderr: NodeJS.Process["stderr"], what: string) {
-    this.#stderr = stderr;
+  constructor(what: string) {
     this.#what = what;
   }
 
   add(bytes: number): void {
     this.#bytes += bytes;
-    if (!this.#stderr.isTTY || performance.now() - this.#shownMs < EVERY_MS) return;
+    if (!process.stderr.isTTY || performance.now() - this.#shownMs < EVERY_MS) return;
     this.#shownMs = performance.now();
-    this.#stderr.write(`\r${this.#what}: ${(this.#bytes / MIB).toFixed(1)} MiB`);
+    process.stderr.write(`\r${this.#what}: ${(this.#bytes / MIB).toFixed(1)} MiB`);
   }
 
   /** Replaces the byte count with a status message. */
   show(what: string): void {
-    if (this.#stderr.isTTY) this.#stderr.write(`\r\u001b[K${what}`);
+    if (process.stderr.isTTY) process.stderr.write(`\r\u001b[K${what}`);
   }
 
   end(): void {
-    if (this.#stderr.isTTY) this.#stderr.write("\r\u001b[K");
+    if (process.stderr.isTTY) process.stderr.write("\r\u001b[K");
   }
 }
 
@@ -95,11 +93,10 @@ interface Upload {
 export async function uploadFile(
   api: ApiAddress,
   { target, path, size, stallMs, whenSent }: Upload,
-  stderr: NodeJS.Process["stderr"],
 ): Promise<ApiResponse> {
   const stall = new StallSignal(api, stallMs);
   const { signal } = stall;
-  const progress = new Progress(stderr, "sent");
+  const progress = new Progress("sent");
   try {
     const count = stall.watch((bytes) => progress.add(bytes));
     // An error destroys both streams, which fails the request.

@@ -11,7 +11,6 @@ import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
 import { firstApi, parseResponse, readResponse, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
-import type { CommandIo } from "./command.ts";
 import { Progress, StallSignal, uploadFile } from "./transfer.ts";
 
 /** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
@@ -37,30 +36,29 @@ export function fetchBackup(
   apis: readonly ApiAddress[],
   wanted: WantedBackup,
   path: string,
-  io: CommandIo,
 ): Promise<number> {
   const { isSql, isOwn, hasKeys } = wanted;
   return firstApi(apis, async (api) => {
     const download = (what: string, to: string) =>
-      fetchTo(api, `/db/backup?${what}${isOwn ? "&noleader" : ""}`, to, io);
+      fetchTo(api, `/db/backup?${what}${isOwn ? "&noleader" : ""}`, to);
     const { bytes, lacksKeys } = await download(
       isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`,
       path,
     ).catch(async (error: unknown) => {
       if (!isTrivetError(error, "no-backup-space")) throw error;
-      return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup, io));
+      return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup));
     });
-    if (hasKeys && lacksKeys) io.stderr.write(KEYS_LEFT_OUT);
+    if (hasKeys && lacksKeys) process.stderr.write(KEYS_LEFT_OUT);
     return bytes;
   });
 }
 
-async function fetchTo(api: ApiAddress, query: string, path: string, io: CommandIo): Promise<Downloaded> {
+async function fetchTo(api: ApiAddress, query: string, path: string): Promise<Downloaded> {
   const stall = new StallSignal(api);
   const { signal } = stall;
   // On a terminal, the progress line would be mixed into the output.
-  const isShown = path === "-" && io.stdout.isTTY;
-  const progress = isShown ? null : new Progress(io.stderr, "received");
+  const isShown = path === "-" && process.stdout.isTTY;
+  const progress = isShown ? null : new Progress("received");
   let bytes = 0;
   const count = stall.watch((more) => {
     bytes += more;
@@ -73,7 +71,6 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
     await saveAs(
       path,
       pipe(incoming, count, () => undefined),
-      io,
     );
     return { bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
   } catch (error) {
@@ -89,8 +86,8 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
   }
 }
 
-async function saveAs(path: string, content: Readable, io: CommandIo): Promise<void> {
-  if (path === "-") return pipeline(content, io.stdout, { end: false });
+async function saveAs(path: string, content: Readable): Promise<void> {
+  if (path === "-") return pipeline(content, process.stdout, { end: false });
   const partial = `${path}.part`;
   const cancelRemoval = removeAtEnd(partial);
   try {
@@ -118,13 +115,12 @@ const IN_DOUBT: Readonly<Record<Purpose, string>> = {
 export async function sendDatabase(
   apis: readonly ApiAddress[],
   { purpose, path, only }: Pick<LoadRequest, "only"> & { readonly purpose: Purpose; readonly path: string },
-  { stderr }: CommandIo,
 ): Promise<Partial<Loaded>> {
   const { size } = await stat(path);
   const target = `${PATHS[purpose]}${only === undefined ? "" : `?only=${only}`}`;
   const upload = { target, path, size, whenSent: "upload complete; the nodes are loading the data" };
   return firstApi(apis, async (api) => {
-    const answer = await uploadFile(api, upload, stderr).catch((error: unknown) => {
+    const answer = await uploadFile(api, upload).catch((error: unknown) => {
       if (error instanceof TrivetError) throw error;
       const message = `Outcome unknown: no result from ${api.url} (${messageOf(error)}).\n${IN_DOUBT[purpose]}`;
       throw new TrivetError("outcome-unknown", message);

@@ -4,7 +4,7 @@ import { systemClock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { findServiceManager } from "../../platform/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
-import { type Command, type CommandIo, EXIT_CODE } from "../command.ts";
+import { type Command, EXIT_CODE } from "../command.ts";
 
 /** `trivet agent` runs one node in the foreground until a signal stops it. */
 export const agentCommand: Command = {
@@ -30,20 +30,23 @@ export const agentCommand: Command = {
       does: "every flag has an environment variable; the flag takes precedence",
     },
   ],
-  async run(given, io) {
-    const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(given, io.env);
+  async run(given) {
+    const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(
+      given,
+      process.env,
+    );
     const siteAuthorities = settings.peerCa === null ? null : readAuthorities(settings.peerCa);
     // Drop log lines that cannot be written (closed pipe, full disk) rather than crash the agent.
-    io.stderr.on("error", () => undefined);
-    const journal = isJournal(io.env);
-    const isWatched = io.stderr.isTTY === true;
+    process.stderr.on("error", () => undefined);
+    const journal = isJournal();
+    const isWatched = process.stderr.isTTY === true;
     const nodeNames = new Map<string, string>();
     const logger = createLineLogger({
       nodeNames,
       level: () => settings.logLevel,
       journal,
       ...(journal || isWatched ? {} : { wallMs: systemClock.wallMs }),
-      write: (line) => io.stderr.write(`${line}\n`),
+      write: (line) => process.stderr.write(`${line}\n`),
     });
     for (const { message: reason } of faults)
       logger.log("warn", "Ignoring an unusable key or join token. Using the stored cluster keys.", {
@@ -61,7 +64,7 @@ export const agentCommand: Command = {
     // Imported lazily, so that other commands start without loading the broker and the database.
     const { runAgent } = await import("../../agent.ts");
     const files = { clusterKey: clusterKey?.key ?? null, siteAuthorities };
-    const manager = findServiceManager(io.env, process.pid, logger);
+    const manager = findServiceManager(process.env, process.pid, logger);
     // The token may be left over from a previous cluster.
     const ownToken = token?.cluster === settings.cluster ? token : null;
     if (token !== null && ownToken === null)
@@ -77,10 +80,10 @@ export const agentCommand: Command = {
 };
 
 /** Whether stderr is connected to the journal, which understands priority prefixes (systemd.exec(5), $JOURNAL_STREAM). */
-function isJournal(env: CommandIo["env"]): boolean {
-  if (env["JOURNAL_STREAM"] === undefined) return false;
+function isJournal(): boolean {
+  if (process.env["JOURNAL_STREAM"] === undefined) return false;
   const { dev, ino } = fstatSync(2);
-  return env["JOURNAL_STREAM"] === `${dev}:${ino}`;
+  return process.env["JOURNAL_STREAM"] === `${dev}:${ino}`;
 }
 
 /**

@@ -10,14 +10,7 @@ import {
 } from "../../fleet/artifact.ts";
 import { parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import {
-  type Command,
-  type CommandGroup,
-  type CommandIo,
-  JSON_FLAG,
-  type ParsedArguments,
-  printAnswer,
-} from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printAnswer } from "../command.ts";
 import { operatorKey, read } from "../fleet/with-broker.ts";
 
 const keygen: Command = {
@@ -31,11 +24,11 @@ const keygen: Command = {
       does: "writes the private key shop.key and the public key shop.key.pem",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const path = given.operand;
     const keyId = await makeKey(path);
     const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem to /etc/trivet/artifact-keys on the boxes.`;
-    printAnswer(given, io, { keyId }, text);
+    printAnswer(given, { keyId }, text);
   },
 };
 
@@ -61,12 +54,12 @@ const build: Command = {
       does: "packs and signs a Debian package, for trivet firmware install",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const [path = "", ...files] = given.operands;
     const [name, version] = [given.text("name") ?? "", given.text("version") ?? ""];
     const artifact = await buildArtifact({ name, version, compatible: given.list("compatible") }, files);
     await writeArtifact(path, given.has("key") ? signed(artifact, given) : artifact);
-    return printManifest(given, io);
+    return printManifest(given);
   },
 };
 
@@ -81,9 +74,9 @@ const sign: Command = {
       does: "signs it, and keeps signatures made with other keys",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     await writeArtifact(given.operand, signed(await open(given.operand), given));
-    return printManifest(given, io);
+    return printManifest(given);
   },
 };
 
@@ -98,7 +91,7 @@ const verify: Command = {
       does: "fails if the artifact is corrupt, or not signed with this key",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const artifact = await open(given.operand);
     const keyPath = given.text("key") ?? "";
     verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
@@ -106,7 +99,7 @@ const verify: Command = {
     ]);
     // Reading the files verifies their checksums.
     for await (const { body } of artifact.files()) for await (const _ of body);
-    return printManifest(given, io);
+    return printManifest(given);
   },
 };
 
@@ -124,7 +117,7 @@ export const artifactCommand: CommandGroup = {
   subcommands: [keygen, build, sign, verify, inspect],
 };
 
-async function printManifest(given: ParsedArguments, io: CommandIo): Promise<void> {
+async function printManifest(given: ParsedArguments): Promise<void> {
   const { manifest, signatures } = await open(given.operand);
   const signedBy = signatures.map(({ keyId }) => keyId);
   const lines = [
@@ -132,7 +125,7 @@ async function printManifest(given: ParsedArguments, io: CommandIo): Promise<voi
     ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
     `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
   ];
-  printAnswer(given, io, { ...manifest, signedBy }, lines.join("\n"));
+  printAnswer(given, { ...manifest, signedBy }, lines.join("\n"));
 }
 
 function open(path: string): Promise<OpenArtifact> {

@@ -21,11 +21,11 @@ const check: Command = {
       does: "lists the errors, and exits with 78 if there are any",
     },
   ],
-  async run(given, io) {
-    const { settings, faults } = await agentSettings(given, io.env);
+  async run(given) {
+    const { settings, faults } = await agentSettings(given, process.env);
     for (const fault of faults) throw fault;
     if (settings.peerCa !== null) readAuthorities(settings.peerCa);
-    io.stdout.write("The settings are valid.\n");
+    process.stdout.write("The settings are valid.\n");
   },
 };
 
@@ -35,8 +35,8 @@ const example: Command = {
   examples: [
     { line: "trivet config example > trivet.yaml", does: "writes a file for trivet agent --config" },
   ],
-  async run(_, { stdout }) {
-    stdout.write(exampleFile());
+  async run() {
+    process.stdout.write(exampleFile());
   },
 };
 
@@ -44,8 +44,8 @@ const show: Command = {
   name: "show",
   summary: "print the settings of the running agent",
   flags: [{ name: "origin", doc: "also show where each value comes from" }, JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given, io) {
-    const { text, status } = await getApi(apisForAdmin(given, io.env), "/settings");
+  async run(given) {
+    const { text, status } = await getApi(apisForAdmin(given), "/settings");
     if (status !== 200)
       throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
@@ -56,7 +56,7 @@ const show: Command = {
       source,
     ]);
     const cells = rows.map((row) => row.slice(0, titles.length));
-    printAnswer(given, io, settings, drawTable(titles, cells).join("\n"));
+    printAnswer(given, settings, drawTable(titles, cells).join("\n"));
   },
 };
 

@@ -7,7 +7,6 @@ import { type ApiAddress, anonymousApi } from "../api-flags.ts";
 import {
   type Command,
   type CommandGroup,
-  type CommandIo,
   EXIT_CODE,
   type FlagSpec,
   JSON_FLAG,
@@ -43,11 +42,11 @@ const install: Command = {
       does: "waits until the installation has succeeded or failed",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const installer = installerOf(given);
-    const { id } = await send(installer, given.operand, io.stderr);
-    const over = await follow(installer, id, io);
-    printAnswer(given, io, over, describe(over));
+    const { id } = await send(installer, given.operand);
+    const over = await follow(installer, id);
+    printAnswer(given, over, describe(over));
     return over.failure === null ? EXIT_CODE.done : EXIT_CODE.failed;
   },
 };
@@ -56,9 +55,9 @@ const status: Command = {
   name: "status",
   summary: "show the state of the latest installation, even after a reboot",
   flags: [SOCKET_FLAG, JSON_FLAG],
-  async run(given, io) {
+  async run(given) {
     const transaction = await fetchTransaction(installerOf(given));
-    printAnswer(given, io, transaction, describe(transaction));
+    printAnswer(given, transaction, describe(transaction));
   },
 };
 
@@ -72,25 +71,19 @@ function installerOf(given: ParsedArguments): ApiAddress {
   return anonymousApi(`unix:${given.text("socket") ?? SOCKET}`);
 }
 
-async function send(installer: ApiAddress, path: string, stderr: CommandIo["stderr"]): Promise<Transaction> {
+async function send(installer: ApiAddress, path: string): Promise<Transaction> {
   const { size } = await stat(path).catch((error: unknown) => {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
   });
   try {
-    return transactionIn(
-      await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }, stderr),
-    );
+    return transactionIn(await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }));
   } catch (error) {
     throw isTrivetError(error, "not-connected") ? unreachable(installer, error) : error;
   }
 }
 
 /** Prints each step until the installation ends or the box reboots. */
-async function follow(
-  installer: ApiAddress,
-  id: string,
-  { stderr }: Pick<CommandIo, "stderr">,
-): Promise<Transaction> {
+async function follow(installer: ApiAddress, id: string): Promise<Transaction> {
   let [printedStep, heardMs] = ["", systemClock.nowMs()];
   for (; ; await pause(systemClock, POLL_MS, NEVER)) {
     const transaction = await fetchTransaction(installer).catch((error: unknown) => {
@@ -105,7 +98,7 @@ async function follow(
         "Another installation has started. For the result of this one, see journalctl -u trivet-firmware.",
       );
     if (["end", "reboot", "reboot-back"].includes(transaction.step)) return transaction;
-    if (transaction.step !== printedStep) stderr.write(`${transaction.step}\n`);
+    if (transaction.step !== printedStep) process.stderr.write(`${transaction.step}\n`);
     printedStep = transaction.step;
   }
 }

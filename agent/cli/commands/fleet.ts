@@ -3,7 +3,6 @@ import { API_FLAG } from "../api-flags.ts";
 import {
   type Command,
   type CommandGroup,
-  type CommandIo,
   EXIT_CODE,
   type FlagSpec,
   JSON_FLAG,
@@ -80,9 +79,9 @@ const keygenCommand: Command = {
       does: "writes the private key fleet.key and the public key fleet.key.pem",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const keyId = await makeKey(given.operand);
-    printAnswer(given, io, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
+    printAnswer(given, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
   },
 };
 
@@ -114,7 +113,7 @@ const enrolCommand: Command = {
       does: "enrols all of these sites, or none if one is invalid",
     },
   ],
-  run: (given, io) => exclusively(() => enrol(given, io)),
+  run: (given) => exclusively(() => enrol(given)),
 };
 
 const joinCommand: Command = {
@@ -128,7 +127,7 @@ const joinCommand: Command = {
       does: "exits with 3 if the site cannot connect to the broker yet",
     },
   ],
-  run: (given, io) => join(given.operand, given, io),
+  run: (given) => join(given.operand, given),
 };
 
 const showCommand: Command = {
@@ -154,7 +153,7 @@ const statusCommand: Command = {
     },
     { line: "trivet fleet status 0421", does: "lists all problems of site 0421" },
   ],
-  run: (given, io) => showSites(given.operand || undefined, given, io),
+  run: (given) => showSites(given.operand || undefined, given),
 };
 
 const getCommand: Command = {
@@ -163,7 +162,7 @@ const getCommand: Command = {
   operands: "[SITE]",
   flags: [...BROKER_FLAGS, JSON_FLAG],
   examples: [{ line: "trivet fleet get > fleet.yaml", does: "saves the current document for editing" }],
-  run: (given, io) => get(given.operand, given, io),
+  run: (given) => get(given.operand, given),
 };
 
 const planCommand: Command = {
@@ -177,7 +176,7 @@ const planCommand: Command = {
       does: "lists the changes and the affected sites, and publishes nothing",
     },
   ],
-  run: (given, io) => plan(given.operand, given, io),
+  run: (given) => plan(given.operand, given),
 };
 
 const publishCommand: Command = {
@@ -202,7 +201,7 @@ const publishCommand: Command = {
       does: "sends the document to all sites at once",
     },
   ],
-  run: (given, io) => exclusively(() => publish(given.operand, given, io)),
+  run: (given) => exclusively(() => publish(given.operand, given)),
 };
 
 const prepareCommand: Command = {
@@ -227,7 +226,7 @@ const prepareCommand: Command = {
       does: "prepares four steps: site 0007, 10% of the sites, 50%, and all",
     },
   ],
-  run: (given, io) => exclusively(() => prepare(given.operand, given, io)),
+  run: (given) => exclusively(() => prepare(given.operand, given)),
 };
 
 const rolloutCommand: Command = {
@@ -252,7 +251,7 @@ const rolloutCommand: Command = {
       does: "needs no key; if it is interrupted, run it again to resume",
     },
   ],
-  run: (given, io) => rollOut(given.operand, given, io),
+  run: (given) => rollOut(given.operand, given),
 };
 
 const undoCommand: Command = {
@@ -271,7 +270,7 @@ const undoCommand: Command = {
       does: "you can omit the file if it is the only rollout in this directory",
     },
   ],
-  run: (given, io) => undo(given.operand || null, given, io),
+  run: (given) => undo(given.operand || null, given),
 };
 
 const sealCommand: Command = {
@@ -280,7 +279,7 @@ const sealCommand: Command = {
   operands: "SITE",
   flags: [JSON_FLAG],
   examples: [{ line: "trivet fleet seal 0421 <pin.txt", does: "prints a value to put into a document" }],
-  run: (given, io) => seal(given.operand, given, io),
+  run: (given) => seal(given.operand, given),
 };
 
 const rekeyCommand: Command = {
@@ -294,7 +293,7 @@ const rekeyCommand: Command = {
       does: "writes a new 0421.site, and 0421.password if the site uses a password",
     },
   ],
-  run: (given, io) => exclusively(() => rekey(given.operand, given, io)),
+  run: (given) => exclusively(() => rekey(given.operand, given)),
 };
 
 export const fleetCommand: CommandGroup = {
@@ -317,13 +316,13 @@ export const fleetCommand: CommandGroup = {
   ],
 };
 
-async function join(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
-  const answer = await callAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(path));
+async function join(path: string, given: ParsedArguments): Promise<number> {
+  const answer = await callAgent(apisForAdmin(given), "/fleet/join", undefined, read(path));
   const { fault } = answer;
   const text =
     fault === null
       ? "This site has joined the fleet and is connected to the broker."
       : `Saved ${path}, but this site cannot connect to the broker: ${printable(String(fault))}\nThe site will keep retrying. Check with trivet fleet show.`;
-  printAnswer(given, io, answer, text);
+  printAnswer(given, answer, text);
   return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
 }

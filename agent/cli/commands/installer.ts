@@ -15,7 +15,7 @@ import { listenOnPath } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
 import { passedFd } from "../../platform/service-manager.ts";
-import { type Command, type CommandIo, type FlagSpec, type ParsedArguments, UsageError } from "../command.ts";
+import { type Command, type FlagSpec, type ParsedArguments, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 
 /** Must match the descriptor name in `systemd/trivet-firmware.socket`. */
@@ -66,13 +66,13 @@ export const installerCommand: Command = {
   summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
   flags: Object.values(FLAGS),
   examples: [{ line: "trivet firmware install app-12.tvt", does: "sends an artifact to the installer" }],
-  async run(given, io) {
+  async run(given) {
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
     const logger = createLineLogger({
       level: () => "info",
-      journal: io.env["JOURNAL_STREAM"] !== undefined,
-      write: (line) => io.stderr.write(`${line}\n`),
+      journal: process.env["JOURNAL_STREAM"] !== undefined,
+      write: (line) => process.stderr.write(`${line}\n`),
     });
     const directory = await NodeDirectory.open(given.text("state") ?? "/var/lib/trivet-firmware");
     const lock = await lockDirectory(directory.path, { program: "installer", flag: "--state" });
@@ -101,7 +101,7 @@ export const installerCommand: Command = {
       logger,
       trustedKeys: given.text("keys") ?? "/etc/trivet/artifact-keys",
     });
-    const isPassed = await listen(server, given, io.env);
+    const isPassed = await listen(server, given);
     const end = AbortSignal.any([stop.signal, failed.signal]);
     do await pauseAtMost(clock, IDLE_MS, end);
     while (!end.aborted && !(isPassed && (await isIdle(server, installer))));
@@ -115,8 +115,8 @@ export const installerCommand: Command = {
 };
 
 /** Returns true if the socket came from systemd, which then starts this program on demand. */
-async function listen(server: Server, given: ParsedArguments, env: CommandIo["env"]): Promise<boolean> {
-  const fd = passedFd(env, process.pid, FD_NAME);
+async function listen(server: Server, given: ParsedArguments): Promise<boolean> {
+  const fd = passedFd(process.env, process.pid, FD_NAME);
   const path = given.text("socket");
   if (path !== undefined) await listenOnPath(server, path);
   else if (fd !== null) await once(server.listen({ fd }), "listening");

@@ -17,9 +17,9 @@ const show: Command = {
   summary: "print the cluster key that this node uses",
   flags: [JSON_FLAG, DATA_FLAG],
   examples: [{ line: "(umask 077; trivet key show > trivet.key)", does: "saves the key for a new box" }],
-  async run(given, io) {
-    const key = Buffer.from(keyInUse(given, io.env).secret).toString("hex");
-    printAnswer(given, io, { key }, key);
+  async run(given) {
+    const key = Buffer.from(keyInUse(given).secret).toString("hex");
+    printAnswer(given, { key }, key);
   },
 };
 
@@ -27,10 +27,10 @@ const rotate: Command = {
   name: "rotate",
   summary: "replace the cluster key while the cluster keeps running",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given, io) {
-    const answer = await callAgent(apisForAdmin(given, io.env), "/cluster/key/rotate");
+  async run(given) {
+    const answer = await callAgent(apisForAdmin(given), "/cluster/key/rotate");
     const text = `Rotating cluster key ${answer["replacing"]}. Run \`trivet status\` to see when it is done.`;
-    printAnswer(given, io, answer, text);
+    printAnswer(given, answer, text);
   },
 };
 
@@ -45,9 +45,9 @@ export const keyCommand: Command = {
       does: "creates a key for trivet agent --key: copy it to every box, and keep it secret",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const key = newClusterKey();
-    printAnswer(given, io, { key }, key);
+    printAnswer(given, { key }, key);
   },
 };
 
@@ -100,9 +100,9 @@ export const authorityCommand: Command = {
       does: "creates a file for etcdctl --cert ana.pem --key ana.pem, with full access to all etcd keys",
     },
   ],
-  async run(given, { stdout, env }) {
+  async run(given) {
     const path = given.text("key");
-    const dataPath = dataOf(given, env);
+    const dataPath = dataOf(given);
     const fileKey = path === undefined ? null : readClusterKey(path).key;
     // During a key rotation, nodes may present certificates from either key.
     const secrets = fileKey ? [fileKey] : keysIn(dataPath).keys.map(({ secret }) => secret);
@@ -110,10 +110,10 @@ export const authorityCommand: Command = {
     const cluster = given.text("cluster") ?? kept ?? DEFAULT_CLUSTER;
     const client = given.text("client");
     if (client === undefined) {
-      for (const secret of secrets) stdout.write(new Authority(secret, cluster).certificate);
+      for (const secret of secrets) process.stdout.write(new Authority(secret, cluster).certificate);
     } else {
-      const authority = new Authority(fileKey ?? keyInUse(given, env).secret, cluster, "client authority");
-      stdout.write(certifyClient(authority, client, endOf(given)));
+      const authority = new Authority(fileKey ?? keyInUse(given).secret, cluster, "client authority");
+      process.stdout.write(certifyClient(authority, client, endOf(given)));
     }
   },
 };

@@ -36,7 +36,8 @@ export const kubectlCommand: Command = {
   examples: [
     { line: "trivet kubectl get nodes", does: "runs as the cluster admin, unless KUBECONFIG is set" },
   ],
-  async run({ operands }, { env }) {
+  async run({ operands }) {
+    const { env } = process;
     const path = pathOfTool("kubectl");
     if (!env["KUBECONFIG"] && !operands.some((word) => word.startsWith("--kubeconfig"))) await readSpec();
     const child = spawn(path, operands, {
@@ -73,7 +74,7 @@ export const kubeconfigCommand: Command = {
       does: "creates a kubeconfig for a developer",
     },
   ],
-  async run(given, { stdout }) {
+  async run(given) {
     const user = given.text("user") ?? "admin";
     const role = parseChoice(given, "role", Object.keys(ROLES)) ?? (given.has("user") ? "view" : "admin");
     if (!/^[\w.@-]{1,60}$/.test(user))
@@ -87,7 +88,7 @@ export const kubeconfigCommand: Command = {
         ? []
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map([...site, ...apiServersOf(spec)]);
-    stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
+    process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
   },
 };
 
@@ -101,7 +102,7 @@ const importImages: Command = {
       does: `imports the output of docker save or podman save, and keeps it in ${IMAGES_DIRECTORY}`,
     },
   ],
-  async run({ operand: file }, { stdout }) {
+  async run({ operand: file }) {
     const name = basename(file);
     if (!isArchiveName(name)) throw new UsageError(`${file} must end in .tar, .tar.gz or .tgz`);
     await readSpec();
@@ -118,7 +119,7 @@ const importImages: Command = {
       await rm(hidden, { force: true });
       throw new TrivetError("bad-image", `${file} was not imported: ${messageOf(cause)}`, { cause });
     }
-    stdout.write(`Imported ${name} on this box.\n`);
+    process.stdout.write(`Imported ${name} on this box.\n`);
   },
 };
 
@@ -147,12 +148,12 @@ export const kubernetesHostCommand: Command = {
     },
   ],
   examples: [{ line: "journalctl -u trivet-kubernetes", does: "shows the helper's log" }],
-  async run(given, { env, stderr }) {
-    const journal = env["JOURNAL_STREAM"] !== undefined;
+  async run(given) {
+    const journal = process.env["JOURNAL_STREAM"] !== undefined;
     const logger = createLineLogger({
       level: () => "info",
       journal,
-      write: (line) => stderr.write(`${line}\n`),
+      write: (line) => process.stderr.write(`${line}\n`),
     });
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
@@ -160,7 +161,7 @@ export const kubernetesHostCommand: Command = {
     const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
     if (given.has("stop")) return stopKubernetes(host);
     const { server, isBusy } = createHostServer(host);
-    const fd = passedFd(env, process.pid, FD_NAME);
+    const fd = passedFd(process.env, process.pid, FD_NAME);
     if (isStandalone) await listenOnPath(server, HOST_SOCKET);
     else if (fd !== null) await once(server.listen({ fd }), "listening");
     else throw new UsageError("trivet kubernetes-host needs a socket from systemd, or --standalone");

@@ -27,8 +27,8 @@ export const nodesCommand: Command = {
       does: "lists the unreachable nodes",
     },
   ],
-  async run(given, io) {
-    const answer = parseResponse(await getApi(await clusterApisOf(given, io), "/overview"));
+  async run(given) {
+    const answer = parseResponse(await getApi(await clusterApisOf(given), "/overview"));
     const nodes = (answer["nodes"] ?? []) as readonly NodeSummary[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
@@ -36,7 +36,7 @@ export const nodesCommand: Command = {
       const free = node.freeBytes == null ? "-" : describeBytes(node.freeBytes);
       return [...cells.map(printable), String(node.score ?? "-"), String(node.behind ?? "-"), free];
     });
-    printAnswer(given, io, nodes, drawTable(COLUMNS, rows).join("\n"));
+    printAnswer(given, nodes, drawTable(COLUMNS, rows).join("\n"));
   },
 };
 
@@ -50,11 +50,11 @@ export const transferCommand: Command = {
       does: "takes over from a leader that needs maintenance; leadership later returns to the best node",
     },
   ],
-  async run(given, io) {
-    const apis = apisForAdmin(given, io.env);
+  async run(given) {
+    const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
     const answer = await callAgent(apis, "/cluster/lead");
-    printAnswer(given, io, answer, "This node is now the leader.");
+    printAnswer(given, answer, "This node is now the leader.");
   },
 };
 
@@ -63,13 +63,12 @@ export const leaveCommand: Command = {
   summary: "leave the cluster: hand over this node's data, then stop its agent",
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: [{ line: "trivet leave", does: "removes the local node from its cluster" }],
-  async run(given, io) {
-    const apis = apisForAdmin(given, io.env);
+  async run(given) {
+    const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
     const answer = await callAgent(apis, "/cluster/leave");
     printAnswer(
       given,
-      io,
       answer,
       "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.",
     );
@@ -95,15 +94,14 @@ export const removeCommand: Command = {
     API_FLAG,
   ],
   examples: [{ line: "trivet remove shop-3", does: "removes shop-3; an id or id prefix also works" }],
-  async run(given, io) {
+  async run(given) {
     const node = given.operand;
     const answer = await callAgent(
-      apisForAdmin(given, io.env, await clusterApisOf(given, io)),
+      apisForAdmin(given, await clusterApisOf(given)),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
     );
     printAnswer(
       given,
-      io,
       answer,
       `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`,
     );

@@ -9,7 +9,6 @@ import { API_FLAG, type ApiAddress, apisOf, ONE_API_FLAG } from "../api-flags.ts
 import { clusterApisOf } from "../cluster-apis.ts";
 import {
   type Command,
-  type CommandIo,
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
@@ -40,12 +39,12 @@ export const backupCommand: Command = {
       does: "writes an SQL dump to standard output (-) and compresses it",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const path = given.operand;
     const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
-    const apis = wanted.isOwn ? apisOf(given, io.env) : await clusterApisOf(given, io);
-    const bytes = await fetchBackup(apisForAdmin(given, io.env, apis), wanted, path, io);
-    if (path !== "-") printAnswer(given, io, { path, bytes }, `${path}: ${bytes} bytes`);
+    const apis = wanted.isOwn ? apisOf(given) : await clusterApisOf(given);
+    const bytes = await fetchBackup(apisForAdmin(given, apis), wanted, path);
+    if (path !== "-") printAnswer(given, { path, bytes }, `${path}: ${bytes} bytes`);
   },
 };
 
@@ -69,7 +68,7 @@ export const restoreCommand: Command = {
     { line: "trivet restore shop.db", does: "restores a backup, or any other SQLite database" },
     { line: "trivet sql < shop.sql", does: "loads an SQL dump instead, adding to the existing data" },
   ],
-  async run(given, io) {
+  async run(given) {
     const path = given.operand;
     const only = parseChoice(given, "only", ["sql", "etcd"]);
     await requireFile(path).catch((error: unknown) => {
@@ -78,25 +77,24 @@ export const restoreCommand: Command = {
     // The WAL file holds the newest writes, which the restore would silently omit.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
-    const apis = apisForAdmin(given, io.env, await clusterApisOf(given, io));
+    const apis = apisForAdmin(given, await clusterApisOf(given));
     await confirmCluster(
       `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`,
       apis,
       given,
-      io,
     );
     const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
     const isKept = !given.has("no-backup");
-    if (isKept) await fetchBackup(apis, { isSql: false, isOwn: false, hasKeys: true }, replaced, io);
+    if (isKept) await fetchBackup(apis, { isSql: false, isOwn: false, hasKeys: true }, replaced);
     const sent = { purpose: "replace", path, only } as const;
-    const loaded = await sendDatabase(apis, sent, io).catch(async (error: unknown) => {
+    const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
       const isUndone = isTrivetError(error) && error.code !== "outcome-unknown";
       if (isKept && isUndone) await rm(replaced, { force: true });
       throw error;
     });
     const way = isKept ? `\nThe previous data is saved in ${replaced}.` : "";
     const answer = { ...loaded, ...(isKept && { replaced }) };
-    printAnswer(given, io, answer, `Restored ${path}: ${describe(loaded)}.${way}`);
+    printAnswer(given, answer, `Restored ${path}: ${describe(loaded)}.${way}`);
   },
 };
 
@@ -148,17 +146,16 @@ export const recoverCommand: Command = {
       does: "rebuilds the cluster from this node's data; fails if another node has newer data",
     },
   ],
-  async run(given, io) {
-    const apis = apisForAdmin(given, io.env);
+  async run(given) {
+    const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");
     const kept = given.text("keep");
-    await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given, io);
+    await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given);
     const query = kept === undefined ? "" : `?keep=${encodeURIComponent(kept)}`;
     const answer = await callAgent(apis, `/cluster/recover${query}`);
     const { recovered } = answer as { readonly recovered?: { readonly backup?: unknown } };
     printAnswer(
       given,
-      io,
       answer,
       kept === "others"
         ? `This node is rejoining as a new member, with the other nodes' data. Its old data is quarantined in ${String(recovered?.backup)}.`
@@ -172,8 +169,8 @@ async function confirmCluster(
   what: string,
   apis: readonly ApiAddress[],
   given: ParsedArguments,
-  { stdin, stdout }: CommandIo,
 ): Promise<void> {
+  const { stdin, stdout } = process;
   if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
   const { cluster } = parseResponse(await getApi(apis, "/status")) as {
     readonly cluster?: { readonly name?: string };

@@ -12,10 +12,10 @@ export const scoreCommand: Command = {
     { line: "trivet score", does: "shows the local box's score" },
     { line: "trivet score --json | jq .score", does: "prints only the number" },
   ],
-  async run(given, { stdout, env }) {
-    const answer = await getApi(apisOf(given, env), "/score");
+  async run(given) {
+    const answer = await getApi(apisOf(given), "/score");
     const lines = formatScore(parseScore(answer));
-    stdout.write(`${given.has("json") ? answer.text.trimEnd() : lines.join("\n")}\n`);
+    process.stdout.write(`${given.has("json") ? answer.text.trimEnd() : lines.join("\n")}\n`);
   },
 };
 

@@ -5,7 +5,7 @@ import { READ_LEVELS } from "../../replica/sql-service.ts";
 import { offsetAt } from "../../store/data/time-zone.ts";
 import { API_FLAG, type ApiAddress, apisOf } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, type CommandIo, JSON_FLAG, parseChoice, printAnswer } from "../command.ts";
+import { type Command, JSON_FLAG, parseChoice, printAnswer } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
@@ -51,8 +51,8 @@ export const sqlCommand: Command = {
     },
     { line: "trivet sql", does: "opens a prompt: type help for its commands" },
   ],
-  async run(given, io) {
-    const apis = await clusterApisOf(given, io);
+  async run(given) {
+    const apis = await clusterApisOf(given);
     const mode = parseChoice(given, "mode", SQL_MODES) ?? "table";
     const client = new SqlClient({
       apis,
@@ -62,8 +62,8 @@ export const sqlCommand: Command = {
     const run = async (request: SqlRequest, inMode = mode, signal?: AbortSignal): Promise<void> => {
       try {
         const { answers, text } = await client.run(request, signal);
-        if (given.has("json")) io.stdout.write(`${text.trimEnd()}\n`);
-        else printAnswers(answers.slice(request.repeated), inMode, io);
+        if (given.has("json")) process.stdout.write(`${text.trimEnd()}\n`);
+        else printAnswers(answers.slice(request.repeated), inMode);
       } catch (error) {
         const [sql = "", ...more] = request.statements;
         if (!isTrivetError(error, "result-too-large") || more.length > 0) throw error;
@@ -71,26 +71,24 @@ export const sqlCommand: Command = {
           throw new TrivetError(error.code, `${error.message} Use --mode csv to get the full result.`, {
             cause: error,
           });
-        await printAll(sql, apis, io);
+        await printAll(sql, apis);
       }
     };
 
     const [operand] = given.operands;
-    if (operand === undefined && io.stdin.isTTY) {
+    if (operand === undefined && process.stdin.isTTY) {
       return new SqlPrompt({
-        io,
         mode,
         run,
         list: async (sql, signal) => {
           const { answers } = await client.run({ statements: [sql], isTransaction: false }, signal);
           return answers.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
         },
-        dump: async () => void (await fetchBackup(apis, { isSql: true, isOwn: false }, "-", io)),
+        dump: async () => void (await fetchBackup(apis, { isSql: true, isOwn: false }, "-")),
       }).run();
     }
-    const print = (answers: readonly SqlAnswer[]): void => printAnswers(answers, mode, io);
+    const print = (answers: readonly SqlAnswer[]): void => printAnswers(answers, mode);
     const script = new ScriptRunner({
-      io,
       apis,
       run,
       runRows: given.has("json")
@@ -102,7 +100,7 @@ export const sqlCommand: Command = {
           },
       printRows: (count) => {
         const answer = { rows_affected: count };
-        if (given.has("json")) io.stdout.write(`${JSON.stringify({ results: [answer] })}\n`);
+        if (given.has("json")) process.stdout.write(`${JSON.stringify({ results: [answer] })}\n`);
         else print([answer]);
       },
     });
@@ -110,21 +108,21 @@ export const sqlCommand: Command = {
   },
 };
 
-function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode, { stdout }: CommandIo): void {
+function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode): void {
   const lines = answers.flatMap((answer) => formatAnswer(answer, mode));
-  stdout.write(lines.map((line) => `${line}\n`).join(""));
+  process.stdout.write(lines.map((line) => `${line}\n`).join(""));
 }
 
 /** Streams a result of any size as CSV. A table is not possible, because it needs the column widths in advance. */
-async function printAll(sql: string, apis: readonly ApiAddress[], io: CommandIo): Promise<void> {
+async function printAll(sql: string, apis: readonly ApiAddress[]): Promise<void> {
   // Imported lazily, because most commands do not need SQLite.
   const { querySnapshot } = await import("../sql/local-sqlite.ts");
   let titles = 0;
-  for await (const answer of querySnapshot(sql, apis, io)) {
+  for await (const answer of querySnapshot(sql, apis)) {
     const lines = formatAnswer(answer, "csv").slice(titles);
     titles = 1;
-    const isTaken = io.stdout.write(lines.map((line) => `${line}\n`).join(""));
-    if (!isTaken) await once(io.stdout, "drain");
+    const isTaken = process.stdout.write(lines.map((line) => `${line}\n`).join(""));
+    if (!isTaken) await once(process.stdout, "drain");
   }
 }
 
@@ -141,18 +139,18 @@ export const importCommand: Command = {
       does: "reads the column names from the first line; creates the table with TEXT columns if needed",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const [path = "", table = ""] = given.operands;
     const client = new SqlClient({
-      apis: await clusterApisOf(given, io),
+      apis: await clusterApisOf(given),
       timeoutMs: IMPORT_TIMEOUT_MS,
     });
-    const progress = new Progress(io.stderr, "read");
+    const progress = new Progress("read");
     // Imported lazily, because no other command needs the CSV parser.
     const { importRows } = await import("../sql/import-rows.ts");
     const onRead = (bytes: number): void => progress.add(bytes);
     const rows = await importRows({ path, table, client, onRead }).finally(() => progress.end());
-    printAnswer(given, io, { table, rows }, `${table}: ${rows} rows imported`);
+    printAnswer(given, { table, rows }, `${table}: ${rows} rows imported`);
   },
 };
 
@@ -160,11 +158,11 @@ export const timeZoneCommand: Command = {
   name: "time-zone",
   summary: "show the time zone for 'localtime' in SQL (change it with the time-zone setting)",
   flags: [JSON_FLAG, API_FLAG],
-  async run(given, io) {
-    const zone = await fetchTimeZone(apisOf(given, io.env));
+  async run(given) {
+    const zone = await fetchTimeZone(apisOf(given));
     const local = new Date(Date.now() + 1_000 * offsetAt(zone, Date.now() / 1_000));
     const now = local.toISOString().slice(0, 19).replace("T", " ");
     const { name, tzdata } = zone;
-    printAnswer(given, io, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
+    printAnswer(given, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
   },
 };

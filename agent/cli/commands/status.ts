@@ -38,9 +38,9 @@ export const statusCommand: Command = {
     { line: "trivet status --wait ha --timeout 60s", does: "wait for HA in a setup script" },
     { line: "trivet status --json | jq .cluster.failuresTolerated", does: "read one field in a script" },
   ],
-  async run(given, io) {
-    const { stdout } = io;
-    const apis = await clusterApisOf(given, io);
+  async run(given) {
+    const { stdout } = process;
+    const apis = await clusterApisOf(given);
     const isJson = given.has("json");
     const goal = parseChoice(given, "wait", ["leader", "ha", "kubernetes"]);
     const timeoutMs = TIMEOUT.readMs(given);

@@ -36,10 +36,10 @@ const create: Command = {
   examples: [
     { line: "trivet token create --uses 1 --ttl 1h", does: "prints a token for trivet agent --token-file" },
   ],
-  async run(given, io) {
+  async run(given) {
     const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
-    const made = await callAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
-    printAnswer(given, io, made, String(made["token"]));
+    const made = await callAgent(apisForAdmin(given), `/cluster/tokens?${query}`);
+    printAnswer(given, made, String(made["token"]));
   },
 };
 
@@ -47,9 +47,9 @@ const list: Command = {
   name: "list",
   summary: "list the join tokens",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given, io) {
-    const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/tokens", "GET");
-    printAnswer(given, io, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
+  async run(given) {
+    const { tokens } = await callAgent(apisForAdmin(given), "/cluster/tokens", "GET");
+    printAnswer(given, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
   },
 };
 
@@ -59,11 +59,11 @@ const revoke: Command = {
   operands: "ID",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [{ line: "trivet token revoke 1f0c", does: "revokes the token whose id starts with 1f0c" }],
-  async run(given, io) {
+  async run(given) {
     const path = `/cluster/tokens/${encodeURIComponent(given.operand)}`;
-    const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
+    const answer = await callAgent(apisForAdmin(given), path, "DELETE");
     const id = String(answer["revoked"]).slice(0, ID_DIGITS);
-    printAnswer(given, io, answer, `Revoked the join token ${id}.`);
+    printAnswer(given, answer, `Revoked the join token ${id}.`);
   },
 };
 
@@ -113,10 +113,10 @@ const createAccess: Command = {
       does: "authenticates with the token; other clients send it as the password",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
-    const made = await callAgent(apisForAdmin(given, io.env), `/cluster/access?${query}`);
-    printAnswer(given, io, made, String(made["token"]));
+    const made = await callAgent(apisForAdmin(given), `/cluster/access?${query}`);
+    printAnswer(given, made, String(made["token"]));
   },
 };
 
@@ -124,10 +124,10 @@ const listAccess: Command = {
   name: "list",
   summary: "list the access tokens and their roles",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given, io) {
-    const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/access", "GET");
+  async run(given) {
+    const { tokens } = await callAgent(apisForAdmin(given), "/cluster/access", "GET");
     const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
-    printAnswer(given, io, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
+    printAnswer(given, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
   },
 };
 
@@ -137,10 +137,10 @@ const revokeAccess: Command = {
   operands: "NAME",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [{ line: "trivet access revoke till-3", does: "locks out every client that uses this token" }],
-  async run(given, io) {
+  async run(given) {
     const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
-    const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
-    printAnswer(given, io, answer, `Revoked the access token ${answer["revoked"]}.`);
+    const answer = await callAgent(apisForAdmin(given), path, "DELETE");
+    printAnswer(given, answer, `Revoked the access token ${answer["revoked"]}.`);
   },
 };
 

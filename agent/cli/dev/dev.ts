@@ -5,7 +5,7 @@ import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_API } from "../api-flags.ts";
-import { type Command, type CommandIo, UsageError } from "../command.ts";
+import { type Command, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
 import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
 import { DevBoxes } from "./dev-kubernetes.ts";
@@ -55,7 +55,7 @@ export const devCommand: Command = {
       does: "starts three Kubernetes nodes; press a node's number to simulate a power cut",
     },
   ],
-  async run(given, io) {
+  async run(given) {
     const count = nodesOf(given.text("nodes"));
     const site = given.text("site");
     if (site !== undefined && !existsSync(site)) throw new UsageError(`--site: file not found: ${site}`);
@@ -64,7 +64,7 @@ export const devCommand: Command = {
     const place = join(DATA_DEFAULT, "..", siteId ?? (hasKubernetes ? "kubernetes" : "dev"));
     const directory = resolve(given.text("data") ?? place);
     const plan = await loadDevPlan(directory, count, siteId);
-    const isLive = io.stdout.isTTY === true;
+    const isLive = process.stdout.isTTY === true;
     const api = `http://127.0.0.1:${plan.nodes[0]?.http}`;
     const about = `${describeCount(count)}, data and logs in ${relative(process.cwd(), directory) || directory}`;
     const etcdctl = `etcdctl --endpoints=127.0.0.1:${plan.nodes[0]?.etcd} get / --prefix --keys-only`;
@@ -84,12 +84,12 @@ export const devCommand: Command = {
     ];
     const boxes = hasKubernetes ? await DevBoxes.open(plan.nodes, directory) : null;
     try {
-      const view = isLive ? liveView(intro, io) : lineView([about, ...plan.notices], hint, io);
+      const view = isLive ? liveView(intro) : lineView([about, ...plan.notices], hint);
       const flags = [
         ...(site === undefined ? [] : ["--site-file", resolve(site)]),
         ...given.list("http-origin").map((origin) => `--http-origin=${origin}`),
       ];
-      return await superviseNodes(plan.nodes, { directory, flags, boxes }, io, view);
+      return await superviseNodes(plan.nodes, { directory, flags, boxes }, view);
     } finally {
       await boxes?.close();
     }
@@ -106,7 +106,6 @@ async function superviseNodes(
     flags,
     boxes,
   }: { readonly directory: string; readonly flags: readonly string[]; readonly boxes: DevBoxes | null },
-  io: CommandIo,
   show: ShowNodes,
 ): Promise<void> {
   let end: (failure?: DevNode) => void = () => undefined;
@@ -114,7 +113,7 @@ async function superviseNodes(
     end = resolve;
   });
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) process.on(signal, () => end());
-  const stopReading = readKeys(io, (key) => {
+  const stopReading = readKeys((key) => {
     if (key === CTRL_C || key === "q") end();
     else if (/^[1-9]$/.test(key)) nodes[Number(key) - 1]?.killOrStart();
   });
@@ -141,7 +140,9 @@ async function superviseNodes(
       ...flags,
     ];
     const api = `http://127.0.0.1:${plan.http}`;
-    nodes.push(new DevNode({ name: plan.name, api, command, env: childEnv(io.env), directory, onChange }));
+    nodes.push(
+      new DevNode({ name: plan.name, api, command, env: childEnv(process.env), directory, onChange }),
+    );
   }
   for (const node of nodes) node.start();
 
@@ -174,7 +175,8 @@ function childEnv(env: NodeJS.ProcessEnv): NodeJS.ProcessEnv {
 const CTRL_C = "\u0003";
 
 /** Calls `onKey` for each key press on a terminal. Returns a function that stops reading. */
-function readKeys({ stdin, stdout }: CommandIo, onKey: (key: string) => void): () => void {
+function readKeys(onKey: (key: string) => void): () => void {
+  const { stdin, stdout } = process;
   if (!("setRawMode" in stdin) || !stdin.isTTY || !stdout.isTTY) return () => undefined;
   const onData = (keys: Buffer): void => {
     for (const key of keys.toString()) onKey(key);
@@ -188,8 +190,8 @@ function readKeys({ stdin, stdout }: CommandIo, onKey: (key: string) => void): (
   };
 }
 
-function liveView(intro: readonly string[], { stdout }: CommandIo): ShowNodes {
-  const screen = new LiveScreen(stdout, { isLive: true });
+function liveView(intro: readonly string[]): ShowNodes {
+  const screen = new LiveScreen(process.stdout, { isLive: true });
   const events = new DevEvents();
   return (nodes) => {
     const views = nodes.map(({ view }) => view);
@@ -201,8 +203,8 @@ function liveView(intro: readonly string[], { stdout }: CommandIo): ShowNodes {
 }
 
 /** Prints one line per change. Prints `hint` the first time that all nodes agree on a leader. */
-function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo): ShowNodes {
-  stdout.write(intro.map((line) => `${line}\n`).join(""));
+function lineView(intro: readonly string[], hint: string): ShowNodes {
+  process.stdout.write(intro.map((line) => `${line}\n`).join(""));
   const shown = new Map<string, string>();
   let isHintShown = false;
   return (nodes) => {
@@ -211,11 +213,11 @@ function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo)
       const line = describeNode(view);
       if (view.state === "new" || shown.get(view.name) === line) continue;
       shown.set(view.name, line);
-      stdout.write(`${line}\n`);
+      process.stdout.write(`${line}\n`);
     }
     if (isHintShown || !isAgreed(views)) return;
     isHintShown = true;
-    stdout.write(`all nodes agree on a leader; ${hint}\n`);
+    process.stdout.write(`all nodes agree on a leader; ${hint}\n`);
   };
 }
 

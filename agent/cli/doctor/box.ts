@@ -8,7 +8,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
 import { anonymousApi } from "../api-flags.ts";
-import type { CommandIo, ParsedArguments } from "../command.ts";
+import type { ParsedArguments } from "../command.ts";
 import { parseStatus, type StatusResponse } from "../format-status.ts";
 import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
 
@@ -25,8 +25,8 @@ export interface Box {
 }
 
 /** Reads the local agent's settings and queries its API. Never rejects. */
-export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]): Promise<Box> {
-  const env = await withServiceEnv(given, shellEnv);
+export async function readBox(given: ParsedArguments): Promise<Box> {
+  const env = await withServiceEnv(given);
   const config = await agentSettings(given, env).catch(toError);
   const settings = config instanceof Error ? null : config.settings;
   const dataPath = settings?.data ?? dataOf(given, env);
@@ -36,7 +36,7 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
   const apis = urls.map(anonymousApi);
   // Without a valid identity key, send the requests without proof. The "keys" check reports that problem.
   const admin = await Promise.resolve()
-    .then(() => apisForAdmin(given, { TRIVET_DATA: dataPath }, apis))
+    .then(() => apisForAdmin(given, apis, dataPath))
     .catch(() => apis);
   const ask = <T>(path: string, parse: (answer: ApiResponse) => T): Promise<T | Error> =>
     getApi(admin, path).then(parse).catch(toError);
@@ -60,7 +60,8 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
 const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";
 
 /** Adds the environment that trivet.service gives its agent, unless the user has selected another agent. */
-async function withServiceEnv(given: ParsedArguments, env: CommandIo["env"]): Promise<CommandIo["env"]> {
+async function withServiceEnv(given: ParsedArguments): Promise<NodeJS.ProcessEnv> {
+  const { env } = process;
   const isOther = given.has("data") || given.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];
   if (isOther || !existsSync(SERVICE_CONFIG)) return env;
   return {

@@ -32,8 +32,8 @@ export const doctorCommand: Command = {
     },
     { line: "trivet doctor --config my.yaml", does: "checks an agent that uses my.yaml" },
   ],
-  async run(given, io) {
-    const box = await readBox(given, io.env);
+  async run(given) {
+    const box = await readBox(given);
     const findings = await runChecks(box);
     const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
     const problems = count("problem");
@@ -44,11 +44,11 @@ export const doctorCommand: Command = {
       "",
       `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
     ];
-    printAnswer(given, io, { problems, findings }, lines.join("\n"));
+    printAnswer(given, { problems, findings }, lines.join("\n"));
     const path = given.text("report");
     if (path !== undefined) {
       await writeReport(path, box, findings, given.text("log-file"));
-      io.stderr.write(
+      process.stderr.write(
         `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
       );
     }

@@ -5,7 +5,7 @@ import { plainName } from "../../config/setting-kind.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
 import { readAuthorities } from "../agent-settings.ts";
-import { type CommandIo, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
 import { brokerIn, connectionOptionsOf, publicPem, read } from "./with-broker.ts";
 
@@ -23,7 +23,7 @@ interface Credentials {
 }
 
 /** Adds the sites to `fleet.json`, and writes `<site>.site` for each. If any input is bad, it throws before writing anything. */
-export async function enrol(given: ParsedArguments, io: CommandIo): Promise<void> {
+export async function enrol(given: ParsedArguments): Promise<void> {
   const fleet = readFleet() ?? newFleet(given);
   assertSameFleet(fleet, given);
   assertNewSites(fleet, given.operands);
@@ -48,7 +48,7 @@ export async function enrol(given: ParsedArguments, io: CommandIo): Promise<void
     `On one box of ${all.length > 1 ? "each" : "the"} site, run trivet fleet join ${all.length > 1 ? "SITE" : given.operand}.site. Then delete the file.`,
   ];
   const answer = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
-  printAnswer(given, io, answer, lines.join("\n"));
+  printAnswer(given, answer, lines.join("\n"));
 }
 
 function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
@@ -67,7 +67,7 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
  * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
  * a stolen box can read everything that the site can.
  */
-export async function rekey(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
+export async function rekey(site: string, given: ParsedArguments): Promise<void> {
   const fleet = knownFleet();
   const { flags = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
   const missing = flags.find((flag) => flag !== "password-file" && !given.has(flag));
@@ -92,7 +92,7 @@ export async function rekey(site: string, given: ParsedArguments, io: CommandIo)
     `- On one box of the site, run trivet fleet join ${site}.site. Then delete the file.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printAnswer(given, io, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
+  printAnswer(given, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
 }
 
 /** Creates a key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with them. */

@@ -24,7 +24,7 @@ import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator, writeFleet } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
@@ -37,25 +37,25 @@ import { connectionOptionsOf, publicPem, read, sitesIn, withBroker } from "./wit
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
-export async function get(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
-  return withBroker(given, io, async (broker) => {
+export async function get(site: string, given: ParsedArguments): Promise<void> {
+  return withBroker(given, async (broker) => {
     const content = (await broker.documents([site])).get(site);
     if (content === undefined)
       throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
-    printAnswer(given, io, content, formatYaml(content).trimEnd());
+    printAnswer(given, content, formatYaml(content).trimEnd());
   });
 }
 
-export async function plan(path: string, given: ParsedArguments, io: CommandIo): Promise<void> {
-  return withBroker(given, io, async (broker, fleet) => {
+export async function plan(path: string, given: ParsedArguments): Promise<void> {
+  return withBroker(given, async (broker, fleet) => {
     const { changes, shown } = await compare(path, broker, fleet);
-    printAnswer(given, io, changes, shown);
+    printAnswer(given, changes, shown);
   });
 }
 
 /** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
-export async function publish(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
-  return withBroker(given, io, async (broker, fleet) => {
+export async function publish(path: string, given: ParsedArguments): Promise<number> {
+  return withBroker(given, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker, fleet);
     const signers = signersFor(given, fleet, wanted);
     const { key, newKey, isRotation } = signers;
@@ -78,7 +78,6 @@ export async function publish(path: string, given: ParsedArguments, io: CommandI
     );
     printAnswer(
       given,
-      io,
       { version, changes, sites },
       `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`,
     );
@@ -87,25 +86,25 @@ export async function publish(path: string, given: ParsedArguments, io: CommandI
 }
 
 /** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
-export async function seal(site: string, given: ParsedArguments, io: CommandIo): Promise<void> {
+export async function seal(site: string, given: ParsedArguments): Promise<void> {
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
-  const bytes = await buffer(io.stdin);
+  const bytes = await buffer(process.stdin);
   if (!isUtf8(bytes))
     throw new UsageError("The input is not valid UTF-8. Convert it, or encode it with base64");
   const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");
   if (text === "") throw new UsageError(`No secret on standard input. Run trivet fleet seal ${site} <FILE`);
   const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
-  printAnswer(given, io, value, `{ sealed: ${value.sealed} }`);
+  printAnswer(given, value, `{ sealed: ${value.sealed} }`);
 }
 
 /** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
-export async function prepare(path: string, given: ParsedArguments, io: CommandIo): Promise<void> {
+export async function prepare(path: string, given: ParsedArguments): Promise<void> {
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
     throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
-  return withBroker(given, io, async (broker, fleet) => {
+  return withBroker(given, async (broker, fleet) => {
     const { text, wanted, before, shown } = await compare(path, broker, fleet);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
@@ -128,7 +127,7 @@ export async function prepare(path: string, given: ParsedArguments, io: CommandI
     await recordVersion(path, text, rollout.steps.at(-1)?.version ?? 0);
     const steps = rollout.steps.map(({ whom }) => whom).join("; ");
     const done = `Wrote ${file} with these signed steps: ${steps}.\nTo start, run trivet fleet rollout ${file} on any machine.`;
-    printAnswer(given, io, { file }, `${shown}\n${done}`);
+    printAnswer(given, { file }, `${shown}\n${done}`);
   });
 }
 

@@ -5,7 +5,7 @@ import { describeTime } from "../../placement/plan/explain.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { knownFleet } from "./fleet-file.ts";
@@ -286,21 +286,21 @@ export const DEADLINE = durationFlag({
  * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
  * some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(path: string, given: ParsedArguments, io: CommandIo): Promise<number> {
-  const run = runOf(path, given, io);
+export async function rollOut(path: string, given: ParsedArguments): Promise<number> {
+  const run = runOf(path, given);
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
-      return await withBroker(given, io, async (broker) => {
+      return await withBroker(given, async (broker) => {
         retries = RETRIES_MAX;
         const { isUndone, sites } = await run.run(broker);
-        printAnswer(given, io, { isUndone, sites }, describeOutcome({ isUndone, sites }));
+        printAnswer(given, { isUndone, sites }, describeOutcome({ isUndone, sites }));
         if (isUndone) return EXIT_CODE.failed;
         return sitesAt(sites, "failed", "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
       });
     } catch (error) {
       if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
-      io.stderr.write(`${error.message} Retrying.\n`);
+      process.stderr.write(`${error.message} Retrying.\n`);
       await delay(RETRY_MS);
     }
   }
@@ -316,24 +316,24 @@ function describeOutcome({ isUndone, sites }: Outcome): string {
 }
 
 /** Reverts a running or finished rollout. If `path` is null, uses the only rollout file in the working directory. */
-export async function undo(path: string | null, given: ParsedArguments, io: CommandIo): Promise<number> {
+export async function undo(path: string | null, given: ParsedArguments): Promise<number> {
   const [only, ...others] =
     path === null ? readdirSync(".").filter((name) => name.endsWith(".rollout")) : [path];
   if (only === undefined || others.length > 0)
     throw new UsageError(
       "Specify the rollout: trivet fleet undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
     );
-  const run = runOf(only, given, io);
-  return withBroker(given, io, async (broker) => {
+  const run = runOf(only, given);
+  return withBroker(given, async (broker) => {
     const { isUndone, sites } = await run.undo(broker);
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
-    printAnswer(given, io, { isUndone, sites }, text);
+    printAnswer(given, { isUndone, sites }, text);
     if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
     return sitesAt(sites, "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
-function runOf(path: string, given: ParsedArguments, io: CommandIo): RolloutRun {
+function runOf(path: string, given: ParsedArguments): RolloutRun {
   const rollout = parseRollout(read(path));
   if (rollout === null)
     throw new UsageError(`${path} is not a rollout file. Create one with trivet fleet prepare`);
@@ -344,7 +344,7 @@ function runOf(path: string, given: ParsedArguments, io: CommandIo): RolloutRun 
   const deadlineMs = DEADLINE.readMs(given);
   const stopAt = Number(given.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  const log = (line: string): void => void io.stderr.write(`${line}\n`);
+  const log = (line: string): void => void process.stderr.write(`${line}\n`);
   const skipped = sitesIn(given, "skip", fleet);
   return new RolloutRun({
     rollout,

@@ -1,7 +1,7 @@
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { apisOf } from "../api-flags.ts";
-import { type CommandIo, EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
+import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
 import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
@@ -33,17 +33,15 @@ interface SiteStatus extends PolledSite {
 }
 
 /** Shows all sites, or the details of `only`. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
-export async function showSites(
-  only: string | undefined,
-  given: ParsedArguments,
-  io: CommandIo,
-): Promise<number> {
-  return withBroker(given, io, async (broker, fleet) => {
+export async function showSites(only: string | undefined, given: ParsedArguments): Promise<number> {
+  return withBroker(given, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const newest = documents.get("")?.version;
     const keys = keyIdsOf(fleet);
-    const sites = [...(await broker.reports({ only, onProgress: progressOn(io) }))]
+    const sites = [
+      ...(await broker.reports({ only, onProgress: process.stderr.isTTY ? showProgress : undefined })),
+    ]
       .map(([site, polled]) =>
         statusOf(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
       )
@@ -51,8 +49,8 @@ export async function showSites(
     const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
     const shown = given.has("behind") ? unwell : sites;
     if (only === undefined)
-      printAnswer(given, io, shown, [...tableOf(shown), summaryOf(sites, newest)].join("\n"));
-    else printAnswer(given, io, sites[0], sites.flatMap(detailsOf).join("\n"));
+      printAnswer(given, shown, [...tableOf(shown), summaryOf(sites, newest)].join("\n"));
+    else printAnswer(given, sites[0], sites.flatMap(detailsOf).join("\n"));
     if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
       return EXIT_CODE.noQuorum;
     return unwell.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
@@ -147,19 +145,15 @@ function summaryOf(sites: readonly SiteStatus[], newest: number | undefined): st
   return `${total}: ${count("health", CONDITIONS)}. Version ${newest ?? "-"}: ${count("state", STATES)}.`;
 }
 
-/** Returns a callback that updates a progress line, or undefined if stderr is not a terminal. */
-function progressOn({ stderr }: CommandIo): ((answered: number, online: number) => void) | undefined {
-  if (!stderr.isTTY) return undefined;
-  return (answered, online) => {
-    const isOver = answered === online;
-    stderr.write(`\r\x1b[K${isOver ? "" : `${answered} of ${online} sites have responded`}`);
-  };
+function showProgress(responded: number, online: number): void {
+  const text = responded === online ? "" : `${responded} of ${online} sites have responded`;
+  process.stderr.write(`\r\x1b[K${text}`);
 }
 
-export async function showOwn(given: ParsedArguments, io: CommandIo): Promise<void> {
-  const { report = null } = parseResponse(await getApi(apisOf(given, io.env), "/fleet")) as {
+export async function showOwn(given: ParsedArguments): Promise<void> {
+  const { report = null } = parseResponse(await getApi(apisOf(given), "/fleet")) as {
     readonly report?: FleetReport | null;
   };
   const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
-  printAnswer(given, io, report, lines.join("\n"));
+  printAnswer(given, report, lines.join("\n"));
 }

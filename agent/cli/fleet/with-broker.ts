@@ -6,17 +6,16 @@ import { parseSigningKey } from "../../fleet/signature.ts";
 import { decodeUtf8 } from "../../platform/text.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { readAuthorities } from "../agent-settings.ts";
-import { type CommandIo, type ParsedArguments, UsageError } from "../command.ts";
+import { type ParsedArguments, UsageError } from "../command.ts";
 import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
 
 export async function withBroker<T>(
   given: ParsedArguments,
-  { env }: CommandIo,
   act: (broker: FleetBroker, fleet: Fleet) => Promise<T>,
 ): Promise<T> {
   const fleet = knownFleet();
-  const url = given.text("broker") ?? (env["TRIVET_FLEET_BROKER"] || fleet.broker);
+  const url = given.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = brokerIn(url);
   const caPath = given.text("broker-ca");
   const authorities = caPath === undefined ? fleet.authorities : readAuthorities(caPath);

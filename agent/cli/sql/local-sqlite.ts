@@ -8,7 +8,6 @@ import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
 import { parseScopedPragma } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import type { CommandIo } from "../command.ts";
 import { Progress } from "../transfer.ts";
 import {
   createTemporaryDirectory,
@@ -34,19 +33,16 @@ const OWN_TABLES =
 export class ScriptDatabase {
   readonly #temporary: TemporaryDirectory;
   readonly #connection: SqliteConnection;
-  readonly #io: CommandIo;
-  readonly #progress: Progress;
+  readonly #progress = new Progress("read");
   #areKeysOff = false;
   #isOpen = true;
 
-  private constructor(temporary: TemporaryDirectory, connection: SqliteConnection, io: CommandIo) {
+  private constructor(temporary: TemporaryDirectory, connection: SqliteConnection) {
     this.#temporary = temporary;
     this.#connection = connection;
-    this.#io = io;
-    this.#progress = new Progress(io.stderr, "read");
   }
 
-  static async create(apis: readonly ApiAddress[], io: CommandIo): Promise<ScriptDatabase> {
+  static async create(apis: readonly ApiAddress[]): Promise<ScriptDatabase> {
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
     const temporary = await createTemporaryDirectory();
@@ -56,7 +52,7 @@ export class ScriptDatabase {
       connection.run(`PRAGMA ${pragma}`);
     connection.run("PRAGMA foreign_keys = OFF");
     connection.run("BEGIN");
-    return new ScriptDatabase(temporary, connection, io);
+    return new ScriptDatabase(temporary, connection);
   }
 
   /** Throws a `TrivetError`, after which this database must not be used. */
@@ -77,7 +73,7 @@ export class ScriptDatabase {
     this.#connection.run("COMMIT");
     this.#close();
     const path = join(this.#temporary.directory, SCRIPT_FILE);
-    const { rows } = await sendDatabase(apis, { purpose: "add", path }, this.#io);
+    const { rows } = await sendDatabase(apis, { purpose: "add", path });
     return rows ?? 0;
   }
 
@@ -127,12 +123,11 @@ const ROWS_AT_ONCE = 2_000;
 export async function* querySnapshot(
   sql: string,
   apis: readonly ApiAddress[],
-  io: CommandIo,
 ): AsyncGenerator<SqlAnswer, void> {
   const { directory, remove } = await createTemporaryDirectory();
   try {
     const path = join(directory, "copy.db");
-    await fetchBackup(apis, { isSql: false, isOwn: false }, path, io);
+    await fetchBackup(apis, { isSql: false, isOwn: false }, path);
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
     const connection = new SqliteConnection(wasm, path, "read-only");

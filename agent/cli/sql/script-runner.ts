@@ -3,13 +3,12 @@ import { isPlainInsert, notUtf8 } from "../../replica/split-script.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import { type CommandIo, UsageError } from "../command.ts";
+import { UsageError } from "../command.ts";
 import type { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 
 interface ScriptRunnerOptions {
-  readonly io: CommandIo;
   readonly apis: readonly ApiAddress[];
   /** Executes a request and prints its result. */
   readonly run: (request: SqlRequest) => Promise<void>;
@@ -39,7 +38,7 @@ export class ScriptRunner {
 
   constructor(options: ScriptRunnerOptions) {
     this.#options = options;
-    this.#script = new SqlScript((note) => options.io.stderr.write(`${note}\n`));
+    this.#script = new SqlScript((note) => process.stderr.write(`${note}\n`));
   }
 
   /** Runs the script on stdin. Rejects with the first error and its line. Transactions committed before the error remain applied. */
@@ -47,7 +46,7 @@ export class ScriptRunner {
     await this.#run(async () => {
       const splitter = new StatementSplitter();
       let count = 0;
-      for await (const lines of linesOf(this.#options.io.stdin)) {
+      for await (const lines of linesOf(process.stdin)) {
         for (const line of lines) {
           count += 1;
           this.#line = count;
@@ -143,11 +142,11 @@ export class ScriptRunner {
   }
 
   async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
-    const { io, apis, printRows } = this.#options;
+    const { apis, printRows } = this.#options;
     if (this.#database === null) {
       // Imported lazily, because most scripts do not need a local SQLite.
       const { ScriptDatabase } = await import("./local-sqlite.ts");
-      this.#database = await ScriptDatabase.create(apis, io);
+      this.#database = await ScriptDatabase.create(apis);
     }
     for (const [nth, sql] of statements.entries()) {
       this.#line = lines[nth] ?? this.#line;
@@ -175,7 +174,7 @@ function isRenaming(sql: string): boolean {
  * Yields the complete lines of each input chunk with their original line endings. readline would normalize the endings, even
  * inside string literals.
  */
-async function* linesOf(input: CommandIo["stdin"]): AsyncGenerator<readonly string[], void> {
+async function* linesOf(input: AsyncIterable<Buffer>): AsyncGenerator<readonly string[], void> {
   let line = "";
   for await (const piece of textOf(input)) {
     const lines: string[] = [];
@@ -190,10 +189,10 @@ async function* linesOf(input: CommandIo["stdin"]): AsyncGenerator<readonly stri
   if (line !== "") yield [line];
 }
 
-async function* textOf(input: CommandIo["stdin"]): AsyncGenerator<string, void> {
+async function* textOf(input: AsyncIterable<Buffer>): AsyncGenerator<string, void> {
   const decoder = new TextDecoder("utf-8", { fatal: true });
   try {
-    for await (const bytes of input as AsyncIterable<Buffer>) yield decoder.decode(bytes, { stream: true });
+    for await (const bytes of input) yield decoder.decode(bytes, { stream: true });
     yield decoder.decode();
   } catch (error) {
     throw error instanceof TypeError ? notUtf8(error) : error;

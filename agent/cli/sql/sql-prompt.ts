@@ -5,7 +5,7 @@ import { type CompleterResult, createInterface, type Interface } from "node:read
 import { didYouMean } from "../../config/config-error.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type CommandIo, UsageError } from "../command.ts";
+import { UsageError } from "../command.ts";
 import { printable } from "../text-table.ts";
 import { SQL_MODES, type SqlMode } from "./sql-mode.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
@@ -24,7 +24,6 @@ const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') A
 const COLUMNS = `SELECT c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' AND ${IS_USERS}`;
 
 interface SqlPromptOptions {
-  readonly io: CommandIo;
   /** Executes a request and prints its result. Rejects if `signal` is aborted. */
   readonly run: (request: SqlRequest, mode: SqlMode, signal?: AbortSignal) => Promise<void>;
   /** Resolves with the first column of a query's result. */
@@ -84,15 +83,14 @@ export class SqlPrompt {
   #running: AbortController | null = null;
 
   constructor(options: SqlPromptOptions) {
-    const { io, mode } = options;
     this.#options = options;
-    this.#mode = mode;
-    this.#script = new SqlScript((note) => io.stderr.write(`${note}\n`));
-    this.#historyPath = historyPathOf(io.env);
+    this.#mode = options.mode;
+    this.#script = new SqlScript((note) => process.stderr.write(`${note}\n`));
+    this.#historyPath = historyPathOf();
     this.#history = this.#historyPath === null ? [] : this.#orNote([], readHistory, this.#historyPath);
     this.#terminal = createInterface({
-      input: io.stdin,
-      output: io.stdout,
+      input: process.stdin,
+      output: process.stdout,
       prompt: PROMPT,
       history: [...this.#history],
       historySize: LINES_MAX,
@@ -139,10 +137,8 @@ export class SqlPrompt {
       ...Object.entries(DOT_COMMANDS).map(([name, { operand }]) => name.length + operand.length),
     );
     for (const [name, { operand, does }] of Object.entries(DOT_COMMANDS))
-      this.#options.io.stdout.write(`${`${name} ${operand}`.padEnd(width + 3)}${does}\n`);
-    this.#options.io.stdout.write(
-      "End each SQL statement with a semicolon. Tab completes tables and columns.\n",
-    );
+      process.stdout.write(`${`${name} ${operand}`.padEnd(width + 3)}${does}\n`);
+    process.stdout.write("End each SQL statement with a semicolon. Tab completes tables and columns.\n");
   }
 
   setMode(name: string): void {
@@ -164,7 +160,7 @@ export class SqlPrompt {
 
   async #print(query: string): Promise<void> {
     const lines = await this.#options.list(query);
-    this.#options.io.stdout.write(lines.map((line) => `${line}\n`).join(""));
+    process.stdout.write(lines.map((line) => `${line}\n`).join(""));
   }
 
   /** Offers nothing if the cluster does not respond: the next statement will report why. */
@@ -202,8 +198,7 @@ export class SqlPrompt {
     const { awaited } = this.#script;
     if (request?.part !== undefined) throw tooLongToType();
     if (request !== null) await this.#options.run(request, this.#mode, signal);
-    else
-      this.#options.io.stdout.write(awaited === null ? "nothing to execute\n" : `queued until ${awaited}\n`);
+    else process.stdout.write(awaited === null ? "nothing to execute\n" : `queued until ${awaited}\n`);
   }
 
   async #runDotCommand(name: string, operand: string): Promise<void> {
@@ -218,7 +213,7 @@ export class SqlPrompt {
   /** Handles Ctrl-C with the first action that applies: abort the statement, clear the input, discard the transaction, or quit. */
   #interrupt(): void {
     if (this.#running !== null) {
-      this.#options.io.stdout.write("\n");
+      process.stdout.write("\n");
       this.#running.abort();
       return;
     }
@@ -231,7 +226,7 @@ export class SqlPrompt {
     }
     if (!isTyping) this.#script.forget();
     this.#pending = "";
-    this.#options.io.stdout.write(isTyping ? "\n" : "\nTransaction discarded.\n");
+    process.stdout.write(isTyping ? "\n" : "\nTransaction discarded.\n");
     terminal.setPrompt(PROMPT);
     // Clear the current line by sending Ctrl-U.
     terminal.write(null, { ctrl: true, name: "u" });
@@ -239,7 +234,7 @@ export class SqlPrompt {
   }
 
   #complain(error: unknown): void {
-    this.#options.io.stderr.write(`${messageOf(error)}\n`);
+    process.stderr.write(`${messageOf(error)}\n`);
   }
 
   /** Runs `act`. On an error, prints it and returns `otherwise`, because a broken history file must not block the prompt. */
@@ -267,8 +262,8 @@ function tooLongToType(): TrivetError {
 const LINES_MAX = 1_000;
 
 /** Returns the path of the history file. TRIVET_HISTORY overrides it, and an empty value disables the history (null). */
-function historyPathOf(env: CommandIo["env"]): string | null {
-  return (env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history")) || null;
+function historyPathOf(): string | null {
+  return (process.env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history")) || null;
 }
 
 /** Returns the history newest first, as readline expects. Throws file system errors. */
