@@ -20,7 +20,8 @@ export interface Command
   /** True if all arguments, including flags, are passed on to another program. */
   readonly isPassThrough?: true;
   readonly flags?: readonly FlagSpec[];
-  readonly examples?: readonly { readonly line: string; readonly does: string }[];
+  /** Maps a command line to what it does. */
+  readonly examples?: Readonly<Record<string, string>>;
   /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
   run(given: ParsedArguments): Promise<number> | Promise<void>;
 }

@@ -22,7 +22,7 @@ export function helpText(commands: CommandGroup["subcommands"]): string {
 /** Returns the output of `--help` for one command. `path` is its full name, such as `trivet fleet enrol`. */
 export function commandHelpText(command: Command | CommandGroup, path: string): string {
   const { summary, subcommands = [] } = command;
-  const { flags = [], examples = [] } = "run" in command ? command : {};
+  const { flags = [], examples = {} } = "run" in command ? command : {};
   const usages = [
     ...("run" in command ? [`${path} ${synopsisOf(command)}`.trimEnd()] : []),
     ...(subcommands.length > 0 ? [`${path} COMMAND [FLAGS]`] : []),
@@ -32,7 +32,7 @@ export function commandHelpText(command: Command | CommandGroup, path: string): 
     wrap(`${summary.charAt(0).toUpperCase()}${summary.slice(1)}.`, WIDTH),
     columns(subcommands.map(({ name, summary }) => [name, summary])),
     columns(withCompanions(flags).map((flag) => [formatFlag(flag), flag.doc])),
-    examples.flatMap(({ line, does }) => [`  ${line}`, `      ${does}`]),
+    Object.entries(examples).flatMap(([line, does]) => [`  ${line}`, `      ${does}`]),
     subcommands.length > 0 ? [`Each command has its own help: ${path} COMMAND --help`] : [],
   ];
   return paragraphs
@@ -77,7 +77,7 @@ export function completionCommand(others: CommandGroup["subcommands"]): CommandG
   const shell = (name: string, preamble: string): Command => ({
     name,
     summary: `print the completion script for ${name}`,
-    examples: [{ line: `eval "$(trivet completion ${name})"`, does: `add this line to ~/.${name}rc` }],
+    examples: { [`eval "$(trivet completion ${name})"`]: `add this line to ~/.${name}rc` },
     async run() {
       process.stdout.write(`${preamble}${scriptFor([...others, completion])}`);
     },

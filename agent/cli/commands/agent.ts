@@ -11,25 +11,17 @@ export const agentCommand: Command = {
   name: "agent",
   summary: "run this box's agent",
   flags: SETTING_FLAGS,
-  examples: [
-    { line: "trivet agent --data /var/lib/trivet --name shop-1", does: "runs a single-node cluster" },
-    {
-      line: "trivet agent --data /tmp/b --http 127.0.0.1:4002 --mqtt 127.0.0.1:1884 --peer mqtt://127.0.0.1:1883 --bootstrap-expect 2",
-      does: "runs a second node on the same machine; start both with --bootstrap-expect 2",
-    },
-    {
-      line: "trivet agent --key /etc/trivet.key --mqtt 0.0.0.0:8883 --peer mqtts://shop-1:8883",
-      does: "forms a cluster with nodes on other machines that have the same key",
-    },
-    {
-      line: "trivet agent --token-file /etc/trivet.token --mqtt 0.0.0.0:8883",
-      does: "joins an existing cluster with a token from `trivet token create`",
-    },
-    {
-      line: "TRIVET_DATA=/srv/trivet trivet agent",
-      does: "every flag has an environment variable; the flag takes precedence",
-    },
-  ],
+  examples: {
+    "trivet agent --data /var/lib/trivet --name shop-1": "runs a single-node cluster",
+    "trivet agent --data /tmp/b --http 127.0.0.1:4002 --mqtt 127.0.0.1:1884 --peer mqtt://127.0.0.1:1883 --bootstrap-expect 2":
+      "runs a second node on the same machine; start both with --bootstrap-expect 2",
+    "trivet agent --key /etc/trivet.key --mqtt 0.0.0.0:8883 --peer mqtts://shop-1:8883":
+      "forms a cluster with nodes on other machines that have the same key",
+    "trivet agent --token-file /etc/trivet.token --mqtt 0.0.0.0:8883":
+      "joins an existing cluster with a token from `trivet token create`",
+    "TRIVET_DATA=/srv/trivet trivet agent":
+      "every flag has an environment variable; the flag takes precedence",
+  },
   async run(given) {
     const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(
       given,

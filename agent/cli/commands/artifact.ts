@@ -18,12 +18,9 @@ const keygen: Command = {
   summary: "create a key pair for signing artifacts",
   operands: "KEY",
   flags: [JSON_FLAG],
-  examples: [
-    {
-      line: "trivet artifact keygen shop.key",
-      does: "writes the private key shop.key and the public key shop.key.pem",
-    },
-  ],
+  examples: {
+    "trivet artifact keygen shop.key": "writes the private key shop.key and the public key shop.key.pem",
+  },
   async run(given) {
     const path = given.operand;
     const keyId = await makeKey(path);
@@ -48,12 +45,10 @@ const build: Command = {
     { name: "key", placeholder: "FILE", doc: "sign the artifact with this private key" },
     JSON_FLAG,
   ],
-  examples: [
-    {
-      line: "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key",
-      does: "packs and signs a Debian package, for trivet firmware install",
-    },
-  ],
+  examples: {
+    "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key":
+      "packs and signs a Debian package, for trivet firmware install",
+  },
   async run(given) {
     const [path = "", ...files] = given.operands;
     const [name, version] = [given.text("name") ?? "", given.text("version") ?? ""];
@@ -68,12 +63,9 @@ const sign: Command = {
   summary: "add a signature to an artifact",
   operands: "ARTIFACT",
   flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the private key" }, JSON_FLAG],
-  examples: [
-    {
-      line: "trivet artifact sign app-12.tvt --key shop.key",
-      does: "signs it, and keeps signatures made with other keys",
-    },
-  ],
+  examples: {
+    "trivet artifact sign app-12.tvt --key shop.key": "signs it, and keeps signatures made with other keys",
+  },
   async run(given) {
     await writeArtifact(given.operand, signed(await open(given.operand), given));
     return printManifest(given);
@@ -85,12 +77,10 @@ const verify: Command = {
   summary: "check an artifact's signature and checksums",
   operands: "ARTIFACT",
   flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the public key" }, JSON_FLAG],
-  examples: [
-    {
-      line: "trivet artifact verify app-12.tvt --key shop.key.pem",
-      does: "fails if the artifact is corrupt, or not signed with this key",
-    },
-  ],
+  examples: {
+    "trivet artifact verify app-12.tvt --key shop.key.pem":
+      "fails if the artifact is corrupt, or not signed with this key",
+  },
   async run(given) {
     const artifact = await open(given.operand);
     const keyPath = given.text("key") ?? "";

@@ -15,12 +15,9 @@ const check: Command = {
   name: "check",
   summary: "validate settings without starting an agent",
   flags: SETTING_FLAGS,
-  examples: [
-    {
-      line: "trivet config check --config /etc/trivet.yaml",
-      does: "lists the errors, and exits with 78 if there are any",
-    },
-  ],
+  examples: {
+    "trivet config check --config /etc/trivet.yaml": "lists the errors, and exits with 78 if there are any",
+  },
   async run(given) {
     const { settings, faults } = await agentSettings(given, process.env);
     for (const fault of faults) throw fault;
@@ -32,9 +29,7 @@ const check: Command = {
 const example: Command = {
   name: "example",
   summary: "print a configuration file with every setting and its default",
-  examples: [
-    { line: "trivet config example > trivet.yaml", does: "writes a file for trivet agent --config" },
-  ],
+  examples: { "trivet config example > trivet.yaml": "writes a file for trivet agent --config" },
   async run() {
     process.stdout.write(exampleFile());
   },

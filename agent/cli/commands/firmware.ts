@@ -36,12 +36,7 @@ const install: Command = {
   summary: "install a signed artifact on this box",
   operands: "ARTIFACT",
   flags: [SOCKET_FLAG, JSON_FLAG],
-  examples: [
-    {
-      line: "trivet firmware install app-12.tvt",
-      does: "waits until the installation has succeeded or failed",
-    },
-  ],
+  examples: { "trivet firmware install app-12.tvt": "waits until the installation has succeeded or failed" },
   async run(given) {
     const installer = installerOf(given);
     const { id } = await send(installer, given.operand);

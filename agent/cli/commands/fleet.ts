@@ -1,7 +1,6 @@
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {
-  type Command,
   type CommandGroup,
   EXIT_CODE,
   type FlagSpec,
@@ -30,7 +29,7 @@ const BROKER_CA: FlagSpec = {
   doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
 };
 
-/** How a site connects to the broker. */
+/** The flags of commands that issue a site's credentials. They say how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [
   {
     name: "broker",
@@ -46,9 +45,10 @@ const SITE_FLAGS: readonly FlagSpec[] = [
   { name: "client-cert", placeholder: "FILE", doc: "the site's TLS client certificate (PEM)" },
   CLIENT_KEY,
   { name: "proxy", placeholder: "URL", doc: "the HTTP proxy that the site connects through" },
+  JSON_FLAG,
 ];
 
-/** How the operator connects to the broker. */
+/** The flags of commands that connect to the broker as the operator. */
 const BROKER_FLAGS: readonly FlagSpec[] = [
   {
     name: "broker",
@@ -59,6 +59,7 @@ const BROKER_FLAGS: readonly FlagSpec[] = [
   { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
   CLIENT_KEY,
   { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
+  JSON_FLAG,
 ];
 
 const KEY: FlagSpec = { name: "key", placeholder: "FILE", isRequired: true, doc: "the fleet's signing key" };
@@ -68,255 +69,201 @@ const SKIP: FlagSpec = {
   doc: "ignore the reports of these sites (comma-separated)",
 };
 
-const keygenCommand: Command = {
-  name: "keygen",
-  summary: "create the key that signs a fleet's documents",
-  operands: "KEY",
-  flags: [JSON_FLAG],
-  examples: [
-    {
-      line: "trivet fleet keygen fleet.key",
-      does: "writes the private key fleet.key and the public key fleet.key.pem",
-    },
-  ],
-  async run(given) {
-    const keyId = await makeKey(given.operand);
-    printAnswer(given, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
-  },
-};
-
-const enrolCommand: Command = {
-  name: "enrol",
-  summary: "add sites to fleet.json, and write a credentials file (SITE.site) for each",
-  operands: "SITE...",
-  flags: [
-    {
-      name: "fleet",
-      placeholder: "NAME",
-      doc: "the fleet's name; the first enrolment needs --fleet, --key and --broker",
-    },
-    { ...KEY, isRequired: false },
-    {
-      name: "generate-password",
-      doc: "give each site a random broker password, and write it to SITE.password",
-    },
-    ...SITE_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key",
-      does: "creates fleet.json, and writes 0421.site",
-    },
-    {
-      line: "trivet fleet enrol $(cat sites.txt) --generate-password",
-      does: "enrols all of these sites, or none if one is invalid",
-    },
-  ],
-  run: (given) => exclusively(() => enrol(given)),
-};
-
-const joinCommand: Command = {
-  name: "join",
-  summary: "make this cluster a site of a fleet; run it on one of the site's boxes",
-  operands: "FILE",
-  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [
-    {
-      line: "trivet fleet join 0421.site",
-      does: "exits with 3 if the site cannot connect to the broker yet",
-    },
-  ],
-  run: (given) => join(given.operand, given),
-};
-
-const showCommand: Command = {
-  name: "show",
-  summary: "show this site's fleet status; run it on one of the site's boxes",
-  flags: [JSON_FLAG, API_FLAG],
-  run: showOwn,
-};
-
-const statusCommand: Command = {
-  name: "status",
-  summary: "show the health of all sites, or the details of one",
-  operands: "[SITE]",
-  flags: [
-    { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
-    ...BROKER_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet status",
-      does: "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
-    },
-    { line: "trivet fleet status 0421", does: "lists all problems of site 0421" },
-  ],
-  run: (given) => showSites(given.operand || undefined, given),
-};
-
-const getCommand: Command = {
-  name: "get",
-  summary: "print the published document of the fleet, or of one site",
-  operands: "[SITE]",
-  flags: [...BROKER_FLAGS, JSON_FLAG],
-  examples: [{ line: "trivet fleet get > fleet.yaml", does: "saves the current document for editing" }],
-  run: (given) => get(given.operand, given),
-};
-
-const planCommand: Command = {
-  name: "plan",
-  summary: "show what publishing a document would change",
-  operands: "FILE",
-  flags: [...BROKER_FLAGS, JSON_FLAG],
-  examples: [
-    {
-      line: "trivet fleet plan fleet.yaml",
-      does: "lists the changes and the affected sites, and publishes nothing",
-    },
-  ],
-  run: (given) => plan(given.operand, given),
-};
-
-const publishCommand: Command = {
-  name: "publish",
-  summary: "validate, sign and publish a document",
-  operands: "FILE",
-  flags: [
-    KEY,
-    {
-      name: "new-key",
-      placeholder: "FILE",
-      doc: "rotate to this signing key; pass both keys until every site has the new one",
-    },
-    { name: "replace", doc: "publish even if the file is not based on the published version" },
-    SKIP,
-    ...BROKER_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet publish fleet.yaml --key fleet.key",
-      does: "sends the document to all sites at once",
-    },
-  ],
-  run: (given) => exclusively(() => publish(given.operand, given)),
-};
-
-const prepareCommand: Command = {
-  name: "prepare",
-  summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
-  operands: "FILE",
-  flags: [
-    KEY,
-    { name: "pilots", placeholder: "SITES", doc: "the sites that get the document first (comma-separated)" },
-    {
-      name: "steps",
-      placeholder: "PERCENTAGES",
-      doc: "the percentage of sites to update by each step after the pilots (default 10,50)",
-    },
-    SKIP,
-    ...BROKER_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key",
-      does: "prepares four steps: site 0007, 10% of the sites, 50%, and all",
-    },
-  ],
-  run: (given) => exclusively(() => prepare(given.operand, given)),
-};
-
-const rolloutCommand: Command = {
-  name: "rollout",
-  summary: "publish a prepared rollout step by step, and roll back if sites fail",
-  operands: "FILE",
-  flags: [
-    SOAK,
-    {
-      name: "stop-at",
-      placeholder: "PERCENT",
-      doc: "roll back if more than this percentage of sites fail (default 2)",
-    },
-    DEADLINE,
-    SKIP,
-    ...BROKER_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet rollout fleet.yaml.rollout --soak 30m",
-      does: "needs no key; if it is interrupted, run it again to resume",
-    },
-  ],
-  run: (given) => rollOut(given.operand, given),
-};
-
-const undoCommand: Command = {
-  name: "undo",
-  summary: "roll back a running or finished rollout",
-  operands: "[FILE]",
-  flags: [
-    { ...DEADLINE, doc: "how long to wait for the sites to report (default and maximum 30s)" },
-    SKIP,
-    ...BROKER_FLAGS,
-    JSON_FLAG,
-  ],
-  examples: [
-    {
-      line: "trivet fleet undo fleet.yaml.rollout",
-      does: "you can omit the file if it is the only rollout in this directory",
-    },
-  ],
-  run: (given) => undo(given.operand || null, given),
-};
-
-const sealCommand: Command = {
-  name: "seal",
-  summary: "encrypt a secret from standard input so that only one site can read it",
-  operands: "SITE",
-  flags: [JSON_FLAG],
-  examples: [{ line: "trivet fleet seal 0421 <pin.txt", does: "prints a value to put into a document" }],
-  run: (given) => seal(given.operand, given),
-};
-
-const rekeyCommand: Command = {
-  name: "rekey",
-  summary: "replace a site's key and broker password, for example after a theft",
-  operands: "SITE",
-  flags: [...SITE_FLAGS, JSON_FLAG],
-  examples: [
-    {
-      line: "trivet fleet rekey 0421",
-      does: "writes a new 0421.site, and 0421.password if the site uses a password",
-    },
-  ],
-  run: (given) => exclusively(() => rekey(given.operand, given)),
-};
-
 export const fleetCommand: CommandGroup = {
   name: "fleet",
   summary: "configure many sites through an MQTT broker",
   subcommands: [
-    keygenCommand,
-    enrolCommand,
-    joinCommand,
-    showCommand,
-    statusCommand,
-    getCommand,
-    planCommand,
-    publishCommand,
-    prepareCommand,
-    rolloutCommand,
-    undoCommand,
-    sealCommand,
-    rekeyCommand,
+    {
+      name: "keygen",
+      summary: "create the key that signs a fleet's documents",
+      operands: "KEY",
+      flags: [JSON_FLAG],
+      examples: {
+        "trivet fleet keygen fleet.key": "writes the private key fleet.key and the public key fleet.key.pem",
+      },
+      async run(given) {
+        const keyId = await makeKey(given.operand);
+        printAnswer(given, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
+      },
+    },
+    {
+      name: "enrol",
+      summary: "add sites to fleet.json, and write a credentials file (SITE.site) for each",
+      operands: "SITE...",
+      flags: [
+        {
+          name: "fleet",
+          placeholder: "NAME",
+          doc: "the fleet's name; the first enrolment needs --fleet, --key and --broker",
+        },
+        { ...KEY, isRequired: false },
+        {
+          name: "generate-password",
+          doc: "give each site a random broker password, and write it to SITE.password",
+        },
+        ...SITE_FLAGS,
+      ],
+      examples: {
+        "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key":
+          "creates fleet.json, and writes 0421.site",
+        "trivet fleet enrol $(cat sites.txt) --generate-password":
+          "enrols all of these sites, or none if one is invalid",
+      },
+      run: exclusively(enrol),
+    },
+    {
+      name: "join",
+      summary: "make this cluster a site of a fleet; run it on one of the site's boxes",
+      operands: "FILE",
+      flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+      examples: {
+        "trivet fleet join 0421.site": "exits with 3 if the site cannot connect to the broker yet",
+      },
+      run: join,
+    },
+    {
+      name: "show",
+      summary: "show this site's fleet status; run it on one of the site's boxes",
+      flags: [JSON_FLAG, API_FLAG],
+      run: showOwn,
+    },
+    {
+      name: "status",
+      summary: "show the health of all sites, or the details of one",
+      operands: "[SITE]",
+      flags: [
+        { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet status":
+          "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
+        "trivet fleet status 0421": "lists all problems of site 0421",
+      },
+      run: showSites,
+    },
+    {
+      name: "get",
+      summary: "print the published document of the fleet, or of one site",
+      operands: "[SITE]",
+      flags: BROKER_FLAGS,
+      examples: { "trivet fleet get > fleet.yaml": "saves the current document for editing" },
+      run: get,
+    },
+    {
+      name: "plan",
+      summary: "show what publishing a document would change",
+      operands: "FILE",
+      flags: BROKER_FLAGS,
+      examples: {
+        "trivet fleet plan fleet.yaml": "lists the changes and the affected sites, and publishes nothing",
+      },
+      run: plan,
+    },
+    {
+      name: "publish",
+      summary: "validate, sign and publish a document",
+      operands: "FILE",
+      flags: [
+        KEY,
+        {
+          name: "new-key",
+          placeholder: "FILE",
+          doc: "rotate to this signing key; pass both keys until every site has the new one",
+        },
+        { name: "replace", doc: "publish even if the file is not based on the published version" },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet publish fleet.yaml --key fleet.key": "sends the document to all sites at once",
+      },
+      run: exclusively(publish),
+    },
+    {
+      name: "prepare",
+      summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
+      operands: "FILE",
+      flags: [
+        KEY,
+        {
+          name: "pilots",
+          placeholder: "SITES",
+          doc: "the sites that get the document first (comma-separated)",
+        },
+        {
+          name: "steps",
+          placeholder: "PERCENTAGES",
+          doc: "the percentage of sites to update by each step after the pilots (default 10,50)",
+        },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key":
+          "prepares four steps: site 0007, 10% of the sites, 50%, and all",
+      },
+      run: exclusively(prepare),
+    },
+    {
+      name: "rollout",
+      summary: "publish a prepared rollout step by step, and roll back if sites fail",
+      operands: "FILE",
+      flags: [
+        SOAK,
+        {
+          name: "stop-at",
+          placeholder: "PERCENT",
+          doc: "roll back if more than this percentage of sites fail (default 2)",
+        },
+        DEADLINE,
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet rollout fleet.yaml.rollout --soak 30m":
+          "needs no key; if it is interrupted, run it again to resume",
+      },
+      run: rollOut,
+    },
+    {
+      name: "undo",
+      summary: "roll back a running or finished rollout",
+      operands: "[FILE]",
+      flags: [
+        { ...DEADLINE, doc: "how long to wait for the sites to report (default and maximum 30s)" },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet undo fleet.yaml.rollout":
+          "you can omit the file if it is the only rollout in this directory",
+      },
+      run: undo,
+    },
+    {
+      name: "seal",
+      summary: "encrypt a secret from standard input so that only one site can read it",
+      operands: "SITE",
+      flags: [JSON_FLAG],
+      examples: { "trivet fleet seal 0421 <pin.txt": "prints a value to put into a document" },
+      run: seal,
+    },
+    {
+      name: "rekey",
+      summary: "replace a site's key and broker password, for example after a theft",
+      operands: "SITE",
+      flags: SITE_FLAGS,
+      examples: {
+        "trivet fleet rekey 0421": "writes a new 0421.site, and 0421.password if the site uses a password",
+      },
+      run: exclusively(rekey),
+    },
   ],
 };
 
-async function join(path: string, given: ParsedArguments): Promise<number> {
+async function join(given: ParsedArguments): Promise<number> {
+  const path = given.operand;
   const answer = await callAgent(apisForAdmin(given), "/fleet/join", undefined, read(path));
   const { fault } = answer;
   const text =

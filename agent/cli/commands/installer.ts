@@ -65,7 +65,7 @@ export const installerCommand: Command = {
   name: "installer",
   summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
   flags: Object.values(FLAGS),
-  examples: [{ line: "trivet firmware install app-12.tvt", does: "sends an artifact to the installer" }],
+  examples: { "trivet firmware install app-12.tvt": "sends an artifact to the installer" },
   async run(given) {
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());

@@ -16,7 +16,7 @@ const show: Command = {
   name: "show",
   summary: "print the cluster key that this node uses",
   flags: [JSON_FLAG, DATA_FLAG],
-  examples: [{ line: "(umask 077; trivet key show > trivet.key)", does: "saves the key for a new box" }],
+  examples: { "(umask 077; trivet key show > trivet.key)": "saves the key for a new box" },
   async run(given) {
     const key = Buffer.from(keyInUse(given).secret).toString("hex");
     printAnswer(given, { key }, key);
@@ -39,12 +39,10 @@ export const keyCommand: Command = {
   summary: "generate a cluster key, or show or rotate the current one",
   flags: [JSON_FLAG],
   subcommands: [show, rotate],
-  examples: [
-    {
-      line: "(umask 077; trivet key > /etc/trivet.key)",
-      does: "creates a key for trivet agent --key: copy it to every box, and keep it secret",
-    },
-  ],
+  examples: {
+    "(umask 077; trivet key > /etc/trivet.key)":
+      "creates a key for trivet agent --key: copy it to every box, and keep it secret",
+  },
   async run(given) {
     const key = newClusterKey();
     printAnswer(given, { key }, key);
@@ -90,16 +88,12 @@ export const authorityCommand: Command = {
       doc: `name of the cluster (default: the agent's, or ${DEFAULT_CLUSTER})`,
     },
   ],
-  examples: [
-    {
-      line: "trivet authority > /etc/mosquitto/trivet.pem",
-      does: "saves the CA certificate, so that Mosquitto can authenticate this cluster's nodes; rerun after key rotation",
-    },
-    {
-      line: "(umask 077; trivet authority --client ana > ana.pem)",
-      does: "creates a file for etcdctl --cert ana.pem --key ana.pem, with full access to all etcd keys",
-    },
-  ],
+  examples: {
+    "trivet authority > /etc/mosquitto/trivet.pem":
+      "saves the CA certificate, so that Mosquitto can authenticate this cluster's nodes; rerun after key rotation",
+    "(umask 077; trivet authority --client ana > ana.pem)":
+      "creates a file for etcdctl --cert ana.pem --key ana.pem, with full access to all etcd keys",
+  },
   async run(given) {
     const path = given.text("key");
     const dataPath = dataOf(given);

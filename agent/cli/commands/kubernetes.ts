@@ -33,9 +33,7 @@ export const kubectlCommand: Command = {
   summary: "run kubectl against this box's API server (needs root)",
   operands: "[ARGUMENTS]",
   isPassThrough: true,
-  examples: [
-    { line: "trivet kubectl get nodes", does: "runs as the cluster admin, unless KUBECONFIG is set" },
-  ],
+  examples: { "trivet kubectl get nodes": "runs as the cluster admin, unless KUBECONFIG is set" },
   async run({ operands }) {
     const { env } = process;
     const path = pathOfTool("kubectl");
@@ -64,16 +62,11 @@ export const kubeconfigCommand: Command = {
     },
     DAYS_FLAG,
   ],
-  examples: [
-    {
-      line: "(umask 077; trivet kubeconfig > shop.yaml)",
-      does: "creates an admin kubeconfig with a context for each box",
-    },
-    {
-      line: "(umask 077; trivet kubeconfig --user ana --role edit > ana.yaml)",
-      does: "creates a kubeconfig for a developer",
-    },
-  ],
+  examples: {
+    "(umask 077; trivet kubeconfig > shop.yaml)": "creates an admin kubeconfig with a context for each box",
+    "(umask 077; trivet kubeconfig --user ana --role edit > ana.yaml)":
+      "creates a kubeconfig for a developer",
+  },
   async run(given) {
     const user = given.text("user") ?? "admin";
     const role = parseChoice(given, "role", Object.keys(ROLES)) ?? (given.has("user") ? "view" : "admin");
@@ -96,12 +89,9 @@ const importImages: Command = {
   name: "import",
   summary: "import container images from an archive into this box (needs root)",
   operands: "FILE",
-  examples: [
-    {
-      line: "trivet image import till.tar",
-      does: `imports the output of docker save or podman save, and keeps it in ${IMAGES_DIRECTORY}`,
-    },
-  ],
+  examples: {
+    "trivet image import till.tar": `imports the output of docker save or podman save, and keeps it in ${IMAGES_DIRECTORY}`,
+  },
   async run({ operand: file }) {
     const name = basename(file);
     if (!isArchiveName(name)) throw new UsageError(`${file} must end in .tar, .tar.gz or .tgz`);
@@ -147,7 +137,7 @@ export const kubernetesHostCommand: Command = {
       doc: "stop Kubernetes and all pods on this box, then exit; a running agent restarts them",
     },
   ],
-  examples: [{ line: "journalctl -u trivet-kubernetes", does: "shows the helper's log" }],
+  examples: { "journalctl -u trivet-kubernetes": "shows the helper's log" },
   async run(given) {
     const journal = process.env["JOURNAL_STREAM"] !== undefined;
     const logger = createLineLogger({

@@ -21,12 +21,7 @@ export const nodesCommand: Command = {
   name: "nodes",
   summary: "list all nodes in the cluster, including spares",
   flags: [JSON_FLAG, API_FLAG],
-  examples: [
-    {
-      line: "trivet nodes --json | jq '.[] | select(.isUp | not).name'",
-      does: "lists the unreachable nodes",
-    },
-  ],
+  examples: { "trivet nodes --json | jq '.[] | select(.isUp | not).name'": "lists the unreachable nodes" },
   async run(given) {
     const answer = parseResponse(await getApi(await clusterApisOf(given), "/overview"));
     const nodes = (answer["nodes"] ?? []) as readonly NodeSummary[];
@@ -44,12 +39,10 @@ export const transferCommand: Command = {
   name: "transfer",
   summary: "transfer leadership to this node",
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
-  examples: [
-    {
-      line: "trivet transfer",
-      does: "takes over from a leader that needs maintenance; leadership later returns to the best node",
-    },
-  ],
+  examples: {
+    "trivet transfer":
+      "takes over from a leader that needs maintenance; leadership later returns to the best node",
+  },
   async run(given) {
     const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
@@ -62,7 +55,7 @@ export const leaveCommand: Command = {
   name: "leave",
   summary: "leave the cluster: hand over this node's data, then stop its agent",
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
-  examples: [{ line: "trivet leave", does: "removes the local node from its cluster" }],
+  examples: { "trivet leave": "removes the local node from its cluster" },
   async run(given) {
     const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
@@ -93,7 +86,7 @@ export const removeCommand: Command = {
     DATA_FLAG,
     API_FLAG,
   ],
-  examples: [{ line: "trivet remove shop-3", does: "removes shop-3; an id or id prefix also works" }],
+  examples: { "trivet remove shop-3": "removes shop-3; an id or id prefix also works" },
   async run(given) {
     const node = given.operand;
     const answer = await callAgent(

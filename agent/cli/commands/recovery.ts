@@ -32,13 +32,11 @@ export const backupCommand: Command = {
     DATA_FLAG,
     API_FLAG,
   ],
-  examples: [
-    { line: "trivet backup shop.db", does: "overwrites shop.db only after the backup is complete" },
-    {
-      line: "trivet backup --sql - | gzip > shop.sql.gz",
-      does: "writes an SQL dump to standard output (-) and compresses it",
-    },
-  ],
+  examples: {
+    "trivet backup shop.db": "overwrites shop.db only after the backup is complete",
+    "trivet backup --sql - | gzip > shop.sql.gz":
+      "writes an SQL dump to standard output (-) and compresses it",
+  },
   async run(given) {
     const path = given.operand;
     const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
@@ -64,10 +62,10 @@ export const restoreCommand: Command = {
     DATA_FLAG,
     API_FLAG,
   ],
-  examples: [
-    { line: "trivet restore shop.db", does: "restores a backup, or any other SQLite database" },
-    { line: "trivet sql < shop.sql", does: "loads an SQL dump instead, adding to the existing data" },
-  ],
+  examples: {
+    "trivet restore shop.db": "restores a backup, or any other SQLite database",
+    "trivet sql < shop.sql": "loads an SQL dump instead, adding to the existing data",
+  },
   async run(given) {
     const path = given.operand;
     const only = parseChoice(given, "only", ["sql", "etcd"]);
@@ -140,12 +138,9 @@ export const recoverCommand: Command = {
     DATA_FLAG,
     ONE_API_FLAG,
   ],
-  examples: [
-    {
-      line: "trivet recover",
-      does: "rebuilds the cluster from this node's data; fails if another node has newer data",
-    },
-  ],
+  examples: {
+    "trivet recover": "rebuilds the cluster from this node's data; fails if another node has newer data",
+  },
   async run(given) {
     const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");

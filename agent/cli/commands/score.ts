@@ -8,10 +8,10 @@ export const scoreCommand: Command = {
   name: "score",
   summary: "show how suitable this box is for storing data, and how to improve it",
   flags: [API_FLAG, JSON_FLAG],
-  examples: [
-    { line: "trivet score", does: "shows the local box's score" },
-    { line: "trivet score --json | jq .score", does: "prints only the number" },
-  ],
+  examples: {
+    "trivet score": "shows the local box's score",
+    "trivet score --json | jq .score": "prints only the number",
+  },
   async run(given) {
     const answer = await getApi(apisOf(given), "/score");
     const lines = formatScore(parseScore(answer));

@@ -38,19 +38,14 @@ export const sqlCommand: Command = {
     },
     TIMEOUT,
   ],
-  examples: [
-    { line: 'trivet sql "SELECT * FROM sale ORDER BY id DESC LIMIT 5"', does: "runs one statement" },
-    { line: "trivet sql < schema.sql", does: "runs a script, and stops at the first error" },
-    {
-      line: "sqlite3 old.db .dump | trivet sql",
-      does: "loads a dump of any size; each transaction is atomic",
-    },
-    {
-      line: 'trivet sql --mode csv "SELECT * FROM sale" > sales.csv',
-      does: "exports a result of any size as CSV, with a header line",
-    },
-    { line: "trivet sql", does: "opens a prompt: type help for its commands" },
-  ],
+  examples: {
+    'trivet sql "SELECT * FROM sale ORDER BY id DESC LIMIT 5"': "runs one statement",
+    "trivet sql < schema.sql": "runs a script, and stops at the first error",
+    "sqlite3 old.db .dump | trivet sql": "loads a dump of any size; each transaction is atomic",
+    'trivet sql --mode csv "SELECT * FROM sale" > sales.csv':
+      "exports a result of any size as CSV, with a header line",
+    "trivet sql": "opens a prompt: type help for its commands",
+  },
   async run(given) {
     const apis = await clusterApisOf(given);
     const mode = parseChoice(given, "mode", SQL_MODES) ?? "table";
@@ -133,12 +128,10 @@ export const importCommand: Command = {
   summary: "load a CSV file into a table",
   operands: "FILE TABLE",
   flags: [JSON_FLAG, API_FLAG],
-  examples: [
-    {
-      line: "trivet import sales.csv sale",
-      does: "reads the column names from the first line; creates the table with TEXT columns if needed",
-    },
-  ],
+  examples: {
+    "trivet import sales.csv sale":
+      "reads the column names from the first line; creates the table with TEXT columns if needed",
+  },
   async run(given) {
     const [path = "", table = ""] = given.operands;
     const client = new SqlClient({

@@ -33,11 +33,11 @@ export const statusCommand: Command = {
     },
     TIMEOUT,
   ],
-  examples: [
-    { line: "trivet status", does: "query the local agent" },
-    { line: "trivet status --wait ha --timeout 60s", does: "wait for HA in a setup script" },
-    { line: "trivet status --json | jq .cluster.failuresTolerated", does: "read one field in a script" },
-  ],
+  examples: {
+    "trivet status": "query the local agent",
+    "trivet status --wait ha --timeout 60s": "wait for HA in a setup script",
+    "trivet status --json | jq .cluster.failuresTolerated": "read one field in a script",
+  },
   async run(given) {
     const { stdout } = process;
     const apis = await clusterApisOf(given);

@@ -33,9 +33,7 @@ const create: Command = {
     DATA_FLAG,
     API_FLAG,
   ],
-  examples: [
-    { line: "trivet token create --uses 1 --ttl 1h", does: "prints a token for trivet agent --token-file" },
-  ],
+  examples: { "trivet token create --uses 1 --ttl 1h": "prints a token for trivet agent --token-file" },
   async run(given) {
     const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
     const made = await callAgent(apisForAdmin(given), `/cluster/tokens?${query}`);
@@ -58,7 +56,7 @@ const revoke: Command = {
   summary: "revoke a join token",
   operands: "ID",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [{ line: "trivet token revoke 1f0c", does: "revokes the token whose id starts with 1f0c" }],
+  examples: { "trivet token revoke 1f0c": "revokes the token whose id starts with 1f0c" },
   async run(given) {
     const path = `/cluster/tokens/${encodeURIComponent(given.operand)}`;
     const answer = await callAgent(apisForAdmin(given), path, "DELETE");
@@ -103,16 +101,12 @@ const createAccess: Command = {
     DATA_FLAG,
     API_FLAG,
   ],
-  examples: [
-    {
-      line: "(umask 077; trivet access create till-3 --role writer > till-3.token)",
-      does: "saves a token in a file that only you can read",
-    },
-    {
-      line: "trivet sql --api https://shop-1:4443 --api-token-file till-3.token 'SELECT 1'",
-      does: "authenticates with the token; other clients send it as the password",
-    },
-  ],
+  examples: {
+    "(umask 077; trivet access create till-3 --role writer > till-3.token)":
+      "saves a token in a file that only you can read",
+    "trivet sql --api https://shop-1:4443 --api-token-file till-3.token 'SELECT 1'":
+      "authenticates with the token; other clients send it as the password",
+  },
   async run(given) {
     const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
     const made = await callAgent(apisForAdmin(given), `/cluster/access?${query}`);
@@ -136,7 +130,7 @@ const revokeAccess: Command = {
   summary: "revoke an access token",
   operands: "NAME",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  examples: [{ line: "trivet access revoke till-3", does: "locks out every client that uses this token" }],
+  examples: { "trivet access revoke till-3": "locks out every client that uses this token" },
   async run(given) {
     const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
     const answer = await callAgent(apisForAdmin(given), path, "DELETE");

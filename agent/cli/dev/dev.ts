@@ -41,20 +41,11 @@ export const devCommand: Command = {
     },
     { name: "data", placeholder: "DIR", doc: `directory for data and logs (default ${DATA_DEFAULT})` },
   ],
-  examples: [
-    {
-      line: "trivet dev",
-      does: "starts three nodes; Ctrl-C stops them, and the data is kept for the next run",
-    },
-    {
-      line: "trivet dev --nodes 5 --data /tmp/five",
-      does: "starts five nodes, with their data in /tmp/five",
-    },
-    {
-      line: "trivet dev --kubernetes",
-      does: "starts three Kubernetes nodes; press a node's number to simulate a power cut",
-    },
-  ],
+  examples: {
+    "trivet dev": "starts three nodes; Ctrl-C stops them, and the data is kept for the next run",
+    "trivet dev --nodes 5 --data /tmp/five": "starts five nodes, with their data in /tmp/five",
+    "trivet dev --kubernetes": "starts three Kubernetes nodes; press a node's number to simulate a power cut",
+  },
   async run(given) {
     const count = nodesOf(given.text("nodes"));
     const site = given.text("site");

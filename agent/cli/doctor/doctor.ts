@@ -21,17 +21,11 @@ export const doctorCommand: Command = {
     JSON_FLAG,
     ...SETTING_FLAGS,
   ],
-  examples: [
-    {
-      line: "trivet doctor",
-      does: "checks the installed service (needs root); exits with 3 if there is a problem",
-    },
-    {
-      line: "trivet doctor --report report.json",
-      does: "also saves the status, versions, settings and recent logs",
-    },
-    { line: "trivet doctor --config my.yaml", does: "checks an agent that uses my.yaml" },
-  ],
+  examples: {
+    "trivet doctor": "checks the installed service (needs root); exits with 3 if there is a problem",
+    "trivet doctor --report report.json": "also saves the status, versions, settings and recent logs",
+    "trivet doctor --config my.yaml": "checks an agent that uses my.yaml",
+  },
   async run(given) {
     const box = await readBox(given);
     const findings = await runChecks(box);

@@ -4,10 +4,9 @@ import { rm, writeFile } from "node:fs/promises";
 import { plainName } from "../../config/setting-kind.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
-import { readAuthorities } from "../agent-settings.ts";
 import { type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
-import { brokerIn, connectionOptionsOf, publicPem, read } from "./with-broker.ts";
+import { authoritiesIn, brokerIn, connectionOptionsOf, publicPem, read } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
@@ -67,7 +66,8 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
  * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
  * a stolen box can read everything that the site can.
  */
-export async function rekey(site: string, given: ParsedArguments): Promise<void> {
+export async function rekey(given: ParsedArguments): Promise<void> {
+  const site = given.operand;
   const fleet = knownFleet();
   const { flags = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
   const missing = flags.find((flag) => flag !== "password-file" && !given.has(flag));
@@ -146,7 +146,7 @@ function assertSameFleet({ fleet, operators }: Fleet, given: ParsedArguments): v
       `--fleet: fleet.json belongs to the fleet ${fleet}. Use a separate directory for each fleet`,
     );
   const key = given.text("key");
-  if (key !== undefined && publicPem(parseTrustedKey(read(key), key)) !== operators.at(-1))
+  if (key !== undefined && readPublicPem(key) !== operators.at(-1))
     throw new UsageError(
       "--key is not the fleet's current key. To rotate the key, use trivet fleet publish --new-key",
     );
@@ -159,12 +159,12 @@ function newFleet(given: ParsedArguments): Fleet {
     return value;
   }) as [string, string, string];
   if (plainName.parse(fleet) === undefined) throw new UsageError(`--fleet: ${plainName.allowed}`);
-  const operators = [publicPem(parseTrustedKey(read(key), key))];
+  const operators = [readPublicPem(key)];
   return { fleet, broker: brokerIn(broker).broker, authorities: authoritiesIn(given), operators, sites: {} };
 }
 
-function authoritiesIn(given: ParsedArguments): string | null {
-  return given.has("broker-ca") ? readAuthorities(given.text("broker-ca") ?? "") : null;
+function readPublicPem(path: string): string {
+  return publicPem(parseTrustedKey(read(path), path));
 }
 
 function passwordIn(given: ParsedArguments): string | null {

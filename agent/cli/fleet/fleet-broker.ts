@@ -1,6 +1,6 @@
 import { type KeyObject, randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import { MqttClient } from "mqtt";
+import { MqttClient, type OnMessageCallback } from "mqtt";
 import { type BrokerAccess, describeLinkFault, prepareBrokerStream } from "../../fleet/broker-stream.ts";
 import { type FleetDocument, openDocument } from "../../fleet/document/fleet-document.ts";
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
@@ -41,12 +41,12 @@ interface AskOptions {
 
 /** The operator's connection to the fleet's broker. Others may publish there too, so unsigned documents and reports are ignored. */
 export class FleetBroker {
-  readonly #fleet: Fleet;
+  readonly fleet: Fleet;
   readonly #client: MqttClient;
   readonly #url: string;
 
   private constructor(fleet: Fleet, client: MqttClient, url: string) {
-    this.#fleet = fleet;
+    this.fleet = fleet;
     this.#client = client;
     this.#url = url;
   }
@@ -91,21 +91,19 @@ export class FleetBroker {
 
   /** Returns the published documents that the current key has signed, by site. The site "" is the fleet-wide document. */
   async documents(sites: readonly string[]): Promise<ReadonlyMap<string, FleetDocument>> {
-    const operators = this.#fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
+    const operators = this.fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
     const found = await this.#read(sites.map((site) => this.#topicOf(site)));
     return new Map(
       sites.flatMap((site) => {
         const bytes = found.get(this.#topicOf(site));
-        const content = unlessInvalid(() =>
-          bytes === undefined ? null : openDocument(bytes, operators).content,
-        );
-        return content === null ? [] : [[site, content] as const];
+        const content = bytes && unlessInvalid(() => openDocument(bytes, operators).content);
+        return content ? [[site, content] as const] : [];
       }),
     );
   }
 
   get sites(): readonly string[] {
-    return Object.keys(this.#fleet.sites);
+    return Object.keys(this.fleet.sites);
   }
 
   /** Returns the retained bytes on the document topic of `site` without verifying them, or null if there are none. */
@@ -137,19 +135,18 @@ export class FleetBroker {
    * have an older, retained report.
    */
   async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, PolledSite>> {
-    const { fleet, sites } = this.#fleet;
+    const { fleet, sites } = this.fleet;
     const { only, timeoutMs = ANSWER_MS, onProgress = () => undefined } = options;
     const asked = only === undefined ? this.sites : [only];
     const topics = new Map(asked.map((site) => [site, topicsOf({ fleet, site })]));
     const polled = new Map<string, Buffer>();
     const answered = new Set<string>();
     const isOnline = (online: string): boolean => polled.get(online)?.toString() === "online";
-    const take = (topic: string, payload: Buffer, { retain }: { readonly retain: boolean }): void => {
+    const take: OnMessageCallback = (topic, payload, { retain }) => {
       if (payload.length > 0) polled.set(topic, payload);
       if (!retain) answered.add(topic);
     };
-    this.#client.on("message", take);
-    try {
+    await this.#listening(take, async () => {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
       const withinS = topics.size / ANSWERS_A_SECOND;
       const { ask, askSite } = topicsOf({ fleet, site: only ?? "" });
@@ -162,9 +159,7 @@ export class FleetBroker {
         await delay(POLL_MS);
       }
       onProgress(0, 0);
-    } finally {
-      this.#client.off("message", take);
-    }
+    });
     return new Map(
       [...topics].map(([site, { status, online }]) => {
         const key = parseTrustedKey(sites[site]?.key ?? "", "fleet.json");
@@ -180,43 +175,40 @@ export class FleetBroker {
   }
 
   #topicOf(site: string): string {
-    const topics = topicsOf({ fleet: this.#fleet.fleet, site });
+    const topics = topicsOf({ fleet: this.fleet.fleet, site });
     return site === "" ? topics.fleet : topics.site;
   }
 
   /** Returns the retained messages of `topics`. */
   async #read(topics: readonly string[]): Promise<ReadonlyMap<string, Buffer>> {
     const found = new Map<string, Buffer>();
-    const take = (topic: string, payload: Buffer, { retain }: { readonly retain: boolean }): void => {
+    const take: OnMessageCallback = (topic, payload, { retain }) => {
       // Accept only retained messages. A broker may forward a message without keeping it for sites that connect later.
       if (retain && payload.length > 0) found.set(topic, payload);
     };
-    this.#client.on("message", take);
-    try {
-      await this.#subscribe(topics);
-    } finally {
-      this.#client.off("message", take);
-    }
+    await this.#listening(take, () => this.#subscribe(topics));
     return found;
+  }
+
+  async #listening(onMessage: OnMessageCallback, work: () => Promise<void>): Promise<void> {
+    this.#client.on("message", onMessage);
+    await work().finally(() => this.#client.off("message", onMessage));
   }
 
   /** Subscribes, and resolves once the retained messages have arrived. */
   async #subscribe(topics: readonly string[]): Promise<void> {
     const packets = inParts(topics, TOPICS_A_PACKET);
-    this.#assertConnected();
-    try {
-      for (const some of inParts(packets, TOPICS_AT_ONCE / TOPICS_A_PACKET))
-        await Promise.all(some.map((packet) => this.#client.subscribeAsync([...packet], { qos: 0 })));
-    } catch (error) {
-      throw this.#lost(error);
-    }
+    for (const some of inParts(packets, TOPICS_AT_ONCE / TOPICS_A_PACKET))
+      await Promise.all(
+        some.map((packet) => this.#call((client) => client.subscribeAsync([...packet], { qos: 0 }))),
+      );
     await this.#echo();
     await delay(RETAINED_MS);
   }
 
   /** Sends a message to this client and waits for it. It arrives after all messages already in flight, however slow the link is. */
   async #echo(): Promise<void> {
-    const { echo } = topicsOf({ fleet: this.#fleet.fleet, site: "" });
+    const { echo } = topicsOf({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();
     const heard = new Promise<void>((resolve) => {
       const take = (topic: string, payload: Buffer): void => {
@@ -226,18 +218,21 @@ export class FleetBroker {
       };
       this.#client.on("message", take);
     });
-    await this.#client.subscribeAsync(echo, { qos: 0 }).catch((error: unknown) => {
-      throw this.#lost(error);
-    });
+    await this.#call((client) => client.subscribeAsync(echo, { qos: 0 }));
     await this.#send(echo, nonce, false);
     const isHeard = await Promise.race([heard.then(() => true), delay(ECHO_MS, false, { ref: false })]);
     if (!isHeard) throw this.#lost(new Error(`Timed out waiting for a test message on ${echo}.`));
   }
 
   async #send(topic: string, payload: string | Buffer, retain: boolean): Promise<void> {
+    await this.#call((client) => client.publishAsync(topic, payload, { qos: 1, retain }));
+  }
+
+  /** Rejects with `broker-unreachable`. */
+  async #call(request: (client: MqttClient) => Promise<unknown>): Promise<void> {
     this.#assertConnected();
     try {
-      await this.#client.publishAsync(topic, payload, { qos: 1, retain });
+      await request(this.#client);
     } catch (error) {
       throw this.#lost(error);
     }

@@ -5,7 +5,7 @@ import { idOfKey, parseTrustedKey } from "../../fleet/signature.ts";
 import { lockDirectory } from "../../membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { UsageError } from "../command.ts";
+import { type ParsedArguments, UsageError } from "../command.ts";
 
 /** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no secrets. */
 export interface Fleet {
@@ -67,32 +67,27 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
 }
 
 /**
- * Runs `command` while holding the lock on the operator's directory. The kernel releases the lock if the process is killed.
- * Rejects with `command-failed` if the lock is not free within `LOCK_TIMEOUT_MS`.
+ * Wraps `run` so that it holds the lock on the operator's directory. The kernel releases the lock if the process is killed. The
+ * command rejects with `command-failed` if the lock is not free within `LOCK_TIMEOUT_MS`.
  */
-export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
-  for (
-    const endMs = performance.now() + LOCK_TIMEOUT_MS;
-    performance.now() < endMs;
-    await delay(LOCK_RETRY_MS)
-  ) {
-    const lock = await lockDirectory(".", { program: "command", flag: "cd" }, LOCK_FILE).catch(
-      (error: unknown) => {
-        if (!isTrivetError(error, "data-locked")) throw error;
-      },
-    );
-    if (lock) return command().finally(() => lock.release());
+export function exclusively<T>(run: (given: ParsedArguments) => Promise<T>): typeof run {
+  return (given) => lockFleet().then((lock) => run(given).finally(() => lock.release()));
+}
+
+async function lockFleet(): ReturnType<typeof lockDirectory> {
+  const endMs = performance.now() + LOCK_TIMEOUT_MS;
+  while (performance.now() < endMs) {
+    try {
+      return await lockDirectory(".", { program: "command", flag: "cd" }, LOCK_FILE);
+    } catch (error) {
+      if (!isTrivetError(error, "data-locked")) throw error;
+    }
+    await delay(LOCK_RETRY_MS);
   }
   throw new TrivetError(
     "command-failed",
     "Another trivet fleet command is still running in this directory. Nothing was changed. Try again later.",
   );
-}
-
-/** Makes `pem` the only trusted signing key, both for the operator's commands and for sites that are enrolled later. */
-export async function trustOperator(fleet: Fleet, pem: string): Promise<void> {
-  if (fleet.operators.includes(pem)) return;
-  await writeFleet({ ...fleet, operators: [...fleet.operators, pem] });
 }
 
 export function toText(value: object): string {

@@ -12,7 +12,7 @@ const SITES_SHOWN = 3;
 const VALUE_LENGTH_MAX = 40;
 
 /** One value that changes for one site. */
-export interface PlannedChange {
+interface PlannedChange {
   readonly site: string;
   /** Null if the change applies to all boxes of the site. */
   readonly node: string | null;
@@ -36,9 +36,9 @@ export function planChange(
     );
     const changesFor = (node: string | null): readonly PlannedChange[] => {
       const place = { fleet, site, node };
-      const [now, then] = [before, after].map((documents) => figuresOf(documents, place));
-      return [...new Set([...(now?.keys() ?? []), ...(then?.keys() ?? [])])]
-        .map((what) => ({ site, node, what, before: now?.get(what), after: then?.get(what) }))
+      const [now, then] = [flatten(before, place), flatten(after, place)];
+      return [...new Set([...now.keys(), ...then.keys()])]
+        .map((what) => ({ site, node, what, before: now.get(what), after: then.get(what) }))
         .filter((change) => JSON.stringify(change.before) !== JSON.stringify(change.after));
     };
     const forAll = changesFor(null);
@@ -56,7 +56,8 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
   return (document?.rules ?? []).flatMap(({ for: { node = [] } }) => node as string | readonly string[]);
 }
 
-function figuresOf(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
+/** Returns the values that apply at `place`, by keys such as `settings/log-level`. */
+function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
   const { settings, apps } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels };
   return new Map([

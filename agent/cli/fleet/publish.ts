@@ -26,8 +26,8 @@ import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
-import { type Fleet, knownFleet, trustOperator, writeFleet } from "./fleet-file.ts";
-import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
+import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
+import { describeChanges, planChange } from "./plan-change.ts";
 import { prepareRollout } from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
@@ -37,26 +37,24 @@ import { connectionOptionsOf, publicPem, read, sitesIn, withBroker } from "./wit
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
-export async function get(site: string, given: ParsedArguments): Promise<void> {
-  return withBroker(given, async (broker) => {
-    const content = (await broker.documents([site])).get(site);
-    if (content === undefined)
-      throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
-    printAnswer(given, content, formatYaml(content).trimEnd());
-  });
+export async function get(given: ParsedArguments): Promise<void> {
+  const site = given.operand;
+  const content = (await withBroker(given, (broker) => broker.documents([site]))).get(site);
+  if (content === undefined)
+    throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
+  printAnswer(given, content, formatYaml(content).trimEnd());
 }
 
-export async function plan(path: string, given: ParsedArguments): Promise<void> {
-  return withBroker(given, async (broker, fleet) => {
-    const { changes, shown } = await compare(path, broker, fleet);
-    printAnswer(given, changes, shown);
-  });
+export async function plan(given: ParsedArguments): Promise<void> {
+  const { changes, shown } = await withBroker(given, (broker) => compare(given.operand, broker));
+  printAnswer(given, changes, shown);
 }
 
 /** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
-export async function publish(path: string, given: ParsedArguments): Promise<number> {
+export async function publish(given: ParsedArguments): Promise<number> {
+  const path = given.operand;
   return withBroker(given, async (broker, fleet) => {
-    const { text, wanted, before, changes, shown } = await compare(path, broker, fleet);
+    const { text, wanted, before, changes, shown } = await compare(path, broker);
     const signers = signersFor(given, fleet, wanted);
     const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
@@ -65,15 +63,17 @@ export async function publish(path: string, given: ParsedArguments): Promise<num
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
-    assertAcceptable(content, signers, await ask(broker, wanted, given, fleet));
+    assertAcceptable(content, signers, await pollSites(broker, wanted, given));
     await broker.publish(wanted.site ?? "", bytes);
-    if (newKey !== null) await trustOperator(fleet, publicPem(newKey));
+    // From now on, the operator's commands and newly enrolled sites trust only the new key.
+    if (newKey !== null && isRotation)
+      await writeFleet({ ...fleet, operators: [...fleet.operators, publicPem(newKey)] });
     // Record the version, because the next edit of this file will be based on it.
     await recordVersion(path, text, version);
     const trust = await followAuthorities(wanted, given);
     const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
-    const sites = [...(await ask(broker, wanted, given, fleet))].map(([site, polled]) =>
+    const sites = (await pollSites(broker, wanted, given)).map(([site, polled]) =>
       progressOf(site, polled, sent),
     );
     printAnswer(
@@ -86,7 +86,8 @@ export async function publish(path: string, given: ParsedArguments): Promise<num
 }
 
 /** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
-export async function seal(site: string, given: ParsedArguments): Promise<void> {
+export async function seal(given: ParsedArguments): Promise<void> {
+  const site = given.operand;
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
@@ -100,12 +101,13 @@ export async function seal(site: string, given: ParsedArguments): Promise<void> 
 }
 
 /** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
-export async function prepare(path: string, given: ParsedArguments): Promise<void> {
+export async function prepare(given: ParsedArguments): Promise<void> {
+  const path = given.operand;
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
     throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
   return withBroker(given, async (broker, fleet) => {
-    const { text, wanted, before, shown } = await compare(path, broker, fleet);
+    const { text, wanted, before, shown } = await compare(path, broker);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
         "A rollout can only update an existing fleet-wide document. Use trivet fleet publish instead",
@@ -113,17 +115,11 @@ export async function prepare(path: string, given: ParsedArguments): Promise<voi
     const signers = signersFor(given, fleet, wanted);
     const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);
-    assertAcceptable({ version }, signers, await ask(broker, wanted, given, fleet));
-    const rollout = prepareRollout({
-      before,
-      after: wanted,
-      pilots: sitesIn(given, "pilots", fleet),
-      shares,
-      key: signers.key,
-      version,
-    });
+    assertAcceptable({ version }, signers, await pollSites(broker, wanted, given));
+    const pilots = sitesIn(given, "pilots", fleet);
+    const rollout = prepareRollout({ before, after: wanted, pilots, shares, key: signers.key, version });
     const file = `${path}.rollout`;
-    await replaceFileAt(file, `${JSON.stringify(rollout, null, 2)}\n`);
+    await replaceFileAt(file, toText(rollout));
     await recordVersion(path, text, rollout.steps.at(-1)?.version ?? 0);
     const steps = rollout.steps.map(({ whom }) => whom).join("; ");
     const done = `Wrote ${file} with these signed steps: ${steps}.\nTo start, run trivet fleet rollout ${file} on any machine.`;
@@ -132,8 +128,8 @@ export async function prepare(path: string, given: ParsedArguments): Promise<voi
 }
 
 /** Polls the sites that a document applies to, and returns their reports, except for the sites in `--skip`. */
-async function ask(broker: FleetBroker, { site }: FleetDocument, given: ParsedArguments, fleet: Fleet) {
-  const skipped = sitesIn(given, "skip", fleet);
+async function pollSites(broker: FleetBroker, { site }: FleetDocument, given: ParsedArguments) {
+  const skipped = sitesIn(given, "skip", broker.fleet);
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
 }
 
@@ -147,12 +143,13 @@ async function recordVersion(path: string, text: string, version: number): Promi
 }
 
 /** Reads the document in a file and compares it with the published documents. */
-async function compare(path: string, broker: FleetBroker, fleet: Fleet): Promise<Comparison> {
+async function compare(path: string, broker: FleetBroker) {
+  const { fleet } = broker;
   const text = read(path);
   const wanted = documentIn(path, text);
   const { site } = wanted;
   assertKnown(path, wanted, fleet);
-  const sites = site === undefined ? Object.keys(fleet.sites) : [site];
+  const sites = site === undefined ? broker.sites : [site];
   const present = await broker.documents(["", ...sites]);
   const before = present.get(site ?? "") ?? null;
   const changes = planChange(fleet.fleet, sites, (each) => {
@@ -172,24 +169,15 @@ function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Flee
     );
 }
 
-interface Comparison {
-  readonly text: string;
-  readonly wanted: FleetDocument;
-  readonly before: FleetDocument | null;
-  readonly changes: readonly PlannedChange[];
-  readonly shown: string;
-}
-
 /** Requires the file to be based on the published version, so that two operators do not overwrite each other's changes. */
 function assertBased(path: string, { version, site }: FleetDocument, before: FleetDocument | null): void {
-  if (before !== null && before.version !== version)
-    throw new TrivetError("conflict", otherVersion(path, version, before.version, site));
-}
-
-function otherVersion(path: string, own: number, present: number, site: string | undefined): string {
-  const based = own === UNPUBLISHED ? "has no base version" : `is based on version ${own}`;
+  if (before === null || before.version === version) return;
+  const based = version === UNPUBLISHED ? "has no base version" : `is based on version ${version}`;
   const get = `trivet fleet get${site === undefined ? "" : ` ${site}`}`;
-  return `${path} ${based}, but the broker has version ${present}. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${present}\`, or overwrite with --replace.`;
+  throw new TrivetError(
+    "conflict",
+    `${path} ${based}, but the broker has version ${before.version}. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
+  );
 }
 
 /** Sets `version` by editing one line, which keeps the comments. If that is not possible, reformats the whole file. */
@@ -200,7 +188,7 @@ function withVersion(text: string, version: number): string {
     : text.replace(/^fleet:/m, `${line}\n$&`);
   const content = { ...(parseYaml(text) as object), version };
   if (isYamlOf(content, edited)) return edited;
-  return parseJsonObject(text) ? `${JSON.stringify(content, null, 2)}\n` : formatYaml(content);
+  return parseJsonObject(text) ? toText(content) : formatYaml(content);
 }
 
 /** Throws `document-refused` for an invalid document, and also for unknown fields that a site would merely report. */
@@ -281,7 +269,7 @@ function isYamlOf(value: unknown, text: string): boolean {
 }
 
 /** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
-function formatYaml(value: unknown): string {
+function formatYaml(value: object): string {
   const text = dump(value);
-  return isYamlOf(value, text) ? text : `${JSON.stringify(value, null, 2)}\n`;
+  return isYamlOf(value, text) ? text : toText(value);
 }

@@ -32,15 +32,7 @@ const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
 
-/** The state that a restarted run cannot recover from the broker. */
-interface RolloutMemory {
-  /** The sites that were participating. A site that a step kills immediately never reports that step. */
-  readonly participants: readonly string[];
-  /** The sites that were `ok` before they got the change. */
-  readonly healthy: readonly string[];
-}
-
-export interface RunOptions {
+interface RunOptions {
   readonly rollout: Rollout;
   readonly soakMs: number;
   /** A site that is silent or applying for this long counts as failed. */
@@ -49,13 +41,11 @@ export interface RunOptions {
   readonly stopAt: number;
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
-  /** The state saved by an earlier run. */
-  readonly memory: RolloutMemory;
-  readonly save: (memory: RolloutMemory) => Promise<void>;
-  readonly log: (line: string) => void;
+  /** The file for the state that a restarted run cannot recover from the broker. */
+  readonly statePath: string;
 }
 
-export interface Outcome {
+interface Outcome {
   readonly isUndone: boolean;
   /** Each site's progress with the last published document, which is either the last step or the undo. */
   readonly sites: readonly SiteProgress[];
@@ -74,6 +64,7 @@ class RolloutRun {
   readonly #all: readonly RolloutStep[];
   /** The sites that have responded since the last poll that evaluated them. */
   readonly #answered: Set<string>;
+  /** The sites that were `ok` before they got the change. */
   readonly #healthy: Set<string>;
   /** The highest version reported in the last poll, not counting skipped sites. */
   #newestSeen = 0;
@@ -84,13 +75,17 @@ class RolloutRun {
 
   constructor(options: RunOptions) {
     this.#options = options;
-    this.#answered = new Set(options.memory.participants);
-    this.#healthy = new Set(options.memory.healthy);
+    const saved = existsSync(options.statePath) ? parseJsonObject(read(options.statePath)) : null;
+    // The version distinguishes this rollout from an earlier one of the same name.
+    const isOwn = saved?.["version"] === options.rollout.undo.version;
+    const load = (name: string) => new Set<string>(isOwn && Array.isArray(saved[name]) ? saved[name] : []);
+    this.#answered = load("participants");
+    this.#healthy = load("healthy");
     this.#all = [...options.rollout.steps, options.rollout.undo];
   }
 
   async run(broker: FleetBroker): Promise<Outcome> {
-    const { rollout, soakMs, log } = this.#options;
+    const { rollout, soakMs } = this.#options;
     // After a broker outage the sites need time to reconnect, so restart their deadlines.
     for (const site of this.#waitingSinceMs.keys()) this.#waitingSinceMs.set(site, performance.now());
     // Poll first, so that a site counts as a participant even if the first step kills it before it can report.
@@ -110,7 +105,7 @@ class RolloutRun {
 
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
-    const { rollout, deadlineMs, log } = this.#options;
+    const { rollout, deadlineMs } = this.#options;
     // A poll can be slow, so poll only if the broker has no step.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
@@ -127,7 +122,7 @@ class RolloutRun {
 
   /** Waits until the step has soaked and no site is pending, or until a later step is found. Returns null if too many sites fail. */
   async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
-    const { soakMs, deadlineMs, stopAt, log } = this.#options;
+    const { soakMs, deadlineMs, stopAt } = this.#options;
     const firstSteps = await this.#firstSteps(broker);
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
@@ -170,12 +165,8 @@ class RolloutRun {
       ({ version }) => version >= first.version && version === polled.report?.seen.fleet,
     );
     const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
-    const found = progressOf(
-      site,
-      polled,
-      sentDocument("fleet", step.version, bytesOf(step)),
-      this.#healthy.has(site),
-    );
+    const sent = sentDocument("fleet", step.version, bytesOf(step));
+    const found = progressOf(site, polled, sent, this.#healthy.has(site));
     const progress: SiteProgress = found.stage === "offline" && takesPart ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
       this.#waitingSinceMs.delete(site);
@@ -210,9 +201,12 @@ class RolloutRun {
     else this.#healthy.delete(site);
   }
 
+  /** The participants must be saved, because a site that a step kills immediately never reports that step. */
   #save(): Promise<void> {
+    const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#answered, ...this.#waitingSinceMs.keys()])];
-    return this.#options.save({ participants, healthy: [...this.#healthy] });
+    const state = { version: rollout.undo.version, participants, healthy: [...this.#healthy] };
+    return replaceFileAt(statePath, JSON.stringify(state));
   }
 
   /** Maps each site to the first step that includes it. */
@@ -244,7 +238,7 @@ class RolloutRun {
   }
 
   async #awaitNewestSeen(broker: FleetBroker): Promise<number> {
-    const { deadlineMs, log } = this.#options;
+    const { deadlineMs } = this.#options;
     log(
       "The broker no longer has the fleet document. Waiting for a site to report which version was published last.",
     );
@@ -254,6 +248,10 @@ class RolloutRun {
     }
     throw stalled("No site has reported its document version");
   }
+}
+
+function log(line: string): void {
+  process.stderr.write(`${line}\n`);
 }
 
 function bytesOf({ document }: RolloutStep): Buffer {
@@ -286,8 +284,8 @@ export const DEADLINE = durationFlag({
  * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
  * some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(path: string, given: ParsedArguments): Promise<number> {
-  const run = runOf(path, given);
+export async function rollOut(given: ParsedArguments): Promise<number> {
+  const run = runOf(given.operand, given);
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
@@ -300,7 +298,7 @@ export async function rollOut(path: string, given: ParsedArguments): Promise<num
       });
     } catch (error) {
       if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
-      process.stderr.write(`${error.message} Retrying.\n`);
+      log(`${error.message} Retrying.`);
       await delay(RETRY_MS);
     }
   }
@@ -315,10 +313,11 @@ function describeOutcome({ isUndone, sites }: Outcome): string {
   return `All sites are updated${overriding && `, but local settings override the document at ${overriding}`}.`;
 }
 
-/** Reverts a running or finished rollout. If `path` is null, uses the only rollout file in the working directory. */
-export async function undo(path: string | null, given: ParsedArguments): Promise<number> {
-  const [only, ...others] =
-    path === null ? readdirSync(".").filter((name) => name.endsWith(".rollout")) : [path];
+/** Reverts a running or finished rollout. Without an operand, uses the only rollout file in the working directory. */
+export async function undo(given: ParsedArguments): Promise<number> {
+  const [only, ...others] = given.operand
+    ? [given.operand]
+    : readdirSync(".").filter((name) => name.endsWith(".rollout"));
   if (only === undefined || others.length > 0)
     throw new UsageError(
       "Specify the rollout: trivet fleet undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
@@ -344,27 +343,6 @@ function runOf(path: string, given: ParsedArguments): RolloutRun {
   const deadlineMs = DEADLINE.readMs(given);
   const stopAt = Number(given.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  const log = (line: string): void => void process.stderr.write(`${line}\n`);
   const skipped = sitesIn(given, "skip", fleet);
-  return new RolloutRun({
-    rollout,
-    soakMs,
-    deadlineMs,
-    stopAt,
-    skipped,
-    log,
-    ...memoryOf(path, rollout),
-  });
-}
-
-/** Loads and saves the run's state in `PATH.sites`. The stored version distinguishes it from an earlier rollout of the same name. */
-function memoryOf(path: string, { undo: { version } }: Rollout): Pick<RunOptions, "memory" | "save"> {
-  const file = `${path}.sites`;
-  const saved = existsSync(file) ? parseJsonObject(read(file)) : null;
-  const list = (name: string) =>
-    saved?.["version"] === version && Array.isArray(saved[name]) ? saved[name] : [];
-  return {
-    memory: { participants: list("participants"), healthy: list("healthy") },
-    save: (memory) => replaceFileAt(file, JSON.stringify({ version, ...memory })),
-  };
+  return new RolloutRun({ rollout, soakMs, deadlineMs, stopAt, skipped, statePath: `${path}.sites` });
 }

@@ -53,21 +53,17 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
   };
   const first = pilots.length === 0 ? [] : [{ site: pilots }];
+  const everyone = { whom: "all sites", for: [] };
   const groups: readonly { readonly whom: string; readonly for: readonly JsonObject[] }[] = [
     ...(first.length === 0 ? [] : [{ whom: `pilots ${pilots.join(", ")}`, for: first }]),
     ...shares
       .filter((share) => share < 100)
       .map((share) => ({ whom: `${share} %`, for: [...first, { share }] })),
-    { whom: "all sites", for: [] },
+    everyone,
   ];
-  const step = (
-    nth: number,
-    whom: string,
-    conditions: readonly JsonObject[],
-    content: FleetDocument,
-  ): RolloutStep => {
+  const sign = (group: (typeof groups)[number], nth: number, content: FleetDocument): RolloutStep => {
     const document = signDocument({ ...content, version: version + nth }, [key]).toString("base64");
-    return { whom, version: version + nth, for: conditions, document };
+    return { ...group, version: version + nth, document };
   };
   const steps = groups.map((group, nth) => {
     // The step's rules come first, so that the existing rules override them, just as they will override the final document.
@@ -75,14 +71,9 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
       ...group.for.map((each) => ({ for: each, set })),
       ...(before.rules ?? []),
     ];
-    return step(nth, group.whom, group.for, group.for.length === 0 ? after : { ...before, rules });
+    return sign(group, nth, group.for.length === 0 ? after : { ...before, rules });
   });
-  return {
-    fleet: before.fleet,
-    base: before.version,
-    steps,
-    undo: step(steps.length, "all sites", [], before),
-  };
+  return { fleet: before.fleet, base: before.version, steps, undo: sign(everyone, steps.length, before) };
 }
 
 /** Returns the JSON Merge Patch (RFC 7396) from `before` to `after`. Unless `isDeep`, members are replaced whole, as settings are. */

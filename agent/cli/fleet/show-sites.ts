@@ -32,8 +32,9 @@ interface SiteStatus extends PolledSite {
   readonly problems: readonly string[];
 }
 
-/** Shows all sites, or the details of `only`. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
-export async function showSites(only: string | undefined, given: ParsedArguments): Promise<number> {
+/** Shows all sites, or the details of one. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
+export async function showSites(given: ParsedArguments): Promise<number> {
+  const only = given.operand || undefined;
   return withBroker(given, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
@@ -106,16 +107,8 @@ const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGE
 function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
   const lastSeen =
     report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
-  const cells = [
-    site,
-    health,
-    state,
-    report?.seen.fleet,
-    report?.seen.site,
-    report?.nodes,
-    report?.agent,
-    lastSeen,
-  ];
+  const { seen, nodes, agent } = report ?? {};
+  const cells = [site, health, state, seen?.fleet, seen?.site, nodes, agent, lastSeen];
   return cells.map((cell) => printable(String(cell ?? "-")));
 }
 

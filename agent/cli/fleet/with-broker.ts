@@ -17,15 +17,15 @@ export async function withBroker<T>(
   const fleet = knownFleet();
   const url = given.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = brokerIn(url);
-  const caPath = given.text("broker-ca");
-  const authorities = caPath === undefined ? fleet.authorities : readAuthorities(caPath);
+  const authorities = authoritiesIn(given) ?? fleet.authorities;
   const access = { broker: address, authorities, ...connectionOptionsOf(given) };
   const broker = await FleetBroker.open(fleet, access, login);
-  try {
-    return await act(broker, fleet);
-  } finally {
-    await broker.close();
-  }
+  return act(broker, fleet).finally(() => broker.close());
+}
+
+export function authoritiesIn(given: ParsedArguments): string | null {
+  const path = given.text("broker-ca");
+  return path === undefined ? null : readAuthorities(path);
 }
 
 export function brokerIn(url: string): BrokerUrl {
