@@ -16,10 +16,6 @@ import { type JoinToken, parseJoinToken } from "../security/keys/join-tokens.ts"
 import { parseCertificates } from "../tls/server-trust.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
 
-const LIST: readonly string[] = Object.values(SETTINGS)
-  .filter(({ kind }) => kind.isList)
-  .map(({ name }) => name);
-
 export const SETTING_FLAGS: readonly FlagSpec[] = [
   { name: "config", placeholder: "FILE", doc: "YAML file that can contain any of the settings below" },
   ...Object.values(SETTINGS).map(flagOf),
@@ -39,19 +35,17 @@ interface AgentSettings {
 
 /** Loads the agent's settings from its arguments, environment and files. Throws a `ConfigError`. */
 export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessEnv): Promise<AgentSettings> {
-  const names = ["config", ...Object.values(SETTINGS).map(({ name }) => name)];
-  const valueGiven = (name: string): string | readonly string[] | undefined =>
-    LIST.includes(name) ? given.list(name) : given.text(name);
-  const service = serviceOf(env);
+  const flags = Object.fromEntries(
+    SETTING_FLAGS.filter(({ name }) => given.has(name)).map(({ name, isList }) => [
+      name,
+      isList ? given.list(name) : given.text(name),
+    ]),
+  );
+  const readFile = (path: string): string => decodeUtf8(readFileSync(path));
+  const machine = { hostname: hostname(), hasKeys, ...servicePaths(env) };
   type Known = Pick<Machine, "cluster" | "brokers" | "isNetworked">;
   const load = (known: Known, remote: RemoteSettings = {}): SettingsFound =>
-    loadSettings({
-      remote,
-      flags: Object.fromEntries(names.filter(given.has).map((name) => [name, valueGiven(name)])),
-      env,
-      readFile: (path) => decodeUtf8(readFileSync(path)),
-      machine: { hostname: hostname(), hasKeys, ...service, ...known },
-    });
+    loadSettings({ remote, flags, env, readFile, machine: { ...machine, ...known } });
   const { settings: first } = load({});
   const faults: ConfigError[] = [];
   const unlessKept = <T>(read: () => T): T | null => {
@@ -70,7 +64,7 @@ export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessE
   const isEncrypted = first.key !== null || token !== null || hasKeys(first.data);
   const known = {
     ...(cluster && { cluster }),
-    isNetworked: service.runtimeDirectory !== undefined && isEncrypted,
+    isNetworked: machine.runtimeDirectory !== undefined && isEncrypted,
   };
   const { settings: own } = load(known);
   // Ignore the brokers of a token that is left over from another cluster.
@@ -104,7 +98,7 @@ function flagOf(setting: Setting<unknown>): FlagSpec {
   const { name, kind, doc } = setting;
   const shown = (kind.format ?? formatDefault)(setting.defaultOf({ hostname: "" }));
   const suffix = name === "name" || shown === "" ? "" : ` (default ${shown})`;
-  return { name, placeholder: kind.placeholder, isList: kind.isList, doc: `${doc}${suffix}` };
+  return { name, placeholder: kind.placeholder, isList: kind.isList === true, doc: `${doc}${suffix}` };
 }
 
 export function formatDefault(value: unknown): string {
@@ -124,22 +118,16 @@ function otherCluster(token: JoinToken, { cluster }: Settings): ConfigError {
 }
 
 /** Returns the paths that systemd passes to this service: our LoadCredential= files and the first RuntimeDirectory= (systemd.exec(5)). */
-function serviceOf(
-  env: NodeJS.ProcessEnv,
-): Pick<Machine, "keyCredential" | "tokenCredential" | "siteCredential" | "runtimeDirectory"> {
-  const credential = (name: string): string | null => {
+function servicePaths(env: NodeJS.ProcessEnv) {
+  const credential = (name: string): string | undefined => {
     const path = join(env["CREDENTIALS_DIRECTORY"] ?? "", name);
-    return env["CREDENTIALS_DIRECTORY"] && existsSync(path) ? path : null;
+    return env["CREDENTIALS_DIRECTORY"] && existsSync(path) ? path : undefined;
   };
-  const [keyCredential, tokenCredential, siteCredential] = ["key", "token", "site"].map((name) =>
-    credential(`trivet-${name}`),
-  );
-  const [runtimeDirectory = ""] = (env["RUNTIME_DIRECTORY"] ?? "").split(":");
   return {
-    ...(keyCredential && { keyCredential }),
-    ...(tokenCredential && { tokenCredential }),
-    ...(siteCredential && { siteCredential }),
-    ...(runtimeDirectory && { runtimeDirectory }),
+    keyCredential: credential("trivet-key"),
+    tokenCredential: credential("trivet-token"),
+    siteCredential: credential("trivet-site"),
+    runtimeDirectory: env["RUNTIME_DIRECTORY"]?.split(":")[0] || undefined,
   };
 }
 

@@ -51,11 +51,14 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
   const isGuarded = request.repetition === "guarded";
   let refusal: ApiResponse | undefined;
   let lost: TrivetError | undefined;
+  const { path, body, method = body === undefined ? "GET" : "POST" } = request;
+  const headers = body === undefined ? {} : { "content-type": "application/json" };
   for (const api of apis) {
     const deadline = AbortSignal.timeout(request.timeoutMs);
     const signal = request.signal ? AbortSignal.any([deadline, request.signal]) : deadline;
     try {
-      const answer = await requestOne(api, request, signal);
+      const incoming = await sendRequest(api, { method, path, headers, body: body ?? "", signal });
+      const answer = await readResponse(api, incoming);
       if (answer.status !== 503 && !(answer.status === 504 && isGuarded)) return answer;
       if (answer.status === 504) lost = answerLost(api, "504");
       refusal = answer;
@@ -94,12 +97,6 @@ function answerLost({ url }: ApiAddress, reason: string, cause?: unknown): Trive
     `Outcome unknown: no result from ${url} (${reason}). The request may or may not have been applied.`,
     { cause },
   );
-}
-
-async function requestOne(api: ApiAddress, request: ApiRequest, signal: AbortSignal): Promise<ApiResponse> {
-  const { path, body, method = body === undefined ? "GET" : "POST" } = request;
-  const headers = { ...(body !== undefined && { "content-type": "application/json" }) };
-  return readResponse(api, await sendRequest(api, { method, path, headers, body: body ?? "", signal }));
 }
 
 export async function readResponse(api: ApiAddress, incoming: IncomingMessage): Promise<ApiResponse> {
@@ -222,11 +219,17 @@ export function refusalOf(answer: ApiResponse, passing = NOT_DONE): TrivetError 
   return passing.includes(answer.status) ? new TrivetError("ask-next", error.message) : error;
 }
 
-/** Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. */
-export function parseResponse(found: ApiResponse): Readonly<Record<string, unknown>> {
-  const answer = found.status === 200 ? parseJsonObject(found.text) : null;
-  if (answer === null) throw errorFromResponse(found);
-  return answer;
+/**
+ * Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. The body must have the
+ * `required` fields, which is enough to distinguish an agent from another program. Its details are trusted.
+ */
+export function parseResponse<T = Readonly<Record<string, unknown>>>(
+  response: ApiResponse,
+  ...required: readonly (keyof NoInfer<T> & string)[]
+): NoInfer<T> {
+  const body = response.status === 200 ? parseJsonObject(response.text) : null;
+  if (body === null || !required.every((field) => body[field])) throw errorFromResponse(response);
+  return body as T;
 }
 
 /** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */

@@ -1,5 +1,5 @@
 import { accessSync, constants, readFileSync } from "node:fs";
-import { isLoopbackHost } from "../config/setting-kind.ts";
+import { hostOfUrl, isLoopbackHost } from "../config/setting-kind.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
@@ -126,7 +126,7 @@ function parseApiUrl(text: string): string | undefined {
 
 /** Whether the API is a TCP port on a loopback address. */
 export function isLoopbackApi(api: Pick<ApiAddress, "url">): boolean {
-  return socketPathOf(api) === null && isLoopbackHost(new URL(api.url).hostname.replace(/^\[|\]$/g, ""));
+  return socketPathOf(api) === null && isLoopbackHost(hostOfUrl(api.url));
 }
 
 /** Returns null for a TCP address. */

@@ -97,24 +97,12 @@ export function assertKnownCommand({ command, path, rest: [word] }: Invocation):
 
 /** Parses the arguments after `path`, the command's full name. Throws a `UsageError` if any is invalid or missing. */
 export function parseArguments(
-  {
-    flags = [],
-    operands: synopsis = "",
-    isPassThrough,
-  }: Pick<Command, "flags" | "operands" | "isPassThrough">,
+  command: Pick<Command, "flags" | "operands" | "isPassThrough">,
   argv: readonly string[],
   path: string,
 ): ParsedArguments {
-  if (isPassThrough) {
-    const isHelp = argv.join() === "--help";
-    return {
-      has: (name) => isHelp && name === HELP.name,
-      text: () => undefined,
-      list: () => [],
-      operands: argv,
-      operand: argv[0] ?? "",
-    };
-  }
+  const { flags = [], operands: synopsis = "", isPassThrough } = command;
+  if (isPassThrough && argv.join() !== "--help") return toArguments(new Map(), argv);
   const specs = new Map([...withCompanions(flags), HELP].map((spec) => [spec.name, spec]));
   const { tokens } = parseArgs({
     args: [...argv],
@@ -131,11 +119,8 @@ export function parseArguments(
     if (token.kind !== "option") continue;
     const spec = specs.get(token.name);
     if (spec === undefined) {
-      const hint = didYouMean(
-        `--${token.name}`,
-        [...specs.keys()].map((name) => `--${name}`),
-      );
-      throw new UsageError(`${path} has no flag ${token.rawName}${hint}`);
+      const known = [...specs.keys()].map((name) => `--${name}`);
+      throw new UsageError(`${path} has no flag ${token.rawName}${didYouMean(`--${token.name}`, known)}`);
     }
     values.set(spec.name, [...(values.get(spec.name) ?? []), flagValue(spec, token)]);
   }
@@ -149,6 +134,10 @@ export function parseArguments(
     ];
     if (missing.length > 0) throw new UsageError(`${path} needs ${missing.join(" ")}`);
   }
+  return toArguments(values, operands);
+}
+
+function toArguments(values: ReadonlyMap<string, string[]>, operands: readonly string[]): ParsedArguments {
   return {
     has: (name) => values.has(name),
     text: (name) => values.get(name)?.at(-1),

@@ -3,7 +3,7 @@ import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
-import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "./api-client.ts";
+import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
 import { drawTable, printable } from "./text-table.ts";
 
@@ -123,26 +123,11 @@ function formatDuration(durationMs: number): string {
 }
 
 /** Parses a `/status` response. Throws the error from `errorFromResponse` if it is not a status. */
-export function parseStatus(answer: ApiResponse): AgentStatus {
-  const value: unknown = parseResponse(answer);
-  if (isAgentStatus(value)) return value;
-  throw errorFromResponse(answer);
+export function parseStatus(answer: ApiResponse): StatusResponse {
+  return parseResponse<StatusResponse>(answer, "node", "cluster", "raft", "members", "links");
 }
 
 /** Rejects with the errors of `getApi` and `parseStatus`. */
 export async function fetchStatus(url: string, timeoutMs: number): Promise<AgentStatus> {
   return parseStatus(await getApi([anonymousApi(url)], "/status", timeoutMs));
-}
-
-/** Checks only enough to distinguish an agent from another program. The details are trusted. */
-function isAgentStatus(value: unknown): value is AgentStatus {
-  if (!isRecord(value)) return false;
-  const { node, cluster, raft, members, links } = value;
-  return (
-    isRecord(node) && isRecord(cluster) && isRecord(raft) && Array.isArray(members) && Array.isArray(links)
-  );
-}
-
-function isRecord(value: unknown): value is Readonly<Record<string, unknown>> {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }

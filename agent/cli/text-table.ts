@@ -44,33 +44,22 @@ const ERASE_TO_SCREEN_END = `${ESCAPE}J`;
 
 /**
  * Redraws a block of lines in place, with a single write to avoid flicker. Output is cut to fit the window, because wrapped lines
- * would break the cursor movement. Without a terminal, the lines are simply printed.
+ * would break the cursor movement. stdout must be a terminal.
  */
 export class LiveScreen {
-  readonly #out: NodeJS.WriteStream;
-  readonly #isLive: boolean;
   #linesShown = 0;
   #last = "";
 
-  constructor(out: NodeJS.WriteStream, { isLive }: { readonly isLive: boolean }) {
-    this.#out = out;
-    this.#isLive = isLive;
-  }
-
   show(lines: readonly string[]): void {
-    if (!this.#isLive) {
-      this.#out.write(lines.map((line) => `${line}\n`).join(""));
-      return;
-    }
-    const { columns, rows } = this.#out;
+    const { columns, rows } = process.stdout;
     const fitting = lines
       .slice(0, Math.max(1, rows - 1))
       .map((line) => [...line].slice(0, columns - 1).join(""));
     const text = fitting.map((line) => `${line}${ERASE_TO_LINE_END}\n`).join("");
     if (text === this.#last) return;
-    if (this.#last === "") process.once("exit", () => this.#out.write(SHOW_CURSOR));
+    if (this.#last === "") process.once("exit", () => process.stdout.write(SHOW_CURSOR));
     const up = this.#linesShown > 0 ? `${ESCAPE}${this.#linesShown}A` : "";
-    this.#out.write(`${HIDE_CURSOR}\r${up}${text}${ERASE_TO_SCREEN_END}`);
+    process.stdout.write(`${HIDE_CURSOR}\r${up}${text}${ERASE_TO_SCREEN_END}`);
     this.#linesShown = fitting.length;
     this.#last = text;
   }

@@ -5,22 +5,23 @@ import { dirname, join } from "node:path";
 import { pipeline as pipe, type Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
 import { systemClock } from "../platform/clock.ts";
+import { systemErrorCode } from "../platform/files/directory.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
 import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
 import { firstApi, parseResponse, readResponse, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
-import { Progress, StallSignal, uploadFile } from "./transfer.ts";
+import { Progress, uploadFile, withStallTimeout } from "./transfer.ts";
 
 /** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
 const PASSING = [502, 503, 504];
 
 interface WantedBackup {
   /** Produce an SQL dump instead of a database file. */
-  readonly isSql: boolean;
+  readonly isSql?: boolean;
   /** Back up the agent's local replica, which works without a quorum. */
-  readonly isOwn: boolean;
+  readonly isOwn?: boolean;
   /** Include the etcd keys. A warning is printed if the agent omits them. */
   readonly hasKeys?: boolean;
 }
@@ -37,53 +38,39 @@ export function fetchBackup(
   wanted: WantedBackup,
   path: string,
 ): Promise<number> {
-  const { isSql, isOwn, hasKeys } = wanted;
+  const { isSql, hasKeys } = wanted;
+  const query = isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`;
   return firstApi(apis, async (api) => {
-    const download = (what: string, to: string) =>
-      fetchTo(api, `/db/backup?${what}${isOwn ? "&noleader" : ""}`, to);
-    const { bytes, lacksKeys } = await download(
-      isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`,
-      path,
-    ).catch(async (error: unknown) => {
+    const { bytes, lacksKeys } = await download(api, wanted, query, path).catch((error: unknown) => {
       if (!isTrivetError(error, "no-backup-space")) throw error;
-      return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup));
+      return makeBackupHere(api, wanted, path);
     });
     if (hasKeys && lacksKeys) process.stderr.write(KEYS_LEFT_OUT);
     return bytes;
   });
 }
 
-async function fetchTo(api: ApiAddress, query: string, path: string): Promise<Downloaded> {
-  const stall = new StallSignal(api);
-  const { signal } = stall;
+/** Saves the response of `/db/backup?QUERY` as `to`. */
+function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: string): Promise<Downloaded> {
+  const path = `/db/backup?${query}${isOwn ? "&noleader" : ""}`;
   // On a terminal, the progress line would be mixed into the output.
-  const isShown = path === "-" && process.stdout.isTTY;
-  const progress = isShown ? null : new Progress("received");
-  let bytes = 0;
-  const count = stall.watch((more) => {
-    bytes += more;
-    progress?.add(more);
+  const progress = new Progress("received", to !== "-" || !process.stdout.isTTY);
+  return withStallTimeout(api, { progress }, async (meter, signal) => {
+    try {
+      const incoming = await sendRequest(api, { method: "GET", path, headers: {}, body: "", signal });
+      if (incoming.statusCode !== 200) throw refusalOf(await readResponse(api, incoming), PASSING);
+      // An error destroys both streams and is thrown by `saveAs`.
+      const content = pipe(incoming, meter, () => undefined);
+      await saveAs(to, content);
+      return { bytes: progress.bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
+    } catch (error) {
+      const isBroken = signal.aborted || systemErrorCode(error) === "ECONNRESET";
+      const reason = signal.aborted ? signal.reason : error;
+      // Bytes that were already written to stdout rule out a retry.
+      if (!isBroken || (to === "-" && progress.bytes > 0)) throw reason;
+      throw new TrivetError("ask-next", messageOf(reason), { cause: error });
+    }
   });
-  try {
-    const incoming = await sendRequest(api, { method: "GET", path: query, headers: {}, body: "", signal });
-    if (incoming.statusCode !== 200) throw refusalOf(await readResponse(api, incoming), PASSING);
-    // An error destroys both streams and is thrown by `saveAs`.
-    await saveAs(
-      path,
-      pipe(incoming, count, () => undefined),
-    );
-    return { bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
-  } catch (error) {
-    const isReset = error instanceof Error && "code" in error && error.code === "ECONNRESET";
-    const reason = signal.aborted ? signal.reason : error;
-    // Bytes that were already written to stdout rule out a retry.
-    const mayRepeat = path !== "-" || bytes === 0;
-    if (!mayRepeat || !(isReset || signal.aborted)) throw reason;
-    throw new TrivetError("ask-next", messageOf(reason), { cause: error });
-  } finally {
-    stall.end();
-    progress?.end();
-  }
 }
 
 async function saveAs(path: string, content: Readable): Promise<void> {
@@ -142,30 +129,25 @@ interface Downloaded {
 
 /**
  * Builds a backup locally, for an agent that has no disk space to build it. Downloads the raw database and converts it in a
- * temporary directory, next to `path` if that is safe. `download` saves the `/db/backup` response for a query string, and `save`
- * writes the finished backup.
+ * temporary directory, next to `path` if that is safe.
  */
-async function makeBackupHere(
-  download: (query: string, path: string) => Promise<Downloaded>,
-  { isSql, hasKeys }: { readonly isSql: boolean; readonly hasKeys?: boolean },
-  path: string,
-  save: (backup: Readable) => Promise<void>,
-): Promise<Downloaded> {
+async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: string): Promise<Downloaded> {
+  const { isSql, hasKeys } = wanted;
   const beside = await realpath(dirname(path));
   const parent = path !== "-" && (await isOursAlone(beside)) ? beside : tmpdir();
   const { directory, remove } = await createTemporaryDirectory(join(parent, ".trivet-"));
   try {
     const [sqlPath, made] = [join(directory, "app.db"), join(directory, "backup")];
-    const raw = await download("fmt=raw", sqlPath);
+    const raw = await download(api, wanted, "fmt=raw", sqlPath);
     const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
-    if (keysPath !== null) await download("only=etcd", keysPath);
+    if (keysPath !== null) await download(api, wanted, "only=etcd", keysPath);
     const format = isSql ? "sql" : "database";
     await writeBackup({ sqlPath, keysPath, path: made, format, bytes: raw.bytes, leaveBytes: 0 }, (job) =>
       runFileThread(storeWorkerUrl(), systemClock, job),
     );
     const { size: bytes } = await stat(made);
     await rm(sqlPath);
-    await save(createReadStream(made));
+    await saveAs(path, createReadStream(made));
     return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
   } finally {
     await remove();

@@ -14,13 +14,11 @@ export class ConfigError extends Error {
   readonly problems: readonly ConfigProblem[];
 
   constructor(problems: readonly ConfigProblem[]) {
-    super(problems.map(formatProblem).join("\n"));
+    super(
+      problems.map(({ source, found, allowed }) => `${source}: found ${found}, but ${allowed}`).join("\n"),
+    );
     this.problems = problems;
   }
-}
-
-function formatProblem({ source, found, allowed }: ConfigProblem): string {
-  return `${source}: found ${found}, but ${allowed}`;
 }
 
 /** Returns a suffix such as `; did you mean "data"?`, or an empty string if no word in `known` is close. */

@@ -1,6 +1,6 @@
 import { FAILSAFE_SCHEMA, loadAll, YAMLException } from "js-yaml";
 import { ConfigError, type ConfigProblem, didYouMean } from "./config-error.ts";
-import { isLoopbackHost } from "./setting-kind.ts";
+import { hostOfUrl, isLoopbackHost } from "./setting-kind.ts";
 import { type Machine, SETTINGS, type Setting, type Settings, variableOf } from "./settings.ts";
 
 export interface SettingsInput {
@@ -23,8 +23,7 @@ export interface SettingsFound {
   readonly sources: ReadonlyMap<string, string>;
 }
 
-/** A raw value and its source. */
-interface Finding {
+interface RawValue {
   readonly source: string;
   readonly value: unknown;
 }
@@ -39,21 +38,17 @@ export function loadSettings(input: SettingsInput): SettingsFound {
   const path = textFlag(input.flags["config"]) ?? (input.env["TRIVET_CONFIG"] || undefined);
   const file = path === undefined ? {} : readSettingsFile(path, input.readFile, problems);
 
-  const find = ({
-    name,
-    fileKey = name,
-  }: Pick<Setting<unknown>, "name" | "fileKey">): Finding | undefined => {
+  const find = ({ name, fileKey = name }: Setting<unknown>): RawValue | undefined => {
     const flag = input.flags[name];
     if (flag !== undefined) return { source: `--${name}`, value: flag };
     const variable = variableOf(name);
     if (input.env[variable]) return { source: variable, value: input.env[variable] };
     if (Object.hasOwn(file, fileKey)) return { source: `${fileKey} in ${path}`, value: file[fileKey] };
-    if (Object.hasOwn(remote, fileKey))
-      return { source: remote[fileKey]?.origin ?? "", value: remote[fileKey]?.value };
-    return undefined;
+    const sent = remote[fileKey];
+    return sent && { source: sent.origin, value: sent.value };
   };
 
-  const known: readonly Pick<Setting<unknown>, "name" | "fileKey">[] = Object.values(SETTINGS);
+  const known: readonly Setting<unknown>[] = Object.values(SETTINGS);
   const names = known.map(({ name, fileKey = name }) => fileKey);
   for (const key of Object.keys(file).filter((key) => !names.includes(key))) {
     const allowed = `there is no such setting${didYouMean(key, names)}`;
@@ -62,19 +57,13 @@ export function loadSettings(input: SettingsInput): SettingsFound {
 
   const sources = new Map<string, string>();
   const entries = Object.entries(SETTINGS).map(([key, setting]: [string, Setting<unknown>]) => {
-    const finding = find(setting);
-    sources.set(key, finding?.source ?? "default");
-    if (!finding) return [key, setting.defaultOf(input.machine)] as const;
-    const value = setting.kind.parse(finding.value);
-    if (value === undefined) {
-      const { source } = finding;
-      problems.push({
-        setting: setting.name,
-        source,
-        found: quote(finding.value),
-        allowed: setting.kind.allowed,
-      });
-    }
+    const { name, kind, defaultOf } = setting;
+    const raw = find(setting);
+    sources.set(key, raw?.source ?? "default");
+    if (!raw) return [key, defaultOf(input.machine)] as const;
+    const value = kind.parse(raw.value);
+    if (value === undefined)
+      problems.push({ setting: name, source: raw.source, found: quote(raw.value), allowed: kind.allowed });
     return [key, value] as const;
   });
   if (problems.length > 0) throw new ConfigError(problems);
@@ -116,28 +105,27 @@ function findConflicts(
   }
 
   // The local network is not trusted. Traffic that is neither encrypted nor authenticated must stay on this machine.
-  const unsealed =
+  const needsKey =
     "only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. Create one with `trivet key` and pass it with --key, or use a join token";
-  const open = "the address must be loopback (127.0.0.1, [::1], localhost). For network access, use --https";
-  if (!isLoopbackHost(settings.http.host)) report("http", quote(settings.http.host), open);
+  const needsLoopback =
+    "the address must be loopback (127.0.0.1, [::1], localhost). For network access, use --https";
+  if (!isLoopbackHost(settings.http.host)) report("http", quote(settings.http.host), needsLoopback);
   if ((settings.httpsCert === null) !== (settings.httpsKey === null))
     report("httpsCert", "only one file", "https-cert and https-key must be set together");
   if (settings.key !== null || settings.token !== null || settings.tokenFile !== null || hasKeys)
     return problems;
   if (settings.mqtt && !isLoopbackHost(settings.mqtt.host))
-    report("mqtt", quote(settings.mqtt.host), unsealed);
+    report("mqtt", quote(settings.mqtt.host), needsKey);
   if (settings.etcd && !isLoopbackHost(settings.etcd.host))
-    report("etcd", quote(settings.etcd.host), unsealed);
+    report("etcd", quote(settings.etcd.host), needsKey);
   if (settings.https !== null && settings.httpsCert === null)
     report(
       "https",
       quote(settings.https.host),
       "https requires either a cluster key or both https-cert and https-key",
     );
-  for (const { url } of settings.peers) {
-    const host = new URL(url).hostname.replace(/^\[|\]$/g, "");
-    if (!isLoopbackHost(host)) report("peers", quote(url), unsealed);
-  }
+  for (const { url } of settings.peers)
+    if (!isLoopbackHost(hostOfUrl(url))) report("peers", quote(url), needsKey);
   return problems;
 }
 
@@ -170,7 +158,7 @@ function readSettingsFile(
   try {
     text = readFile(path);
   } catch (error) {
-    return fail(faultOf(error), "the config file must be a readable YAML file");
+    return fail(describeError(error), "the config file must be a readable YAML file");
   }
   if (text.length > FILE_LENGTH_MAX) {
     return fail(`${text.length} characters`, `the config file is limited to ${FILE_LENGTH_MAX} characters`);
@@ -181,7 +169,7 @@ function readSettingsFile(
     // A flat mapping needs no aliases, and nested aliases can expand exponentially.
     documents = loadAll(text, { maxAliases: 0, schema: FAILSAFE_SCHEMA });
   } catch (error) {
-    return fail(faultOf(error), "the config file must be valid YAML 1.2, without aliases");
+    return fail(describeError(error), "the config file must be valid YAML 1.2, without aliases");
   }
   if (documents.length > 1)
     return fail(`${documents.length} YAML documents`, "the config file must contain only one document");
@@ -196,7 +184,7 @@ function readSettingsFile(
   return Object.fromEntries(Object.entries(value as object));
 }
 
-function faultOf(error: unknown): string {
+function describeError(error: unknown): string {
   if (!(error instanceof YAMLException)) return error instanceof Error ? error.message : String(error);
   const { reason, mark } = error;
   return mark === undefined ? reason : `${reason} (line ${mark.line + 1}, column ${mark.column + 1})`;

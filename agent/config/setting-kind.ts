@@ -9,23 +9,24 @@ export interface SettingKind<T> {
   /** Completes the error message "found x, but ...". */
   readonly allowed: string;
   /** True if the flag may be given several times; `parse` then gets an array. */
-  readonly isList: boolean;
+  readonly isList?: true;
   /** Returns undefined if `found` is invalid. */
   parse(found: unknown): T | undefined;
   /** How the help shows a default, if the bare value would be unclear. */
   format?(value: T): string;
 }
 
-/** A whole number from `min` to `max`. */
-export function integer(range: {
+interface Range<Unit> {
   readonly min: number;
   readonly max: number;
-  readonly unit: string;
-}): SettingKind<number> {
+  readonly unit: Unit;
+}
+
+/** A whole number from `min` to `max`. */
+export function integer(range: Range<string>): SettingKind<number> {
   return {
     placeholder: range.unit.toUpperCase(),
     allowed: `the value must be a whole number of ${range.unit} from ${range.min} to ${range.max}`,
-    isList: false,
     parse(found) {
       // Also accepts 0x10 and 1e3, which are numbers in YAML.
       const value = typeof found === "string" && /\d/.test(found) ? Number(found) : found;
@@ -36,17 +37,12 @@ export function integer(range: {
 }
 
 /** A duration such as `60`, `60s` or `1m`. `min`, `max`, a bare number and the result are all in `unit`. */
-export function duration(range: {
-  readonly min: number;
-  readonly max: number;
-  readonly unit: "seconds" | "milliseconds";
-}): SettingKind<number> {
+export function duration(range: Range<"seconds" | "milliseconds">): SettingKind<number> {
   const unit = range.unit === "seconds" ? "s" : "ms";
   const format = (value: number): string => formatDuration(value * UNIT_MS[unit]);
   return {
     placeholder: "DURATION",
     allowed: `the value must be a duration from ${format(range.min)} to ${format(range.max)}, in whole ${range.unit} (the default unit)`,
-    isList: false,
     format,
     parse(found) {
       // Values from a fleet document may be numbers.
@@ -61,7 +57,6 @@ export function choice<const T extends string>(words: readonly T[]): SettingKind
   return {
     placeholder: words.join("|"),
     allowed: `the value must be one of ${words.join(", ")}`,
-    isList: false,
     parse: (found) => words.find((word) => word === found),
   };
 }
@@ -70,7 +65,6 @@ export function choice<const T extends string>(words: readonly T[]): SettingKind
 export const directory: SettingKind<string> = {
   placeholder: "DIR",
   allowed: "the value must be a directory path",
-  isList: false,
   // In YAML, `null`, `~` and an empty value all mean null.
   parse: (found) =>
     typeof found === "string" && !/^(?:null|~)?$/i.test(found) && !found.includes("\0")
@@ -84,7 +78,6 @@ export const optionalDirectory: SettingKind<string | null> = directory;
 export const optionalFile: SettingKind<string | null> = {
   placeholder: "FILE",
   allowed: "the value must be a file path",
-  isList: false,
   parse: directory.parse,
 };
 
@@ -97,7 +90,6 @@ function isOff(found: unknown): boolean {
 export const optionalPath: SettingKind<string | null> = {
   placeholder: "PATH|off",
   allowed: 'the value must be a path or "off"',
-  isList: false,
   parse: (found) => (isOff(found) ? null : directory.parse(found)),
 };
 
@@ -105,7 +97,6 @@ export const optionalPath: SettingKind<string | null> = {
 export const optionalWord: SettingKind<string | null> = {
   placeholder: "WORD",
   allowed: "the value must contain only letters, digits, dashes and underscores",
-  isList: false,
   parse: (found) => (typeof found === "string" && /^[A-Za-z0-9_-]+$/.test(found) ? found : undefined),
 };
 
@@ -113,7 +104,6 @@ export const optionalWord: SettingKind<string | null> = {
 export const optionalTimeZone: SettingKind<string | null> = {
   placeholder: "ZONE",
   allowed: "the value must be a time zone name, such as Europe/Berlin or UTC",
-  isList: false,
   parse(found) {
     // Reject offsets such as +02:00, which only newer versions of Node accept.
     if (typeof found !== "string" || !/^[A-Za-z]/.test(found)) return undefined;
@@ -131,7 +121,6 @@ export const plainName: SettingKind<string> = {
   placeholder: "NAME",
   allowed:
     "the name must be 1 to 63 letters, digits, dots, dashes or underscores, and start with a letter or digit",
-  isList: false,
   parse: (found) =>
     typeof found === "string" && /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/.test(found) ? found : undefined,
 };
@@ -140,7 +129,6 @@ export const listenAddress: SettingKind<HostPort> = {
   placeholder: "HOST:PORT",
   allowed:
     "the value must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port 0 to 65535, where 0 picks a free port)",
-  isList: false,
   parse: (found) => (typeof found === "string" ? parseHostPort(found) : undefined),
 };
 
@@ -148,7 +136,6 @@ export const listenAddress: SettingKind<HostPort> = {
 export const optionalListenAddress: SettingKind<HostPort | null> = {
   placeholder: "HOST:PORT|off",
   allowed: `${listenAddress.allowed}, or "off"`,
-  isList: false,
   parse: (found) => (isOff(found) ? null : listenAddress.parse(found)),
 };
 
@@ -162,7 +149,6 @@ export interface NetworkAddress {
 export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
   placeholder: "ADDRESS/BITS|off",
   allowed: 'the value must be an IPv4 host address with a prefix length, such as 192.168.1.50/24, or "off"',
-  isList: false,
   parse(found) {
     if (isOff(found)) return null;
     const [, address = "", bits] = /^(.+)\/([89]|[12]\d|30)$/.exec(String(found)) ?? [];
@@ -304,6 +290,11 @@ export function parseHostPort(text: string): HostPort | undefined {
 /** The inverse of `parseHostPort`; also the authority of a URL (RFC 3986 3.2). */
 export function formatHostPort({ host, port }: HostPort): string {
   return `${isIPv6(host) ? `[${host}]` : host}:${port}`;
+}
+
+/** Returns the host of a URL, without the brackets of an IPv6 address. */
+export function hostOfUrl(url: string): string {
+  return new URL(url).hostname.replace(/^\[|\]$/g, "");
 }
 
 /** Whether `host` is loopback: 127.0.0.0/8 (RFC 1122 3.2.1.3), ::1 (RFC 4291 2.5.3) or localhost (RFC 6761 6.3). */

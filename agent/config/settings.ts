@@ -48,14 +48,14 @@ export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
 export interface Machine {
   readonly hostname: string;
   /** The path of the cluster key, if the service manager passed one to this process. */
-  readonly keyCredential?: string;
+  readonly keyCredential?: string | undefined;
   /** The path of the join token, if the service manager passed one. */
-  readonly tokenCredential?: string;
-  readonly siteCredential?: string;
+  readonly tokenCredential?: string | undefined;
+  readonly siteCredential?: string | undefined;
   /** True for a system service that has or will obtain a cluster key. Such an agent listens on the network by default. */
   readonly isNetworked?: boolean;
   /** The directory for sockets, if the service manager provides one. */
-  readonly runtimeDirectory?: string;
+  readonly runtimeDirectory?: string | undefined;
   /** `cluster` and `brokers` come from this node's existing data or its join token. */
   readonly cluster?: string;
   readonly brokers?: readonly string[];

@@ -45,12 +45,11 @@ const show: Command = {
       throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
     const titles = ["SETTING", "VALUE", ...(given.has("origin") ? ["SET BY"] : [])];
-    const rows = settings.map(({ name, value, source }) => [
+    const cells = settings.map(({ name, value, source }) => [
       name,
       printable(formatDefault(value)) || "-",
       source,
     ]);
-    const cells = rows.map((row) => row.slice(0, titles.length));
     printAnswer(given, settings, drawTable(titles, cells).join("\n"));
   },
 };

@@ -60,11 +60,9 @@ export const leaveCommand: Command = {
     const apis = apisForAdmin(given);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
     const answer = await callAgent(apis, "/cluster/leave");
-    printAnswer(
-      given,
-      answer,
-      "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.",
-    );
+    const text =
+      "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.";
+    printAnswer(given, answer, text);
   },
 };
 
@@ -93,10 +91,7 @@ export const removeCommand: Command = {
       apisForAdmin(given, await clusterApisOf(given)),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
     );
-    printAnswer(
-      given,
-      answer,
-      `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`,
-    );
+    const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`;
+    printAnswer(given, answer, text);
   },
 };

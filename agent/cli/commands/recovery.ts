@@ -4,7 +4,7 @@ import { createInterface } from "node:readline/promises";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
-import { callAgent, getApi, parseResponse } from "../api-client.ts";
+import { callAgent, getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, apisOf, ONE_API_FLAG } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import {
@@ -16,6 +16,7 @@ import {
   printAnswer,
   UsageError,
 } from "../command.ts";
+import { parseStatus } from "../format-status.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup, sendDatabase } from "../whole-database.ts";
 
@@ -76,14 +77,11 @@ export const restoreCommand: Command = {
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
     const apis = apisForAdmin(given, await clusterApisOf(given));
-    await confirmCluster(
-      `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`,
-      apis,
-      given,
-    );
+    const warning = `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`;
+    await confirmCluster(warning, apis, given);
     const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
     const isKept = !given.has("no-backup");
-    if (isKept) await fetchBackup(apis, { isSql: false, isOwn: false, hasKeys: true }, replaced);
+    if (isKept) await fetchBackup(apis, { hasKeys: true }, replaced);
     const sent = { purpose: "replace", path, only } as const;
     const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
       const isUndone = isTrivetError(error) && error.code !== "outcome-unknown";
@@ -149,13 +147,11 @@ export const recoverCommand: Command = {
     const query = kept === undefined ? "" : `?keep=${encodeURIComponent(kept)}`;
     const answer = await callAgent(apis, `/cluster/recover${query}`);
     const { recovered } = answer as { readonly recovered?: { readonly backup?: unknown } };
-    printAnswer(
-      given,
-      answer,
+    const text =
       kept === "others"
         ? `This node is rejoining as a new member, with the other nodes' data. Its old data is quarantined in ${String(recovered?.backup)}.`
-        : `Recovered the cluster from this node. Its previous data is backed up in ${String(recovered?.backup)}.\nNodes that come back rejoin automatically as new members, and their old data is quarantined.`,
-    );
+        : `Recovered the cluster from this node. Its previous data is backed up in ${String(recovered?.backup)}.\nNodes that come back rejoin automatically as new members, and their old data is quarantined.`;
+    printAnswer(given, answer, text);
   },
 };
 
@@ -167,10 +163,7 @@ async function confirmCluster(
 ): Promise<void> {
   const { stdin, stdout } = process;
   if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
-  const { cluster } = parseResponse(await getApi(apis, "/status")) as {
-    readonly cluster?: { readonly name?: string };
-  };
-  const name = cluster?.name ?? "";
+  const { name } = parseStatus(await getApi(apis, "/status")).cluster;
   const prompt = createInterface({ input: stdin, output: stdout });
   try {
     const typed = await prompt.question(`${what}\nType the cluster name (${name}) to continue: `);

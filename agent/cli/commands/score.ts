@@ -1,7 +1,7 @@
 import type { AgentScore } from "../../membership/view/agent-status.ts";
-import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
+import { getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, apisOf } from "../api-flags.ts";
-import { type Command, JSON_FLAG } from "../command.ts";
+import { type Command, JSON_FLAG, printLines } from "../command.ts";
 import { alignedRight, drawTable, printable, type TextColumn } from "../text-table.ts";
 
 export const scoreCommand: Command = {
@@ -14,24 +14,10 @@ export const scoreCommand: Command = {
   },
   async run(given) {
     const answer = await getApi(apisOf(given), "/score");
-    const lines = formatScore(parseScore(answer));
-    process.stdout.write(`${given.has("json") ? answer.text.trimEnd() : lines.join("\n")}\n`);
+    const lines = formatScore(parseResponse<AgentScore>(answer, "node", "dimensions", "obstacles"));
+    printLines(given.has("json") ? [answer.text.trimEnd()] : lines);
   },
 };
-
-/** Parses a `/score` response. Throws the error from `errorFromResponse` if it is not a score. */
-function parseScore(answer: ApiResponse): AgentScore {
-  const value: unknown = parseResponse(answer);
-  if (isAgentScore(value)) return value;
-  throw errorFromResponse(answer);
-}
-
-/** Checks only enough to distinguish an agent from another program. The details are trusted. */
-function isAgentScore(value: unknown): value is AgentScore {
-  if (typeof value !== "object" || value === null) return false;
-  const { node, dimensions, obstacles } = value as Readonly<Record<string, unknown>>;
-  return typeof node === "object" && node !== null && Array.isArray(dimensions) && Array.isArray(obstacles);
-}
 
 const COLUMNS: readonly TextColumn[] = [
   "METRIC",

@@ -1,11 +1,10 @@
 import { setTimeout as delay } from "node:timers/promises";
-import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { describeHealth } from "../../membership/view/health.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, parseChoice } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
@@ -39,28 +38,25 @@ export const statusCommand: Command = {
     "trivet status --json | jq .cluster.failuresTolerated": "read one field in a script",
   },
   async run(given) {
-    const { stdout } = process;
     const apis = await clusterApisOf(given);
     const isJson = given.has("json");
     const goal = parseChoice(given, "wait", ["leader", "ha", "kubernetes"]);
     const timeoutMs = TIMEOUT.readMs(given);
     if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
+    const draw = ({ text, status }: FoundStatus) => (isJson ? [text.trimEnd()] : formatStatus(status));
     if (!given.has("watch")) {
-      const { text, status } = await firstStatus(apis);
-      stdout.write(`${drawn(text, status).join("\n")}\n`);
-      return given.has("check") ? checkCode(status) : EXIT_CODE.done;
+      const found = await firstStatus(apis);
+      printLines(draw(found));
+      return given.has("check") ? checkCode(found.status) : EXIT_CODE.done;
     }
     process.once("SIGINT", () => process.exit(EXIT_CODE.done));
-    const screen = new LiveScreen(stdout, { isLive: stdout.isTTY && !isJson });
-    for (;;) {
-      const shown = firstStatus(apis).then(({ text, status }) => drawn(text, status));
-      screen.show(await shown.catch((error: unknown) => [messageOf(error)]));
-      await delay(WATCH_EVERY_MS);
-    }
-
-    function drawn(text: string, status: AgentStatus): string[] {
-      return isJson ? [text.trimEnd()] : formatStatus(status);
-    }
+    const screen = process.stdout.isTTY && !isJson ? new LiveScreen() : { show: printLines };
+    for (; ; await delay(WATCH_EVERY_MS))
+      screen.show(
+        await firstStatus(apis)
+          .then(draw)
+          .catch((error: unknown) => [messageOf(error)]),
+      );
   },
 };
 
@@ -71,11 +67,10 @@ type Goal = keyof typeof GOALS;
 async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
   const endMs = performance.now() + timeoutMs;
   for (;;) {
-    const found = await firstStatus(apis).catch((error: unknown) => error);
-    const status = found instanceof Error ? null : (found as { readonly status: StatusResponse }).status;
-    if (status !== null && isThere(goal, status)) return;
+    const status = await firstStatus(apis).then((found) => found.status, messageOf);
+    if (typeof status !== "string" && isReached(goal, status)) return;
     if (performance.now() >= endMs) {
-      const now = status === null ? messageOf(found) : describe(goal, status);
+      const now = typeof status === "string" ? status : describe(goal, status);
       throw new TrivetError(
         "command-failed",
         `Timed out after ${Math.round(timeoutMs / 1_000)} s waiting for ${GOALS[goal]}. ${now}`,
@@ -92,7 +87,7 @@ function describe(goal: Goal, { cluster, kubernetes }: StatusResponse): string {
     : "Kubernetes is disabled on this box.";
 }
 
-function isThere(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): boolean {
+function isReached(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): boolean {
   if (goal === "kubernetes") return kubernetes?.isWell === true;
   return raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
 }
@@ -108,19 +103,21 @@ function checkCode({ unready, cluster, members, node, kubernetes, failover }: St
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
 }
 
+interface FoundStatus {
+  readonly text: string;
+  readonly status: StatusResponse;
+}
+
 /** Queries all APIs in parallel and returns the status from the first one in the list that responds. */
-async function firstStatus(
-  apis: readonly ApiAddress[],
-): Promise<{ readonly text: string; readonly status: AgentStatus }> {
+async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
   const answers = apis.map(async (api) => {
     const answer = await getApi([api], "/status", ANSWER_TIMEOUT_MS);
     return { text: answer.text, status: parseStatus(answer) };
   });
-  const settled = await Promise.allSettled(answers);
-  const found = settled.find((result) => result.status === "fulfilled");
-  if (found?.status === "fulfilled") return found.value;
-  const reasons = settled.flatMap((result) =>
-    result.status === "rejected" ? [messageOf(result.reason)] : [],
-  );
+  const reasons: string[] = [];
+  for (const result of await Promise.allSettled(answers)) {
+    if (result.status === "fulfilled") return result.value;
+    reasons.push(messageOf(result.reason));
+  }
   throw new Error(reasons.join("\n"));
 }

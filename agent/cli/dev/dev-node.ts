@@ -130,7 +130,7 @@ export class DevNode {
       });
       clearTimeout(killer);
     }
-    this.#change({ state: "stopped", pid: undefined, status: undefined, reason: "" });
+    this.#exited("stopped", "");
   }
 
   #onLine(line: string): void {
@@ -143,42 +143,38 @@ export class DevNode {
     this.#child = undefined;
     if (this.#isStopping) return;
     const reason = this.#lastError === "" ? how : `${how}: ${this.#lastError}`;
-    if (byItself && !this.#hasServed) {
-      this.#change({ state: "failed", pid: undefined, status: undefined, reason });
-      return;
-    }
-    if (this.#isKilled) {
-      this.#change({ state: "killed", pid: undefined, status: undefined, reason: "" });
-      return;
-    }
+    if (byItself && !this.#hasServed) this.#exited("failed", reason);
+    else if (this.#isKilled) this.#exited("killed", "");
+    else this.#restartLater(reason);
+  }
+
+  #restartLater(reason: string): void {
     const isHealthy = performance.now() - this.#startedMs >= HEALTHY_MS;
     const delayMs = isHealthy ? RESTART_MS_MIN : this.#restartMs;
     this.#restartMs = Math.min(delayMs * 2, RESTART_MS_MAX);
-    const again = `${reason}; restarting in ${delayMs} ms`;
-    this.#change({ state: "down", pid: undefined, status: undefined, reason: again });
+    this.#exited("down", `${reason}; restarting in ${delayMs} ms`);
     this.#timer = setTimeout(() => this.start(), delayMs);
   }
 
   async #poll(child: ChildProcess): Promise<void> {
     const { api } = this.#view;
     while (this.#child === child && !this.#isStopping) {
-      try {
-        const status = await readStatus(api);
-        if (this.#child !== child || this.#isStopping) return;
-        this.#hasServed = true;
-        this.#change({ state: "up", pid: child.pid, status, reason: "" });
-      } catch {
-        if (this.#child !== child || this.#isStopping) return;
-        // The agent is still starting or too busy to respond, so its last status is stale.
-        if (this.#view.state === "up")
-          this.#change({ ...this.#view, status: undefined, reason: "is not responding" });
-      }
+      const status = await readStatus(api).catch(() => undefined);
+      if (this.#child !== child || this.#isStopping) return;
+      this.#hasServed ||= status !== undefined;
+      // Without a response, the agent is still starting or too busy, so its last status is stale.
+      if (status !== undefined || this.#view.state === "up")
+        this.#change({ state: "up", pid: child.pid, status, reason: status ? "" : "is not responding" });
       await new Promise<void>((resolve) => {
         this.#wake = resolve;
         const isWatched = performance.now() < this.#watchEndMs;
         this.#timer = setTimeout(resolve, isWatched ? POLL_SOON_MS : POLL_EVERY_MS);
       });
     }
+  }
+
+  #exited(state: DevNodeView["state"], reason: string): void {
+    this.#change({ state, pid: undefined, status: undefined, reason });
   }
 
   #change(change: Omit<DevNodeView, "name" | "api">): void {

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { json, list, object, text, uint, where } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { fetchStatus } from "../format-status.ts";
 
@@ -81,21 +81,14 @@ export function describeCount(nodes: number): string {
 }
 
 async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefined> {
-  let bytes: Buffer;
-  try {
-    bytes = await readFile(path);
-  } catch (error) {
-    if (systemErrorCode(error) === "ENOENT") return undefined;
-    throw new TrivetError("command-failed", `Cannot read ${path}: ${String(error)}.`, { cause: error });
-  }
+  const bytes = await unlessMissing(readFile(path)).catch((cause: unknown) => {
+    throw new TrivetError("command-failed", `Cannot read ${path}: ${String(cause)}.`, { cause });
+  });
+  if (bytes === null) return undefined;
   const nodes = PLAN_FILE_BODY.tryDecode(bytes)?.nodes;
-  if (nodes === undefined) {
-    throw new TrivetError(
-      "command-failed",
-      `${path} is corrupt. Restore it, or use another directory with --data DIR.`,
-    );
-  }
-  return nodes;
+  if (nodes !== undefined) return nodes;
+  const message = `${path} is corrupt. Restore it, or use another directory with --data DIR.`;
+  throw new TrivetError("command-failed", message);
 }
 
 /** Returns `wanted` if it is free. Otherwise returns the next free port that is not in `reserved`, and reserves it. */

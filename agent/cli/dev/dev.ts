@@ -5,7 +5,7 @@ import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_API } from "../api-flags.ts";
-import { type Command, UsageError } from "../command.ts";
+import { type Command, printLines, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
 import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
 import { DevBoxes } from "./dev-kubernetes.ts";
@@ -80,7 +80,7 @@ export const devCommand: Command = {
         ...(site === undefined ? [] : ["--site-file", resolve(site)]),
         ...given.list("http-origin").map((origin) => `--http-origin=${origin}`),
       ];
-      return await superviseNodes(plan.nodes, { directory, flags, boxes }, view);
+      return await superviseNodes(plan.nodes, directory, flags, boxes, view);
     } finally {
       await boxes?.close();
     }
@@ -92,11 +92,9 @@ type ShowNodes = (nodes: readonly DevNode[]) => void;
 /** Runs the nodes until a signal arrives or a node fails to start. */
 async function superviseNodes(
   plans: readonly DevNodePlan[],
-  {
-    directory,
-    flags,
-    boxes,
-  }: { readonly directory: string; readonly flags: readonly string[]; readonly boxes: DevBoxes | null },
+  directory: string,
+  flags: readonly string[],
+  boxes: DevBoxes | null,
   show: ShowNodes,
 ): Promise<void> {
   let end: (failure?: DevNode) => void = () => undefined;
@@ -182,7 +180,7 @@ function readKeys(onKey: (key: string) => void): () => void {
 }
 
 function liveView(intro: readonly string[]): ShowNodes {
-  const screen = new LiveScreen(process.stdout, { isLive: true });
+  const screen = new LiveScreen();
   const events = new DevEvents();
   return (nodes) => {
     const views = nodes.map(({ view }) => view);
@@ -195,7 +193,7 @@ function liveView(intro: readonly string[]): ShowNodes {
 
 /** Prints one line per change. Prints `hint` the first time that all nodes agree on a leader. */
 function lineView(intro: readonly string[], hint: string): ShowNodes {
-  process.stdout.write(intro.map((line) => `${line}\n`).join(""));
+  printLines(intro);
   const shown = new Map<string, string>();
   let isHintShown = false;
   return (nodes) => {

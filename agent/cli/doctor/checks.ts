@@ -7,6 +7,7 @@ import { networkInterfaces, release } from "node:os";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../config/config-error.ts";
+import { hostOfUrl } from "../../config/setting-kind.ts";
 import { SETTINGS, type Settings } from "../../config/settings.ts";
 import { decodeMessage, QUERY } from "../../discovery/announcement.ts";
 import { KnownBrokers } from "../../discovery/known-brokers.ts";
@@ -58,7 +59,7 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
   await run("kernel", () => forKubernetes(box, checkKernel));
   await run("cgroups", () => forKubernetes(box, checkCgroups));
   await run("network", () => checkNetwork(box, (host) => upHosts.push(host)));
-  await run("multicast", () => checkMulticast(settingsOf(box), upHosts, SILENT));
+  await run("multicast", () => checkMulticast(settingsOf(box), upHosts));
   return findings;
 }
 
@@ -170,7 +171,7 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
     const { url, roundTripsMs } = probes;
     const findings = judge.judgeProbes(probes, heartbeatMs);
     if (roundTripsMs.length === 0) return findings;
-    if (nodeIds.get(url)) onAgent(hostIn(url));
+    if (nodeIds.get(url)) onAgent(hostOfUrl(url));
     const down = links.find((link) => link.url === url && !link.up);
     if (down === undefined) return findings;
     return [...findings.filter(({ result }) => result !== "ok"), judge.judgeDownLink(down)];
@@ -187,8 +188,6 @@ const PROBES = 40;
 /** A broker limits the rate of connections from each address, and this box's agent shares that limit. */
 const PROBE_INTERVAL_MS = 50;
 
-const hostIn = (url: string): string => new URL(url).hostname.replace(/^\[|\]$/g, "");
-
 /** Takes two to three seconds. `url` is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
 async function probeBroker(url: string): Promise<Probes> {
   const roundTripsMs: number[] = [];
@@ -204,7 +203,7 @@ async function probeBroker(url: string): Promise<Probes> {
       .then(() => roundTripsMs.push(performance.now() - sinceMs), onError)
       .finally(() => socket.destroy());
   };
-  await lookup(hostIn(url)).then(
+  await lookup(hostOfUrl(url)).then(
     ({ address }) => Promise.all(Array.from({ length: PROBES }, (_, nth) => probe(address, nth))),
     onError,
   );
@@ -219,7 +218,6 @@ const QUESTION_INTERVAL_MS = 1_000;
 async function checkMulticast(
   { discovery, mqtt, cluster }: Settings,
   hosts: readonly string[],
-  logger: Logger,
 ): Promise<Finding[]> {
   if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
   const links = servedNetworks(mqtt.host, networkInterfaces());
@@ -228,7 +226,7 @@ async function checkMulticast(
     links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);
   const expected = [...new Set(hosts)].filter(isNeighbour);
   const heard = new Set<string>();
-  const sockets = new LinkSockets(logger, (bytes) => {
+  const sockets = new LinkSockets(SILENT, (bytes) => {
     const message = decodeMessage(bytes);
     if (message?.kind === "answer" && message.cluster === cluster && isNeighbour(message.address))
       heard.add(message.address);

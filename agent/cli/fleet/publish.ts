@@ -76,11 +76,8 @@ export async function publish(given: ParsedArguments): Promise<number> {
     const sites = (await pollSites(broker, wanted, given)).map(([site, polled]) =>
       progressOf(site, polled, sent),
     );
-    printAnswer(
-      given,
-      { version, changes, sites },
-      `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`,
-    );
+    const summary = `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`;
+    printAnswer(given, { version, changes, sites }, summary);
     return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }

@@ -144,9 +144,8 @@ function showProgress(responded: number, online: number): void {
 }
 
 export async function showOwn(given: ParsedArguments): Promise<void> {
-  const { report = null } = parseResponse(await getApi(apisOf(given), "/fleet")) as {
-    readonly report?: FleetReport | null;
-  };
+  const answer = await getApi(apisOf(given), "/fleet");
+  const { report = null } = parseResponse<{ readonly report?: FleetReport | null }>(answer);
   const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
   printAnswer(given, report, lines.join("\n"));
 }

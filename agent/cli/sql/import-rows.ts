@@ -2,30 +2,24 @@ import { createReadStream } from "node:fs";
 import { type CastingContext, parse } from "csv-parse";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { quoteName, quoteText } from "../../store/sql/sql-tokens.ts";
+import { Progress } from "../transfer.ts";
 import type { SqlClient } from "./sql-client.ts";
 
 /** The batch limits are far below the limits of a request. */
 const BYTES_AT_ONCE = 1024 * 1024;
 const VALUES_AT_ONCE = 50_000;
 
-export interface ImportOptions {
-  readonly path: string;
-  readonly table: string;
-  readonly client: SqlClient;
-  /** Called with the number of bytes read since the last call. */
-  readonly onRead: (bytes: number) => void;
-}
-
 /**
  * Imports a CSV file into a table, and creates the table if needed. The first line must hold the column names. Resolves with the
  * number of rows. Rows are inserted in batches, and each batch is atomic. An error states how many rows were already inserted.
  */
-export async function importRows({ path, table, client, onRead }: ImportOptions): Promise<number> {
+export async function importRows(path: string, table: string, client: SqlClient): Promise<number> {
   const file = createReadStream(path);
-  file.on("data", (piece) => onRead(piece.length));
+  const progress = new Progress("read");
+  file.on("data", (piece) => progress.add(piece.length));
   // An empty field is NULL and a quoted empty field is an empty string, as in the output of `trivet sql --mode csv`.
   const cast = (value: string, { quoting }: CastingContext): string =>
-    value === "" && !quoting ? "NULL" : textOf(value);
+    value === "" && !quoting ? "NULL" : toLiteral(value);
   const rows = file.pipe(parse({ bom: true, cast, cast_date: false, skip_empty_lines: true }));
   file.on("error", (error) => rows.destroy(error));
   let [into, done, bytes, values] = ["", 0, 0, 0];
@@ -41,10 +35,8 @@ export async function importRows({ path, table, client, onRead }: ImportOptions)
       if (into === "") {
         const names = row.map((text) => quoteName(text.slice(1, -1).replaceAll("''", "'")));
         const columns = names.map((name) => `${name} TEXT`).join(", ");
-        await client.run({
-          statements: [`CREATE TABLE IF NOT EXISTS ${quoteName(table)} (${columns})`],
-          isTransaction: false,
-        });
+        const create = `CREATE TABLE IF NOT EXISTS ${quoteName(table)} (${columns})`;
+        await client.run({ statements: [create], isTransaction: false });
         into = `INSERT INTO ${quoteName(table)} (${names.join(", ")})`;
         continue;
       }
@@ -58,17 +50,14 @@ export async function importRows({ path, table, client, onRead }: ImportOptions)
     return done;
   } catch (error) {
     const code = error instanceof TrivetError ? error.code : "command-failed";
-    throw new TrivetError(
-      code,
-      `Import failed after inserting ${done} rows into ${table}: ${messageOf(error)}`,
-      {
-        cause: error,
-      },
-    );
+    const message = `Import failed after inserting ${done} rows into ${table}: ${messageOf(error)}`;
+    throw new TrivetError(code, message, { cause: error });
+  } finally {
+    progress.end();
   }
 }
 
-function textOf(value: string): string {
+function toLiteral(value: string): string {
   if (value.includes("\0"))
     throw new TrivetError(
       "nul-in-sql",

@@ -127,7 +127,7 @@ export async function* querySnapshot(
   const { directory, remove } = await createTemporaryDirectory();
   try {
     const path = join(directory, "copy.db");
-    await fetchBackup(apis, { isSql: false, isOwn: false }, path);
+    await fetchBackup(apis, {}, path);
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
     const connection = new SqliteConnection(wasm, path, "read-only");

@@ -2,26 +2,16 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { isPlainInsert, notUtf8 } from "../../replica/split-script.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
-import type { ApiAddress } from "../api-flags.ts";
-import { UsageError } from "../command.ts";
+import { printLines, UsageError } from "../command.ts";
 import type { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
+import { printAnswers, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
-
-interface ScriptRunnerOptions {
-  readonly apis: readonly ApiAddress[];
-  /** Executes a request and prints its result. */
-  readonly run: (request: SqlRequest) => Promise<void>;
-  /** Executes independent INSERTs as one batch. Resolves with false if any is refused, and then none is applied. Null disables batching. */
-  readonly runRows: ((statements: readonly string[]) => Promise<boolean>) | null;
-  /** Prints the row count of a transaction that was too large for one request. */
-  readonly printRows: (count: number) => void;
-}
 
 /** Executes a script of any size and stops at the first error. */
 export class ScriptRunner {
-  readonly #options: ScriptRunnerOptions;
-  readonly #script: SqlScript;
+  readonly #shell: SqlShell;
+  readonly #script = new SqlScript((note) => process.stderr.write(`${note}\n`));
   /** The line on which the current statement ends, or 0 if no line applies. */
   #line = 0;
   /**
@@ -36,39 +26,14 @@ export class ScriptRunner {
   /** The local database for the current transaction, if that is too large for one request. */
   #database: ScriptDatabase | null = null;
 
-  constructor(options: ScriptRunnerOptions) {
-    this.#options = options;
-    this.#script = new SqlScript((note) => process.stderr.write(`${note}\n`));
+  constructor(shell: SqlShell) {
+    this.#shell = shell;
   }
 
-  /** Runs the script on stdin. Rejects with the first error and its line. Transactions committed before the error remain applied. */
-  async runInput(): Promise<void> {
-    await this.#run(async () => {
-      const splitter = new StatementSplitter();
-      let count = 0;
-      for await (const lines of linesOf(process.stdin)) {
-        for (const line of lines) {
-          count += 1;
-          this.#line = count;
-          for (const sql of splitter.take(line)) await this.#take(sql);
-        }
-        // Flush now, because the next chunk of input may be slow to arrive.
-        await this.#flush();
-      }
-      if (!isBlankSql(splitter.rest)) await this.#take(splitter.rest.trim());
-    });
-  }
-
-  async runText(text: string): Promise<void> {
-    await this.#run(async () => {
-      const { statements, rest } = splitStatements(text);
-      for (const sql of [...statements, rest]) if (!isBlankSql(sql)) await this.#take(sql);
-    });
-  }
-
-  async #run(takeAll: () => Promise<void>): Promise<void> {
+  /** Runs `text`, or else stdin. Rejects with the first error and its line. Transactions committed before the error remain applied. */
+  async run(text?: string): Promise<void> {
     try {
-      await takeAll();
+      await (text === undefined ? this.#takeInput() : this.#takeText(text));
       await this.#flush();
       this.#line = 0;
       await this.#take(null);
@@ -82,6 +47,26 @@ export class ScriptRunner {
     } finally {
       await this.#database?.remove();
     }
+  }
+
+  async #takeInput(): Promise<void> {
+    const splitter = new StatementSplitter();
+    let count = 0;
+    for await (const lines of readLines(process.stdin)) {
+      for (const line of lines) {
+        count += 1;
+        this.#line = count;
+        for (const sql of splitter.take(line)) await this.#take(sql);
+      }
+      // Flush now, because the next chunk of input may be slow to arrive.
+      await this.#flush();
+    }
+    if (!isBlankSql(splitter.rest)) await this.#take(splitter.rest.trim());
+  }
+
+  async #takeText(text: string): Promise<void> {
+    const { statements, rest } = splitStatements(text);
+    for (const sql of [...statements, rest]) if (!isBlankSql(sql)) await this.#take(sql);
   }
 
   /** `sql` is null at the end of the script. */
@@ -104,7 +89,8 @@ export class ScriptRunner {
   async #execute(request: SqlRequest | null): Promise<void> {
     if (request === null) return;
     const { statements, isTransaction, part } = request;
-    if (!isTransaction && this.#options.runRows !== null && statements.every(isPlainInsert)) {
+    // With --json, each statement needs a response of its own.
+    if (!isTransaction && !this.#shell.isJson && statements.every(isPlainInsert)) {
       this.#rows.push({ request, line: this.#line });
       return;
     }
@@ -123,7 +109,9 @@ export class ScriptRunner {
     const rows = this.#rows;
     this.#rows = [];
     const statements = rows.flatMap(({ request }) => request.statements);
-    if (rows.length > 1 && (await this.#options.runRows?.(statements))) {
+    const answers = rows.length > 1 && (await this.#shell.client.runTogether(statements));
+    if (answers) {
+      printAnswers(answers, this.#shell.mode);
       this.#hasWritten = true;
       return;
     }
@@ -134,7 +122,7 @@ export class ScriptRunner {
   }
 
   async #runOne(request: SqlRequest): Promise<void> {
-    await this.#options.run(request);
+    await runAndPrint(this.#shell, request);
     this.#hasWritten ||= request.statements.some((sql) => {
       const check = checkStatement(sql);
       return check.ok && !check.isReadOnly;
@@ -142,11 +130,11 @@ export class ScriptRunner {
   }
 
   async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
-    const { apis, printRows } = this.#options;
+    const { client, mode, isJson } = this.#shell;
     if (this.#database === null) {
       // Imported lazily, because most scripts do not need a local SQLite.
       const { ScriptDatabase } = await import("./local-sqlite.ts");
-      this.#database = await ScriptDatabase.create(apis);
+      this.#database = await ScriptDatabase.create(client.apis);
     }
     for (const [nth, sql] of statements.entries()) {
       this.#line = lines[nth] ?? this.#line;
@@ -154,7 +142,9 @@ export class ScriptRunner {
     }
     if (part === "more") return;
     this.#line = 0;
-    printRows(await this.#database.send(apis));
+    const results = [{ rows_affected: await this.#database.send(client.apis) }];
+    if (isJson) printLines([JSON.stringify({ results })]);
+    else printAnswers(results, mode);
     this.#hasWritten = true;
     await this.#database.remove();
     this.#database = null;
@@ -174,9 +164,9 @@ function isRenaming(sql: string): boolean {
  * Yields the complete lines of each input chunk with their original line endings. readline would normalize the endings, even
  * inside string literals.
  */
-async function* linesOf(input: AsyncIterable<Buffer>): AsyncGenerator<readonly string[], void> {
+async function* readLines(input: AsyncIterable<Buffer>): AsyncGenerator<readonly string[], void> {
   let line = "";
-  for await (const piece of textOf(input)) {
+  for await (const piece of decodeChunks(input)) {
     const lines: string[] = [];
     for (const part of piece.split(/(?<=\n)/)) {
       line += part;
@@ -189,7 +179,7 @@ async function* linesOf(input: AsyncIterable<Buffer>): AsyncGenerator<readonly s
   if (line !== "") yield [line];
 }
 
-async function* textOf(input: AsyncIterable<Buffer>): AsyncGenerator<string, void> {
+async function* decodeChunks(input: AsyncIterable<Buffer>): AsyncGenerator<string, void> {
   const decoder = new TextDecoder("utf-8", { fatal: true });
   try {
     for await (const bytes of input) yield decoder.decode(bytes, { stream: true });

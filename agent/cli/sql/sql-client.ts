@@ -2,7 +2,6 @@ import { parseJson } from "../../api/http/parse-json.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
-import { checkStatement } from "../../store/sql/sql-check.ts";
 import {
   type ApiResponse,
   beginningAt,
@@ -15,32 +14,30 @@ import {
 } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
-import { isFrame, type SqlRequest } from "./sql-script.ts";
+import { isFrame, isReadOnly, type SqlRequest } from "./sql-script.ts";
 
 const BROKEN_KEY = "FOREIGN KEY constraint failed";
 
 /** How long to wait for a response beyond the agent's own deadline. */
 const GRACE_MS = 3_000;
 
-interface SqlClientOptions {
-  readonly apis: readonly ApiAddress[];
-  /** The read consistency level. If undefined, the API's default applies. */
-  readonly level?: string | undefined;
-  readonly timeoutMs: number;
-}
-
 /** Runs requests on the cluster one at a time. Writes use a session, so a write can be resent after a lost response and applies once. */
 export class SqlClient {
-  readonly #options: SqlClientOptions;
+  readonly apis: readonly ApiAddress[];
+  readonly #timeoutMs: number;
+  readonly #level: string | undefined;
   /** The APIs, starting with the one that responded last. Null before the first request. */
-  #apis: readonly ApiAddress[] | null = null;
+  #ordered: readonly ApiAddress[] | null = null;
   #session: number | null = null;
   #sequence = 0;
   /** The abort signal of the current request. */
   #signal: AbortSignal | undefined;
 
-  constructor(options: SqlClientOptions) {
-    this.#options = options;
+  /** `level` is the read consistency level. Without it, the API's default applies. */
+  constructor(apis: readonly ApiAddress[], timeoutMs: number, level?: string) {
+    this.apis = apis;
+    this.#timeoutMs = timeoutMs;
+    this.#level = level;
   }
 
   /**
@@ -78,22 +75,13 @@ export class SqlClient {
 
   async #send({ statements, isTransaction }: SqlRequest): Promise<ApiResponse> {
     // An invalid statement is sent as a write, and the node reports the error.
-    const areReads = statements.every((sql) => {
-      const check = checkStatement(sql);
-      return check.ok && check.isReadOnly;
-    });
-    const { level } = this.#options;
-    if (areReads)
-      return this.#post("/db/query", level === undefined ? {} : { level }, statements, "harmless");
-    const parameters = { ...(await this.#guard()), ...(isTransaction && { transaction: "true" }) };
-    return this.#post("/db/execute", parameters, statements, "guarded");
-  }
-
-  /** Returns the session and sequence parameters for the next write. */
-  async #guard(): Promise<Readonly<Record<string, string>>> {
+    if (statements.every(isReadOnly))
+      return this.#post("/db/query", this.#level ? { level: this.#level } : {}, statements, "harmless");
     this.#session ??= await this.#openSession();
     this.#sequence++;
-    return { session: String(this.#session), sequence: String(this.#sequence) };
+    const guard = { session: String(this.#session), sequence: String(this.#sequence) };
+    const parameters = isTransaction ? { ...guard, transaction: "true" } : guard;
+    return this.#post("/db/execute", parameters, statements, "guarded");
   }
 
   async #openSession(): Promise<number> {
@@ -109,17 +97,16 @@ export class SqlClient {
     statements: readonly string[],
     repetition: Repetition,
   ): Promise<ApiResponse> {
-    const { timeoutMs } = this.#options;
-    const apis = this.#apis ?? (await responsiveFirst(this.#options.apis));
-    const query = new URLSearchParams({ timeout: `${timeoutMs}ms`, ...parameters });
+    const apis = this.#ordered ?? (await responsiveFirst(this.apis));
+    const query = new URLSearchParams({ timeout: `${this.#timeoutMs}ms`, ...parameters });
     const answer = await requestApi(apis, {
       path: `${path}?${query}`,
       body: statements.length === 0 ? "" : JSON.stringify(statements),
-      timeoutMs: timeoutMs + GRACE_MS,
+      timeoutMs: this.#timeoutMs + GRACE_MS,
       repetition,
       signal: this.#signal,
     });
-    this.#apis = beginningAt(answer.api, apis);
+    this.#ordered = beginningAt(answer.api, apis);
     return answer;
   }
 }

@@ -4,12 +4,7 @@ import { drawTable, printable } from "../text-table.ts";
 /** The output formats, named as in the sqlite3 shell. */
 export type SqlMode = keyof typeof MODES;
 
-const MODES = {
-  table: formatResult,
-  csv: formatCsv,
-  json: formatJson,
-  line: formatLines,
-} as const satisfies Readonly<Record<string, (answer: SqlAnswer) => readonly string[]>>;
+const MODES = { table: formatTable, csv: formatCsv, json: formatJson, line: formatLines };
 
 export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
 
@@ -50,7 +45,7 @@ function jsonOf(value: unknown, type: string | undefined): string {
 /** Prints one line per value, with an empty line between rows. */
 function formatLines(answer: SqlAnswer): readonly string[] {
   const { columns, types = [], values = [] } = answer;
-  if (columns === undefined) return formatResult(answer);
+  if (columns === undefined) return formatTable(answer);
   const titles = columns.map(printable);
   const width = Math.max(LINE_TITLE_MIN, ...titles.map((title) => title.length));
   return values.flatMap((row, nth) => [
@@ -75,7 +70,7 @@ export interface SqlAnswer {
 }
 
 /** Formats a successful result as a table, or as the number of affected rows. */
-function formatResult(answer: SqlAnswer): string[] {
+function formatTable(answer: SqlAnswer): string[] {
   const { columns, types = [], values = [], rows_affected: affected = 0 } = answer;
   if (columns === undefined)
     return affected === 0 ? ["ok"] : [count(affected, "row affected", "rows affected")];

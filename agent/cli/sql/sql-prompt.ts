@@ -1,14 +1,16 @@
-import { readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, statSync, writeFileSync } from "node:fs";
 import { homedir } from "node:os";
 import { join } from "node:path";
 import { type CompleterResult, createInterface, type Interface } from "node:readline";
 import { didYouMean } from "../../config/config-error.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { UsageError } from "../command.ts";
+import { quoteName, quoteText } from "../../store/sql/sql-tokens.ts";
+import { printLines, UsageError } from "../command.ts";
 import { printable } from "../text-table.ts";
+import { fetchBackup } from "../whole-database.ts";
 import { SQL_MODES, type SqlMode } from "./sql-mode.ts";
-import { type SqlRequest, SqlScript } from "./sql-script.ts";
+import { SqlScript } from "./sql-script.ts";
+import { runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, splitStatements } from "./sql-text.ts";
 
 const PROMPT = "trivet> ";
@@ -23,43 +25,15 @@ const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') A
 /** Excludes the columns of views, because a view of a dropped table would fail the whole query. */
 const COLUMNS = `SELECT c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' AND ${IS_USERS}`;
 
-interface SqlPromptOptions {
-  /** Executes a request and prints its result. Rejects if `signal` is aborted. */
-  readonly run: (request: SqlRequest, mode: SqlMode, signal?: AbortSignal) => Promise<void>;
-  /** Resolves with the first column of a query's result. */
-  readonly list: (sql: string, signal?: AbortSignal) => Promise<readonly string[]>;
-  /** Prints an SQL dump of all data. */
-  readonly dump: () => Promise<void>;
-  readonly mode: SqlMode;
-}
-
-interface DotCommand {
-  readonly operand: string;
-  readonly does: string;
-  readonly run: (prompt: SqlPrompt, operand: string) => Promise<void> | void;
-}
-
 /** The sqlite3 shell's dot commands that make sense here. */
-const DOT_COMMANDS: Readonly<Record<string, DotCommand>> = {
-  ".dump": { operand: "", does: "print all data as SQL", run: (prompt) => prompt.dump() },
-  ".help": { operand: "", does: "show this list (also: help)", run: (prompt) => prompt.help() },
-  ".mode": {
-    operand: SQL_MODES.join("|"),
-    does: "set the output format",
-    run: (prompt, mode) => prompt.setMode(mode),
-  },
-  ".quit": {
-    operand: "",
-    does: "quit (also: exit, Ctrl-D)",
-    run: (prompt) => prompt.close(),
-  },
-  ".schema": {
-    operand: "[TABLE]",
-    does: "print the CREATE statements",
-    run: (prompt, table) => prompt.showSchema(table),
-  },
-  ".tables": { operand: "", does: "list the tables and views", run: (prompt) => prompt.showTables() },
-};
+const DOT_COMMANDS: readonly (readonly [name: string, operand: string, does: string])[] = [
+  [".dump", "", "print all data as SQL"],
+  [".help", "", "show this list (also: help)"],
+  [".mode", SQL_MODES.join("|"), "set the output format"],
+  [".quit", "", "quit (also: exit, Ctrl-D)"],
+  [".schema", "[TABLE]", "print the CREATE statements"],
+  [".tables", "", "list the tables and views"],
+];
 
 /** No SQL statement begins with one of these aliases. */
 const ALIASES: ReadonlyMap<string, string> = new Map([
@@ -71,23 +45,17 @@ const ALIASES: ReadonlyMap<string, string> = new Map([
 
 /** The interactive SQL prompt. An error is printed and does not end the session. */
 export class SqlPrompt {
-  readonly #options: SqlPromptOptions;
+  #shell: SqlShell;
   readonly #terminal: Interface;
-  readonly #historyPath: string | null;
-  #history: readonly string[];
-  readonly #script: SqlScript;
-  #mode: SqlMode;
+  #history: readonly string[] = readHistory();
+  readonly #script = new SqlScript((note) => process.stderr.write(`${note}\n`));
   #pending = "";
   #hasQuit = false;
   /** Aborts the running statements. Null while the prompt is idle. */
   #running: AbortController | null = null;
 
-  constructor(options: SqlPromptOptions) {
-    this.#options = options;
-    this.#mode = options.mode;
-    this.#script = new SqlScript((note) => process.stderr.write(`${note}\n`));
-    this.#historyPath = historyPathOf();
-    this.#history = this.#historyPath === null ? [] : this.#orNote([], readHistory, this.#historyPath);
+  constructor(shell: SqlShell) {
+    this.#shell = shell;
     this.#terminal = createInterface({
       input: process.stdin,
       output: process.stdout,
@@ -109,58 +77,24 @@ export class SqlPrompt {
     const terminal = this.#terminal;
     terminal.prompt();
     for await (const line of terminal) {
-      await this.#take(line).catch((error: unknown) => this.#complain(error));
+      await this.#take(line).catch(printError);
       if (this.#hasQuit) break;
       terminal.setPrompt(this.#pending === "" ? PROMPT : PROMPT_MORE);
       terminal.prompt();
     }
     try {
       const rest = this.#script.end();
-      if (rest !== null) await this.#options.run(rest, this.#mode);
+      if (rest !== null) await runAndPrint(this.#shell, rest);
     } catch (error) {
-      this.#complain(error);
+      printError(error);
     }
-    if (this.#historyPath !== null) this.#orNote(undefined, writeHistory, this.#historyPath, this.#history);
+    writeHistory(this.#history);
   }
 
-  close(): void {
-    this.#hasQuit = true;
-    this.#terminal.close();
-  }
-
-  dump(): Promise<void> {
-    return this.#options.dump();
-  }
-
-  help(): void {
-    const width = Math.max(
-      ...Object.entries(DOT_COMMANDS).map(([name, { operand }]) => name.length + operand.length),
-    );
-    for (const [name, { operand, does }] of Object.entries(DOT_COMMANDS))
-      process.stdout.write(`${`${name} ${operand}`.padEnd(width + 3)}${does}\n`);
-    process.stdout.write("End each SQL statement with a semicolon. Tab completes tables and columns.\n");
-  }
-
-  setMode(name: string): void {
-    const mode = SQL_MODES.find((each) => each === name);
-    if (mode === undefined) throw new UsageError(`.mode must be one of ${SQL_MODES.join(", ")}`);
-    this.#mode = mode;
-  }
-
-  showTables(): Promise<void> {
-    return this.#print(`${TABLES} ORDER BY name`);
-  }
-
-  showSchema(table: string): Promise<void> {
-    const which = table === "" ? "" : `AND tbl_name = '${table.replaceAll("'", "''")}' COLLATE NOCASE`;
-    return this.#print(
-      `SELECT sql || ';' FROM sqlite_schema WHERE sql IS NOT NULL AND ${IS_USERS} ${which} ORDER BY rowid`,
-    );
-  }
-
-  async #print(query: string): Promise<void> {
-    const lines = await this.#options.list(query);
-    process.stdout.write(lines.map((line) => `${line}\n`).join(""));
+  /** Resolves with the first column of a query's result. */
+  async #list(sql: string, signal?: AbortSignal): Promise<readonly string[]> {
+    const { answers } = await this.#shell.client.run({ statements: [sql], isTransaction: false }, signal);
+    return answers.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
   }
 
   /** Offers nothing if the cluster does not respond: the next statement will report why. */
@@ -169,9 +103,7 @@ export class SqlPrompt {
     if (this.#running !== null) return [[], line];
     return completeNames(`${this.#pending}${line}`, async (what) => {
       const query = `${what === "tables" ? TABLES : `${TABLES} UNION ${COLUMNS}`} ORDER BY 1`;
-      const names = await this.#options
-        .list(query, AbortSignal.timeout(COMPLETION_TIMEOUT_MS))
-        .catch(() => []);
+      const names = await this.#list(query, AbortSignal.timeout(COMPLETION_TIMEOUT_MS)).catch(() => []);
       // Drop names that contain terminal control characters.
       return names.filter((name) => printable(name) === name);
     });
@@ -187,8 +119,7 @@ export class SqlPrompt {
     const running = new AbortController();
     this.#running = running;
     for (const sql of statements)
-      if (!running.signal.aborted)
-        await this.#run(sql, running.signal).catch((error: unknown) => this.#complain(error));
+      if (!running.signal.aborted) await this.#run(sql, running.signal).catch(printError);
     this.#running = null;
   }
 
@@ -197,17 +128,23 @@ export class SqlPrompt {
     const request = this.#script.take(sql);
     const { awaited } = this.#script;
     if (request?.part !== undefined) throw tooLongToType();
-    if (request !== null) await this.#options.run(request, this.#mode, signal);
+    if (request !== null) await runAndPrint(this.#shell, request, signal);
     else process.stdout.write(awaited === null ? "nothing to execute\n" : `queued until ${awaited}\n`);
   }
 
   async #runDotCommand(name: string, operand: string): Promise<void> {
-    const command = DOT_COMMANDS[name];
-    if (command === undefined)
-      throw new UsageError(
-        `unknown command ${name}${didYouMean(name, Object.keys(DOT_COMMANDS)) || "; see .help"}`,
-      );
-    await command.run(this, operand);
+    if (name === ".dump") await fetchBackup(this.#shell.client.apis, { isSql: true }, "-");
+    else if (name === ".help") printLines(helpLines());
+    else if (name === ".mode") this.#shell = { ...this.#shell, mode: parseMode(operand) };
+    else if (name === ".schema") printLines(await this.#list(schemaQuery(operand)));
+    else if (name === ".tables") printLines(await this.#list(`${TABLES} ORDER BY name`));
+    else if (name === ".quit") {
+      this.#hasQuit = true;
+      this.#terminal.close();
+    } else {
+      const names = DOT_COMMANDS.map(([known]) => known);
+      throw new UsageError(`unknown command ${name}${didYouMean(name, names) || "; see .help"}`);
+    }
   }
 
   /** Handles Ctrl-C with the first action that applies: abort the statement, clear the input, discard the transaction, or quit. */
@@ -232,24 +169,30 @@ export class SqlPrompt {
     terminal.write(null, { ctrl: true, name: "u" });
     terminal.prompt();
   }
+}
 
-  #complain(error: unknown): void {
-    process.stderr.write(`${messageOf(error)}\n`);
-  }
+function helpLines(): readonly string[] {
+  const width = Math.max(...DOT_COMMANDS.map(([name, operand]) => name.length + operand.length));
+  return [
+    ...DOT_COMMANDS.map(([name, operand, does]) => `${`${name} ${operand}`.padEnd(width + 3)}${does}`),
+    "End each SQL statement with a semicolon. Tab completes tables and columns.",
+  ];
+}
 
-  /** Runs `act`. On an error, prints it and returns `otherwise`, because a broken history file must not block the prompt. */
-  #orNote<Args extends readonly unknown[], Result>(
-    otherwise: Result,
-    act: (...args: Args) => Result,
-    ...args: Args
-  ): Result {
-    try {
-      return act(...args);
-    } catch (error) {
-      this.#complain(`Cannot access the history file: ${messageOf(error)}`);
-      return otherwise;
-    }
-  }
+function parseMode(name: string): SqlMode {
+  const mode = SQL_MODES.find((each) => each === name);
+  if (mode === undefined) throw new UsageError(`.mode must be one of ${SQL_MODES.join(", ")}`);
+  return mode;
+}
+
+/** `table` is empty for all tables. */
+function schemaQuery(table: string): string {
+  const which = table === "" ? "" : `AND tbl_name = ${quoteText(table)} COLLATE NOCASE`;
+  return `SELECT sql || ';' FROM sqlite_schema WHERE sql IS NOT NULL AND ${IS_USERS} ${which} ORDER BY rowid`;
+}
+
+function printError(error: unknown): void {
+  process.stderr.write(`${messageOf(error)}\n`);
 }
 
 function tooLongToType(): TrivetError {
@@ -261,25 +204,32 @@ function tooLongToType(): TrivetError {
 
 const LINES_MAX = 1_000;
 
-/** Returns the path of the history file. TRIVET_HISTORY overrides it, and an empty value disables the history (null). */
-function historyPathOf(): string | null {
-  return (process.env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history")) || null;
-}
-
-/** Returns the history newest first, as readline expects. Throws file system errors. */
-function readHistory(path: string): string[] {
+/**
+ * Calls `access` with the path of the history file, unless an empty TRIVET_HISTORY disables the history. An error is only printed,
+ * because a broken history file must not block the prompt.
+ */
+function withHistoryFile<T>(access: (path: string) => T): T | undefined {
+  const path = process.env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history");
   try {
-    return readFileSync(path, "utf8").split("\n").filter(Boolean).reverse();
+    return path === "" ? undefined : access(path);
   } catch (error) {
-    if (systemErrorCode(error) === "ENOENT") return [];
-    throw error;
+    printError(`Cannot access the history file: ${messageOf(error)}`);
+    return undefined;
   }
 }
 
-/** Only the owner can read the file, because statements may contain secrets. Throws file system errors. */
-function writeHistory(path: string, newestFirst: readonly string[]): void {
-  const lines = newestFirst.slice(0, LINES_MAX).reverse();
-  writeFileSync(path, lines.map((line) => `${line}\n`).join(""), { mode: 0o600 });
+/** Returns the history newest first, as readline expects. */
+function readHistory(): string[] {
+  const text = withHistoryFile(
+    (path) => statSync(path, { throwIfNoEntry: false }) && readFileSync(path, "utf8"),
+  );
+  return (text ?? "").split("\n").filter(Boolean).reverse();
+}
+
+/** Only the owner can read the file, because statements may contain secrets. */
+function writeHistory(newestFirst: readonly string[]): void {
+  const lines = newestFirst.slice(0, LINES_MAX).map((line) => `${line}\n`);
+  withHistoryFile((path) => writeFileSync(path, lines.reverse().join(""), { mode: 0o600 }));
 }
 
 /** The name that is being typed at the end of a text, with its opening quote if it has one. */
@@ -306,7 +256,7 @@ export async function completeNames(
   const prefix = word.slice(isQuoted ? 1 : 0).toLowerCase();
   const matches = names
     .filter((name) => name.toLowerCase().startsWith(prefix))
-    .map((name) => (isQuoted || needsQuotes(name) ? `"${name.replaceAll('"', '""')}"` : name));
+    .map((name) => (isQuoted || needsQuotes(name) ? quoteName(name) : name));
   return [matches, word];
 }
 

@@ -174,9 +174,7 @@ export class SqlScript {
   }
 
   #alone(sql: string): SqlRequest {
-    const check = checkStatement(sql);
-    if (this.#held.size === 0 || (check.ok && check.isReadOnly))
-      return { statements: [sql], isTransaction: false };
+    if (this.#held.size === 0 || isReadOnly(sql)) return { statements: [sql], isTransaction: false };
     this.#open().push(sql);
     return this.#close() as SqlRequest;
   }
@@ -226,6 +224,12 @@ export class SqlScript {
 /** Whether `sql` has no effect by itself, because it is transaction control or a scoped PRAGMA. */
 export function isFrame(sql: string): boolean {
   return parseScopedPragma(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
+}
+
+/** False for an invalid statement. */
+export function isReadOnly(sql: string): boolean {
+  const check = checkStatement(sql);
+  return check.ok && check.isReadOnly;
 }
 
 function rolledBack(): TrivetError {

@@ -1,0 +1,44 @@
+import { once } from "node:events";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import type { ApiAddress } from "../api-flags.ts";
+import { printLines } from "../command.ts";
+import type { SqlClient } from "./sql-client.ts";
+import { formatAnswer, type SqlAnswer, type SqlMode } from "./sql-mode.ts";
+import type { SqlRequest } from "./sql-script.ts";
+
+/** Where `trivet sql` sends its statements, and how it prints their results. */
+export interface SqlShell {
+  readonly client: SqlClient;
+  readonly mode: SqlMode;
+  /** True if the API's responses are printed as they are. */
+  readonly isJson: boolean;
+}
+
+/** Rejects like `SqlClient.run`. */
+export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?: AbortSignal): Promise<void> {
+  try {
+    const { answers, text } = await shell.client.run(request, signal);
+    if (shell.isJson) printLines([text.trimEnd()]);
+    else printAnswers(answers.slice(request.repeated), shell.mode);
+  } catch (cause) {
+    const [sql = "", ...more] = request.statements;
+    if (!isTrivetError(cause, "result-too-large") || more.length > 0) throw cause;
+    if (shell.mode === "csv") return streamCsv(sql, shell.client.apis);
+    throw new TrivetError(cause.code, `${cause.message} Use --mode csv to get the full result.`, { cause });
+  }
+}
+
+export function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode): void {
+  printLines(answers.flatMap((answer) => formatAnswer(answer, mode)));
+}
+
+/** Prints a result of any size. A table is not possible, because it needs the column widths in advance. */
+async function streamCsv(sql: string, apis: readonly ApiAddress[]): Promise<void> {
+  // Imported lazily, because most commands do not need SQLite.
+  const { querySnapshot } = await import("./local-sqlite.ts");
+  let titles = 0;
+  for await (const answer of querySnapshot(sql, apis)) {
+    if (!printLines(formatAnswer(answer, "csv").slice(titles))) await once(process.stdout, "drain");
+    titles = 1;
+  }
+}
