@@ -18,7 +18,7 @@ import type { FlagSpec, ParsedArguments } from "./command.ts";
 
 export const SETTING_FLAGS: readonly FlagSpec[] = [
   { name: "config", placeholder: "FILE", doc: "YAML file that can contain any of the settings below" },
-  ...Object.values(SETTINGS).map(flagOf),
+  ...Object.values(SETTINGS).map(toFlag),
 ];
 
 interface AgentSettings {
@@ -34,11 +34,11 @@ interface AgentSettings {
 }
 
 /** Loads the agent's settings from its arguments, environment and files. Throws a `ConfigError`. */
-export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessEnv): Promise<AgentSettings> {
+export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEnv): Promise<AgentSettings> {
   const flags = Object.fromEntries(
-    SETTING_FLAGS.filter(({ name }) => given.has(name)).map(({ name, isList }) => [
+    SETTING_FLAGS.filter(({ name }) => args.has(name)).map(({ name, isList }) => [
       name,
-      isList ? given.list(name) : given.text(name),
+      isList ? args.list(name) : args.text(name),
     ]),
   );
   const readFile = (path: string): string => decodeUtf8(readFileSync(path));
@@ -48,7 +48,7 @@ export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessE
     loadSettings({ remote, flags, env, readFile, machine: { ...machine, ...known } });
   const { settings: first } = load({});
   const faults: ConfigError[] = [];
-  const unlessKept = <T>(read: () => T): T | null => {
+  const unlessHasKeys = <T>(read: () => T): T | null => {
     try {
       return read();
     } catch (error) {
@@ -57,10 +57,10 @@ export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessE
       return null;
     }
   };
-  const token = unlessKept(() => readJoinToken(first));
+  const token = unlessHasKeys(() => readJoinToken(first));
   // A node without keys has not joined a cluster yet, so its token determines the cluster.
   const invited = hasKeys(first.data) ? undefined : token?.cluster;
-  const cluster = invited ?? (await keptClusterName(first.data)) ?? token?.cluster;
+  const cluster = invited ?? (await storedClusterName(first.data)) ?? token?.cluster;
   const isEncrypted = first.key !== null || token !== null || hasKeys(first.data);
   const known = {
     ...(cluster && { cluster }),
@@ -70,13 +70,13 @@ export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessE
   // Ignore the brokers of a token that is left over from another cluster.
   const all = token?.cluster === own.cluster ? { ...known, brokers: token.brokers } : known;
   const withRemote = (remote: RemoteSettings): SettingsFound => load(all, remote);
-  const { settings, sources } = withKept(withRemote, await readRemoteSettings(own.data));
+  const { settings, sources } = withStoredRemote(withRemote, await readRemoteSettings(own.data));
   if (token !== null && !hasKeys(settings.data) && token.cluster !== settings.cluster)
     throw otherCluster(token, settings);
   const { key } = settings;
   return {
     settings,
-    clusterKey: key === null ? null : unlessKept(() => readClusterKey(key)),
+    clusterKey: key === null ? null : unlessHasKeys(() => readClusterKey(key)),
     token,
     faults,
     sources,
@@ -85,16 +85,16 @@ export async function agentSettings(given: ParsedArguments, env: NodeJS.ProcessE
 }
 
 /** Applies the stored fleet settings, or ignores them if they conflict with the local settings, so that the agent still starts. */
-function withKept(withRemote: AgentSettings["withRemote"], kept: RemoteSettings): SettingsFound {
+function withStoredRemote(withRemote: AgentSettings["withRemote"], stored: RemoteSettings): SettingsFound {
   try {
-    return withRemote(kept);
+    return withRemote(stored);
   } catch (error) {
     if (!(error instanceof ConfigError)) throw error;
     return withRemote({});
   }
 }
 
-function flagOf(setting: Setting<unknown>): FlagSpec {
+function toFlag(setting: Setting<unknown>): FlagSpec {
   const { name, kind, doc } = setting;
   const shown = (kind.format ?? formatDefault)(setting.defaultOf({ hostname: "" }));
   const suffix = name === "name" || shown === "" ? "" : ` (default ${shown})`;
@@ -169,7 +169,7 @@ function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile
 }
 
 /** Returns the cluster name stored in the data directory, or undefined if it is missing or unreadable. The agent reports that later. */
-export async function keptClusterName(dataPath: string): Promise<string | undefined> {
+export async function storedClusterName(dataPath: string): Promise<string | undefined> {
   if (!existsSync(dataPath)) return undefined;
   try {
     const record = await readNodeRecord(await NodeDirectory.open(dataPath));

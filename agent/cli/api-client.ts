@@ -25,22 +25,22 @@ interface ApiRequest {
   readonly method?: "GET" | "DELETE";
   /** The timeout for each API that is tried. */
   readonly timeoutMs: number;
-  readonly repetition: Repetition;
+  readonly retry: RetryPolicy;
   /** Lets the user cancel the request. */
   readonly signal?: AbortSignal | undefined;
 }
 
 /** The retry policy for a request whose outcome is unknown. */
-export type Repetition =
+export type RetryPolicy =
   /** The request changes nothing, so try the next API. */
-  | "harmless"
+  | "safe"
   /** The request is idempotent, so try the next API. Its outcome stays unknown until some API responds. */
-  | "guarded"
+  | "idempotent"
   /** Do not retry. */
-  | "forbidden";
+  | "never";
 
 /**
- * Tries each API in turn and returns the first response. Moves on after a 503 (nothing was done), and for a guarded request also
+ * Tries each API in turn and returns the first response. Moves on after a 503 (nothing was done), and for an idempotent request also
  * after a 504 (outcome unknown). Rejects with:
  * - `outcome-unknown` if a request that changes something was sent and its response was lost
  * - `unreachable` if no API responded
@@ -48,8 +48,8 @@ export type Repetition =
  */
 export async function requestApi(apis: readonly ApiAddress[], request: ApiRequest): Promise<ApiResponse> {
   const failures: string[] = [];
-  const isGuarded = request.repetition === "guarded";
-  let refusal: ApiResponse | undefined;
+  const isIdempotent = request.retry === "idempotent";
+  let unavailable: ApiResponse | undefined;
   let lost: TrivetError | undefined;
   const { path, body, method = body === undefined ? "GET" : "POST" } = request;
   const headers = body === undefined ? {} : { "content-type": "application/json" };
@@ -58,23 +58,23 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
     const signal = request.signal ? AbortSignal.any([deadline, request.signal]) : deadline;
     try {
       const incoming = await sendRequest(api, { method, path, headers, body: body ?? "", signal });
-      const answer = await readResponse(api, incoming);
-      if (answer.status !== 503 && !(answer.status === 504 && isGuarded)) return answer;
-      if (answer.status === 504) lost = answerLost(api, "504");
-      refusal = answer;
+      const response = await readResponse(api, incoming);
+      if (response.status !== 503 && !(response.status === 504 && isIdempotent)) return response;
+      if (response.status === 504) lost = responseLost(api, "504");
+      unavailable = response;
     } catch (cause) {
       if (request.signal?.aborted === true) throw interrupted(request);
       // Node reports a timeout with different errors, depending on how far the request got.
       const reason = signal.aborted ? "timed out" : messageOf(cause);
-      if (request.repetition !== "harmless" && !isTrivetError(cause, "not-connected")) {
-        lost = answerLost(api, reason, cause);
-        if (!isGuarded) throw lost;
+      if (request.retry !== "safe" && !isTrivetError(cause, "not-connected")) {
+        lost = responseLost(api, reason, cause);
+        if (!isIdempotent) throw lost;
       }
       failures.push(`${api.url}: ${reason}`);
     }
   }
   if (lost !== undefined) throw lost;
-  if (refusal !== undefined) return refusal;
+  if (unavailable !== undefined) return unavailable;
   throw new TrivetError(
     "unreachable",
     `No agent responded (${failures.join("; ")}).\nIs the agent running? If so, check its log: it may be waiting for its cluster. To use another agent, pass --api URL.`,
@@ -83,15 +83,15 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
 
 /** Sends a GET request. Rejects with `unreachable`. */
 export function getApi(apis: readonly ApiAddress[], path: string, timeoutMs = 3_000): Promise<ApiResponse> {
-  return requestApi(apis, { path, timeoutMs, repetition: "harmless" });
+  return requestApi(apis, { path, timeoutMs, retry: "safe" });
 }
 
-function interrupted({ repetition }: ApiRequest): TrivetError {
-  const rest = repetition === "harmless" ? "" : " The request may or may not have been applied.";
+function interrupted({ retry }: ApiRequest): TrivetError {
+  const rest = retry === "safe" ? "" : " The request may or may not have been applied.";
   return new TrivetError("interrupted", `Interrupted while waiting for the response.${rest}`);
 }
 
-function answerLost({ url }: ApiAddress, reason: string, cause?: unknown): TrivetError {
+function responseLost({ url }: ApiAddress, reason: string, cause?: unknown): TrivetError {
   return new TrivetError(
     "outcome-unknown",
     `Outcome unknown: no result from ${url} (${reason}). The request may or may not have been applied.`,
@@ -160,8 +160,8 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
 function notConnected(cause: Error, { authorities }: ApiAddress): TrivetError {
   const code = "code" in cause ? String(cause.code) : cause.name;
   // OpenSSL does not know the certificate's issuer.
-  const isStranger = /^(?:SELF_SIGNED|UNABLE_TO)_/.test(code) && authorities === null;
-  const hint = isStranger ? " (pass the CA certificate with --api-ca FILE)" : "";
+  const isUnknownIssuer = /^(?:SELF_SIGNED|UNABLE_TO)_/.test(code) && authorities === null;
+  const hint = isUnknownIssuer ? " (pass the CA certificate with --api-ca FILE)" : "";
   // The AggregateError for a host with several addresses has no message.
   return new TrivetError("not-connected", `${cause.message || code}${hint}`, { cause });
 }
@@ -175,12 +175,12 @@ const PROBE_MS = 1_000;
  */
 export async function responsiveFirst(apis: readonly ApiAddress[]): Promise<readonly ApiAddress[]> {
   if (apis.length < 2) return apis;
-  for (const api of apis) if (await isResponding(api, PROBE_MS)) return beginningAt(api.url, apis);
+  for (const api of apis) if (await isResponding(api, PROBE_MS)) return rotateTo(api.url, apis);
   return apis;
 }
 
 /** Rotates `apis` to start at `url`, so that the earlier APIs, which have failed, are tried last. */
-export function beginningAt(url: string, apis: readonly ApiAddress[]): readonly ApiAddress[] {
+export function rotateTo(url: string, apis: readonly ApiAddress[]): readonly ApiAddress[] {
   const at = apis.findIndex((api) => api.url === url);
   return [...apis.slice(at), ...apis.slice(0, at)];
 }
@@ -193,17 +193,17 @@ export function isResponding(api: ApiAddress, timeoutMs: number): Promise<boolea
   );
 }
 
-/** Calls `ask` with each API in turn, moving on whenever it rejects with `not-connected` or `ask-next`. */
+/** Calls `attempt` with each API in turn, moving on whenever it rejects with `not-connected` or `try-next-agent`. */
 export async function firstApi<T>(
   apis: readonly ApiAddress[],
-  ask: (api: ApiAddress) => Promise<T>,
+  attempt: (api: ApiAddress) => Promise<T>,
 ): Promise<T> {
   const failures: string[] = [];
   for (const api of await responsiveFirst(apis)) {
     try {
-      return await ask(api);
+      return await attempt(api);
     } catch (error) {
-      if (!isTrivetError(error, "not-connected") && !isTrivetError(error, "ask-next")) throw error;
+      if (!isTrivetError(error, "not-connected") && !isTrivetError(error, "try-next-agent")) throw error;
       failures.push(`${api.url}: ${messageOf(error)}`);
     }
   }
@@ -211,12 +211,12 @@ export async function firstApi<T>(
 }
 
 /** The HTTP statuses that guarantee that nothing was done. */
-const NOT_DONE = [503];
+const NOT_DONE_STATUSES = [503];
 
-/** Converts an error response into the error for `firstApi`'s callback to throw. A status in `passing` makes it try the next agent. */
-export function refusalOf(answer: ApiResponse, passing = NOT_DONE): TrivetError {
-  const error = errorFromResponse(answer);
-  return passing.includes(answer.status) ? new TrivetError("ask-next", error.message) : error;
+/** Converts an error response into the error for `firstApi`'s callback to throw. A status in `retryStatuses` makes it try the next agent. */
+export function errorForFailover(response: ApiResponse, retryStatuses = NOT_DONE_STATUSES): TrivetError {
+  const error = errorFromResponse(response);
+  return retryStatuses.includes(response.status) ? new TrivetError("try-next-agent", error.message) : error;
 }
 
 /**
@@ -242,7 +242,7 @@ export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text
 }
 
 /** Longer than the agent's own timeouts. */
-const ORDER_MS = 75_000;
+const ADMIN_TIMEOUT_MS = 75_000;
 
 /** Sends an operator's request to an agent, at most once. Resolves with the response body or rejects with the agent's error. */
 export async function callAgent(
@@ -252,6 +252,6 @@ export async function callAgent(
   body = "",
 ): Promise<Readonly<Record<string, unknown>>> {
   const how = method === undefined ? { body } : { method };
-  const request = { path, ...how, timeoutMs: ORDER_MS, repetition: "forbidden" } as const;
+  const request = { path, ...how, timeoutMs: ADMIN_TIMEOUT_MS, retry: "never" } as const;
   return parseResponse(await requestApi(await responsiveFirst(apis), request));
 }

@@ -35,15 +35,15 @@ export const ONE_API_FLAG: FlagSpec = {
 };
 
 /** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
-export function apisOf(given: ParsedArguments): readonly ApiAddress[] {
-  const tokenFile = given.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
+export function resolveApis(args: ParsedArguments): readonly ApiAddress[] {
+  const tokenFile = args.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
   const token =
     (tokenFile ? read(tokenFile, "the access token") : process.env["TRIVET_API_TOKEN"])?.trim() || null;
   if (token !== null && !/^[!-~]+$/.test(token))
     throw new UsageError("invalid access token: only printable ASCII without spaces is allowed");
-  const authorityFile = given.text("api-ca") ?? process.env["TRIVET_API_CA"];
+  const authorityFile = args.text("api-ca") ?? process.env["TRIVET_API_CA"];
   const authorities = authorityFile ? read(authorityFile, "the CA certificate") : null;
-  const named = givenUrls(given);
+  const named = explicitUrls(args);
   const urls = named.length > 0 ? named : [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
   const apis = urls.map((url) => ({ url, token, authorities }));
   if (token !== null) for (const api of apis) assertConfidential(api);
@@ -61,8 +61,8 @@ function assertConfidential(api: ApiAddress): void {
 }
 
 /** Returns the API URLs from `--api` or `TRIVET_API`. May be empty. */
-export function givenUrls(given: ParsedArguments): readonly string[] {
-  if (given.has("api")) return given.list("api").map((text) => parseUrl(text, "--api"));
+export function explicitUrls(args: ParsedArguments): readonly string[] {
+  if (args.has("api")) return args.list("api").map((text) => parseUrl(text, "--api"));
   const fromEnv = (process.env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
   return fromEnv.filter((text) => text !== "").map((text) => parseUrl(text, "TRIVET_API"));
 }

@@ -1,5 +1,5 @@
 import { type AgentStatus, localApiUrls } from "../membership/view/agent-status.ts";
-import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
+import { type ApiAddress, DEFAULT_API, explicitUrls, resolveApis } from "./api-flags.ts";
 import type { ParsedArguments } from "./command.ts";
 import { fetchStatus } from "./format-status.ts";
 import { printable } from "./text-table.ts";
@@ -11,16 +11,16 @@ const DEFAULT_TIMEOUT_MS = 1_000;
 const NEXT_TIMEOUT_MS = 5_000;
 
 /**
- * Like `apisOf`, but for commands that any node can serve. If the user named no API, the other local nodes of the default API's
+ * Like `resolveApis`, but for commands that any node can serve. If the user named no API, the other local nodes of the default API's
  * cluster are added as fallbacks. Each is bound to the cluster id, since another cluster may take over a port at any time.
  *
  * If the default API does not respond, a node on a later port is used only if the default API belongs to its cluster.
  */
-export async function clusterApisOf(given: ParsedArguments): Promise<readonly ApiAddress[]> {
-  const apis = apisOf(given);
+export async function resolveClusterApis(args: ParsedArguments): Promise<readonly ApiAddress[]> {
+  const apis = resolveApis(args);
   const [usual] = apis;
   // Never send an access token to a port that the user did not choose.
-  if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given).length > 0) return apis;
+  if (usual?.url !== DEFAULT_API || usual.token !== null || explicitUrls(args).length > 0) return apis;
   const status = await fetchStatus(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
     const which = other && printable(`${other.node.name} of cluster ${other.cluster.name}`);

@@ -23,7 +23,7 @@ export interface Command
   /** Maps a command line to what it does. */
   readonly examples?: Readonly<Record<string, string>>;
   /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
-  run(given: ParsedArguments): Promise<number> | Promise<void>;
+  run(args: ParsedArguments): Promise<number> | Promise<void>;
 }
 
 export interface FlagSpec {
@@ -106,7 +106,7 @@ export function parseArguments(
   const specs = new Map([...withCompanions(flags), HELP].map((spec) => [spec.name, spec]));
   const { tokens } = parseArgs({
     args: [...argv],
-    options: Object.fromEntries([...specs.values()].map((spec) => [spec.name, optionOf(spec)])),
+    options: Object.fromEntries([...specs.values()].map((spec) => [spec.name, toOption(spec)])),
     strict: false,
     allowPositionals: true,
     tokens: true,
@@ -152,7 +152,7 @@ export function formatFlag({ name, placeholder }: FlagSpec): string {
   return placeholder === undefined ? `--${name}` : `--${name} ${placeholder}`;
 }
 
-function optionOf(spec: FlagSpec): { type: "string" | "boolean"; multiple: boolean; short?: string } {
+function toOption(spec: FlagSpec): { type: "string" | "boolean"; multiple: boolean; short?: string } {
   const type = spec.placeholder === undefined ? "boolean" : "string";
   return { type, multiple: true, ...(spec === HELP ? { short: "h" } : {}) };
 }
@@ -182,11 +182,11 @@ function flagValue(
 
 /** Returns the flag's value, or undefined if it was not given. Throws a `UsageError` unless the value is one of `words`. */
 export function parseChoice<const Word extends string>(
-  given: ParsedArguments,
+  args: ParsedArguments,
   name: string,
   words: readonly Word[],
 ): Word | undefined {
-  const text = given.text(name);
+  const text = args.text(name);
   const word = words.find((each) => each === text);
   if (word === text) return word;
   const allowed = `${words.slice(0, -1).join(", ")} or ${words.at(-1)}`;
@@ -222,8 +222,8 @@ export function exitCodeOf(error: unknown): number {
 export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSON" };
 
 /** Prints `result` as JSON if --json was given, and `text` otherwise. Appends a newline. */
-export function printAnswer(given: ParsedArguments, result: unknown, text: string): void {
-  printLines([given.has("json") ? JSON.stringify(result, null, 2) : text]);
+export function printResult(args: ParsedArguments, result: unknown, text: string): void {
+  printLines([args.has("json") ? JSON.stringify(result, null, 2) : text]);
 }
 
 /** Returns false if the caller should wait for stdout to drain. */

@@ -1,5 +1,5 @@
 import { VERSION } from "../platform/version.ts";
-import { type CommandGroup, JSON_FLAG, printAnswer } from "./command.ts";
+import { type CommandGroup, JSON_FLAG, printResult } from "./command.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
 import { configCommand } from "./commands/config.ts";
@@ -23,7 +23,7 @@ import { devCommand } from "./dev/dev.ts";
 import { doctorCommand } from "./doctor/doctor.ts";
 import { completionCommand } from "./help-text.ts";
 
-const MOST: CommandGroup["subcommands"] = [
+const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   agentCommand,
   devCommand,
   statusCommand,
@@ -56,10 +56,10 @@ const MOST: CommandGroup["subcommands"] = [
     name: "version",
     summary: "print the version",
     flags: [JSON_FLAG],
-    run: async (given) => {
-      printAnswer(given, { version: VERSION }, `trivet ${VERSION}`);
+    run: async (args) => {
+      printResult(args, { version: VERSION }, `trivet ${VERSION}`);
     },
   },
 ];
 /** All commands, in the order in which the help lists them. */
-export const COMMANDS: CommandGroup["subcommands"] = [...MOST, completionCommand(MOST)];
+export const COMMANDS: CommandGroup["subcommands"] = [...OTHER_COMMANDS, completionCommand(OTHER_COMMANDS)];

@@ -3,7 +3,7 @@ import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
 export interface DurationFlag extends FlagSpec {
   /** Returns the flag's value or its default, in whole milliseconds. Throws a `UsageError` if it is invalid or out of range. */
-  readMs(given: ParsedArguments): number;
+  readMs(args: ParsedArguments): number;
 }
 
 /** A flag that takes `60`, `60s`, `1m` and so on. */
@@ -23,8 +23,8 @@ export function durationFlag(spec: {
     name,
     placeholder: "DURATION",
     doc: `${spec.doc} (default ${spec.default})`,
-    readMs(given) {
-      const text = given.text(name) ?? spec.default;
+    readMs(args) {
+      const text = args.text(name) ?? spec.default;
       const durationMs = parseDuration(text, bareUnit);
       if (durationMs !== undefined && durationMs >= minMs && durationMs <= maxMs)
         return Math.ceil(durationMs);

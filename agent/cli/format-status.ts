@@ -123,8 +123,8 @@ function formatDuration(durationMs: number): string {
 }
 
 /** Parses a `/status` response. Throws the error from `errorFromResponse` if it is not a status. */
-export function parseStatus(answer: ApiResponse): StatusResponse {
-  return parseResponse<StatusResponse>(answer, "node", "cluster", "raft", "members", "links");
+export function parseStatus(response: ApiResponse): StatusResponse {
+  return parseResponse<StatusResponse>(response, "node", "cluster", "raft", "members", "links");
 }
 
 /** Rejects with the errors of `getApi` and `parseStatus`. */

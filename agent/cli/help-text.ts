@@ -24,7 +24,7 @@ export function commandHelpText(command: Command | CommandGroup, path: string): 
   const { summary, subcommands = [] } = command;
   const { flags = [], examples = {} } = "run" in command ? command : {};
   const usages = [
-    ...("run" in command ? [`${path} ${synopsisOf(command)}`.trimEnd()] : []),
+    ...("run" in command ? [`${path} ${formatSynopsis(command)}`.trimEnd()] : []),
     ...(subcommands.length > 0 ? [`${path} COMMAND [FLAGS]`] : []),
   ];
   const paragraphs = [
@@ -42,7 +42,7 @@ export function commandHelpText(command: Command | CommandGroup, path: string): 
 }
 
 /** Returns a synopsis such as `ARTIFACT --key FILE [FLAGS]`. */
-function synopsisOf({ flags = [], operands }: Command): string {
+function formatSynopsis({ flags = [], operands }: Command): string {
   const required = flags.filter(({ isRequired }) => isRequired).map(formatFlag);
   return [operands, ...required, flags.length > required.length ? "[FLAGS]" : ""].filter(Boolean).join(" ");
 }

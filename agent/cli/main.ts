@@ -15,7 +15,7 @@ import { printable } from "./text-table.ts";
 
 const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 
-async function invocationOf(argv: readonly string[]): Promise<Invocation> {
+async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
   // An agent runs for years, so the other commands stay out of its memory.
   const subcommands = first === agentCommand.name ? [agentCommand] : (await import("./commands.ts")).COMMANDS;
@@ -27,8 +27,8 @@ async function run(invocation: Invocation): Promise<number> {
   assertKnownCommand(invocation);
   const { command, path, rest, isHelp } = invocation;
   if ("run" in command && !isHelp) {
-    const given = parseArguments(command, rest, path);
-    if (!given.has("help")) return (await command.run(given)) ?? EXIT_CODE.done;
+    const args = parseArguments(command, rest, path);
+    if (!args.has("help")) return (await command.run(args)) ?? EXIT_CODE.done;
   }
   const text = path === "trivet" ? helpText(command.subcommands ?? []) : commandHelpText(command, path);
   const isRequested = isHelp || "run" in command;
@@ -47,7 +47,7 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 // Keep the process alive until the command finishes. The clock's timers are unref'd, so Node would exit silently during a wait.
 setInterval(() => undefined, TIMER_MS_MAX);
 
-const invocation = invocationOf(process.argv.slice(2));
+const invocation = resolveInvocation(process.argv.slice(2));
 invocation.then(run).then(
   (code) => process.exit(code),
   async (error: unknown) => {

@@ -9,7 +9,7 @@ import { firstValid, namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { KEYS_FILE, parseStoredKeys } from "../security/keys/cluster-keys.ts";
 import { operatorToken } from "../security/keys/operator-token.ts";
-import { type ApiAddress, apisOf, isLoopbackApi } from "./api-flags.ts";
+import { type ApiAddress, isLoopbackApi, resolveApis } from "./api-flags.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
 
 /** For commands that require read access to the agent's data directory. */
@@ -19,20 +19,20 @@ export const DATA_FLAG: FlagSpec = {
   doc: `the agent's data directory; you need read access (TRIVET_DATA; default ${SETTINGS.data.defaultOf()})`,
 };
 
-export function dataOf(given: ParsedArguments, env = process.env): string {
-  return given.text("data") ?? (env["TRIVET_DATA"] || SETTINGS.data.defaultOf());
+export function resolveDataPath(args: ParsedArguments, env = process.env): string {
+  return args.text("data") ?? (env["TRIVET_DATA"] || SETTINGS.data.defaultOf());
 }
 
 /** Reads the cluster keys from a data directory. Throws `no-keys` if there are none or this user may not read them. */
-export function keysIn(dataPath: string): KeyRing {
+export function readKeyRing(dataPath: string): KeyRing {
   const path = join(dataPath, KEYS_FILE);
   return firstValid(read(path), (bytes) => parseStoredKeys(bytes, path)).ring;
 }
 
-/** Returns the key that the local agent currently encrypts with. Throws the same errors as `keysIn`. */
-export function keyInUse(given: ParsedArguments): ClusterKey {
-  const dataPath = dataOf(given);
-  const { keys, inUse } = keysIn(dataPath);
+/** Returns the key that the local agent currently encrypts with. Throws the same errors as `readKeyRing`. */
+export function readActiveKey(args: ParsedArguments): ClusterKey {
+  const dataPath = resolveDataPath(args);
+  const { keys, inUse } = readKeyRing(dataPath);
   const key = keys.find(({ number }) => number === inUse);
   if (key === undefined) throw new TrivetError("no-keys", `No active cluster key found in ${dataPath}.`);
   return key;
@@ -44,13 +44,13 @@ export function keyInUse(given: ParsedArguments): ClusterKey {
  * responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
  */
 export function apisForAdmin(
-  given: ParsedArguments,
-  apis = apisOf(given),
-  dataPath = dataOf(given),
+  args: ParsedArguments,
+  apis = resolveApis(args),
+  dataPath = resolveDataPath(args),
 ): readonly ApiAddress[] {
   return apis.map((api) => {
     if (api.token !== null || !isLoopbackApi(api) || !api.url.startsWith("http:")) return api;
-    const identity = identityIn(given, dataPath);
+    const identity = findIdentity(args, dataPath);
     if (identity === null) return api;
     const port = Number(new URL(api.url).port || 80);
     return {
@@ -60,11 +60,11 @@ export function apisForAdmin(
   });
 }
 
-function identityIn(given: ParsedArguments, dataPath: string): KeyObject | null {
+function findIdentity(args: ParsedArguments, dataPath: string): KeyObject | null {
   try {
     return readIdentity(dataPath).privateKey;
   } catch (error) {
-    if (isTrivetError(error, "no-keys") && !given.has("data")) return null;
+    if (isTrivetError(error, "no-keys") && !args.has("data")) return null;
     throw error;
   }
 }

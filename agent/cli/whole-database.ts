@@ -10,12 +10,12 @@ import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
 import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
-import { firstApi, parseResponse, readResponse, refusalOf, sendRequest } from "./api-client.ts";
+import { errorForFailover, firstApi, parseResponse, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import { Progress, uploadFile, withStallTimeout } from "./transfer.ts";
 
 /** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
-const PASSING = [502, 503, 504];
+const UNAVAILABLE_STATUSES = [502, 503, 504];
 
 interface WantedBackup {
   /** Produce an SQL dump instead of a database file. */
@@ -58,7 +58,8 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
   return withStallTimeout(api, { progress }, async (meter, signal) => {
     try {
       const incoming = await sendRequest(api, { method: "GET", path, headers: {}, body: "", signal });
-      if (incoming.statusCode !== 200) throw refusalOf(await readResponse(api, incoming), PASSING);
+      if (incoming.statusCode !== 200)
+        throw errorForFailover(await readResponse(api, incoming), UNAVAILABLE_STATUSES);
       // An error destroys both streams and is thrown by `saveAs`.
       const content = pipe(incoming, meter, () => undefined);
       await saveAs(to, content);
@@ -68,7 +69,7 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
       const reason = signal.aborted ? signal.reason : error;
       // Bytes that were already written to stdout rule out a retry.
       if (!isBroken || (to === "-" && progress.bytes > 0)) throw reason;
-      throw new TrivetError("ask-next", messageOf(reason), { cause: error });
+      throw new TrivetError("try-next-agent", messageOf(reason), { cause: error });
     }
   });
 }
@@ -76,7 +77,7 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
 async function saveAs(path: string, content: Readable): Promise<void> {
   if (path === "-") return pipeline(content, process.stdout, { end: false });
   const partial = `${path}.part`;
-  const cancelRemoval = removeAtEnd(partial);
+  const cancelRemoval = removeOnSignal(partial);
   try {
     // Root may be writing into the agent's backup directory. An exclusive create follows no link that was planted there.
     await rm(partial, { force: true });
@@ -107,13 +108,13 @@ export async function sendDatabase(
   const target = `${PATHS[purpose]}${only === undefined ? "" : `?only=${only}`}`;
   const upload = { target, path, size, whenSent: "upload complete; the nodes are loading the data" };
   return firstApi(apis, async (api) => {
-    const answer = await uploadFile(api, upload).catch((error: unknown) => {
+    const response = await uploadFile(api, upload).catch((error: unknown) => {
       if (error instanceof TrivetError) throw error;
       const message = `Outcome unknown: no result from ${api.url} (${messageOf(error)}).\n${IN_DOUBT[purpose]}`;
       throw new TrivetError("outcome-unknown", message);
     });
-    if (answer.status !== 200) throw refusalOf(answer);
-    const { results, loaded } = parseResponse(answer) as {
+    if (response.status !== 200) throw errorForFailover(response);
+    const { results, loaded } = parseResponse(response) as {
       readonly loaded?: Loaded;
       readonly results?: readonly { readonly rows_affected?: number }[];
     };
@@ -134,20 +135,21 @@ interface Downloaded {
 async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: string): Promise<Downloaded> {
   const { isSql, hasKeys } = wanted;
   const beside = await realpath(dirname(path));
-  const parent = path !== "-" && (await isOursAlone(beside)) ? beside : tmpdir();
+  const parent = path !== "-" && (await isPrivateDirectory(beside)) ? beside : tmpdir();
   const { directory, remove } = await createTemporaryDirectory(join(parent, ".trivet-"));
   try {
-    const [sqlPath, made] = [join(directory, "app.db"), join(directory, "backup")];
+    const [sqlPath, backupPath] = [join(directory, "app.db"), join(directory, "backup")];
     const raw = await download(api, wanted, "fmt=raw", sqlPath);
     const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
     if (keysPath !== null) await download(api, wanted, "only=etcd", keysPath);
     const format = isSql ? "sql" : "database";
-    await writeBackup({ sqlPath, keysPath, path: made, format, bytes: raw.bytes, leaveBytes: 0 }, (job) =>
-      runFileThread(storeWorkerUrl(), systemClock, job),
+    await writeBackup(
+      { sqlPath, keysPath, path: backupPath, format, bytes: raw.bytes, leaveBytes: 0 },
+      (job) => runFileThread(storeWorkerUrl(), systemClock, job),
     );
-    const { size: bytes } = await stat(made);
+    const { size: bytes } = await stat(backupPath);
     await rm(sqlPath);
-    await saveAs(path, createReadStream(made));
+    await saveAs(path, createReadStream(backupPath));
     return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
   } finally {
     await remove();
@@ -155,11 +157,11 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
 }
 
 /** False if another user, such as the agent's, could replace a file in this directory with a symlink, which SQLite would follow. */
-async function isOursAlone(directory: string): Promise<boolean> {
+async function isPrivateDirectory(directory: string): Promise<boolean> {
   const { uid, mode } = await stat(directory);
   const isShared = (mode & 0o022) !== 0 && (mode & 0o1000) === 0;
   if (isShared || (uid !== 0 && uid !== process.geteuid?.())) return false;
-  return dirname(directory) === directory || isOursAlone(dirname(directory));
+  return dirname(directory) === directory || isPrivateDirectory(dirname(directory));
 }
 
 export interface TemporaryDirectory {
@@ -172,7 +174,7 @@ export async function createTemporaryDirectory(
   prefix = join(tmpdir(), "trivet-"),
 ): Promise<TemporaryDirectory> {
   const directory = await mkdtemp(prefix);
-  const cancel = removeAtEnd(directory);
+  const cancel = removeOnSignal(directory);
   const remove = (): Promise<void> => {
     cancel();
     return rm(directory, { recursive: true, force: true });
@@ -181,17 +183,17 @@ export async function createTemporaryDirectory(
 }
 
 /** The signals for Ctrl-C, `kill` and a closed terminal. */
-const ENDS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
+const EXIT_SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
 /** Deletes `path` recursively if a signal terminates the process. Returns a function that cancels this. */
-function removeAtEnd(path: string): () => void {
-  const onEnd = (signal: NodeJS.Signals): void => {
+function removeOnSignal(path: string): () => void {
+  const onSignal = (signal: NodeJS.Signals): void => {
     rmSync(path, { recursive: true, force: true });
     // Raise the signal again. The handler has been removed, so it now terminates the process.
     process.kill(process.pid, signal);
   };
-  for (const signal of ENDS) process.once(signal, onEnd);
+  for (const signal of EXIT_SIGNALS) process.once(signal, onSignal);
   return () => {
-    for (const signal of ENDS) process.off(signal, onEnd);
+    for (const signal of EXIT_SIGNALS) process.off(signal, onSignal);
   };
 }

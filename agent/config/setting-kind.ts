@@ -173,7 +173,7 @@ export function brokerPeers(countMax: number): SettingKind<readonly BrokerPeer[]
     allowed: `each value must be mqtt[s]://[USER:PASSWORD@]HOST:PORT, with no path or query (at most ${countMax} values). Percent-encode special characters in the password, such as %40 for @`,
     isList: true,
     parse(found) {
-      const list = listIn(found, countMax);
+      const list = parseList(found, countMax);
       if (list === undefined) return undefined;
       const peers = new Map<string, BrokerPeer>();
       for (const peer of list.map(parseBrokerPeer)) {
@@ -194,14 +194,14 @@ export function webOrigins(countMax: number): SettingKind<readonly string[]> {
     allowed: `each value must be https://HOST[:PORT] or http://HOST[:PORT], with no path or wildcard (at most ${countMax} values)`,
     isList: true,
     parse(found) {
-      const list = listIn(found, countMax);
+      const list = parseList(found, countMax);
       return list?.every(isOrigin) ? list.map((url) => new URL(url).origin) : undefined;
     },
   };
 }
 
 /** Returns the items of an array or a comma-separated string. Returns undefined for other values or more than `countMax` items. */
-function listIn(found: unknown, countMax: number): readonly unknown[] | undefined {
+function parseList(found: unknown, countMax: number): readonly unknown[] | undefined {
   const list = typeof found === "string" ? found.split(",").map((part) => part.trim()) : found;
   return Array.isArray(list) && list.length <= countMax ? list : undefined;
 }
@@ -215,7 +215,7 @@ export function httpUrls(countMax: number): SettingKind<readonly string[]> {
     allowed: `each value must be https://HOST:PORT or http://HOST:PORT (at most ${countMax} values)`,
     isList: true,
     parse(found) {
-      const list = listIn(found, countMax);
+      const list = parseList(found, countMax);
       return list?.every(isUrl) ? list : undefined;
     },
   };

@@ -89,8 +89,8 @@ function Name({
 }): preact.JSX.Element {
   const { status } = overview;
   const member = status.members.find(({ nodeId }) => nodeId === node.id);
-  const way = { isNetwork: location.protocol === "https:", host: location.host };
-  const url = member === undefined || node.id === status.node.id ? null : apiUrlFor(member, way, status);
+  const route = { isNetwork: location.protocol === "https:", host: location.host };
+  const url = member === undefined || node.id === status.node.id ? null : apiUrlFor(member, route, status);
   return url === null ? <span>{nameOf(node)}</span> : <a href={url}>{nameOf(node)}</a>;
 }
 

@@ -11,10 +11,10 @@ const LOAD_MIN = 5;
 
 /** The label and colour of each cluster state. */
 const STATES = {
-  good: { word: "healthy", colour: "#18794e" },
-  fair: { word: "degraded", colour: "#b35c00" },
-  bad: { word: "no writes", colour: "#c0291f" },
-  stale: { word: "no response", colour: "#5b6573" },
+  good: { label: "healthy", colour: "#18794e" },
+  fair: { label: "degraded", colour: "#b35c00" },
+  bad: { label: "no writes", colour: "#c0291f" },
+  stale: { label: "no response", colour: "#5b6573" },
 } as const;
 type State = keyof typeof STATES;
 
@@ -34,8 +34,8 @@ function Dashboard(): preact.JSX.Element {
   const state = fault !== null || overview === null ? "stale" : stateOf(overview);
   const name = overview?.status.cluster.name ?? "Trivet";
   useEffect(() => {
-    const { word, colour } = STATES[state];
-    document.title = `${name}: ${word}`;
+    const { label, colour } = STATES[state];
+    document.title = `${name}: ${label}`;
     const icon = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 9 9"><circle cx="4.5" cy="4.5" r="4" fill="${colour}"/></svg>`;
     document
       .querySelector("link[rel=icon]")

@@ -26,7 +26,7 @@ export function SqlBox(): preact.JSX.Element {
   const run = async (): Promise<void> => {
     if (isRunning) return;
     setIsRunning(true);
-    setResults(await ask(mayWrite ? "/db/request" : "/db/query", sql));
+    setResults(await runSql(mayWrite ? "/db/request" : "/db/query", sql));
     setIsRunning(false);
   };
   return (
@@ -95,14 +95,14 @@ function Result({ result }: { readonly result: SqlResult }): preact.JSX.Element 
 }
 
 /** Runs the statements and resolves with one result per statement. */
-async function ask(path: string, sql: string): Promise<readonly SqlResult[]> {
+async function runSql(path: string, sql: string): Promise<readonly SqlResult[]> {
   const { statements, rest } = splitStatements(sql);
   const all = [...statements, rest.trim()].filter((statement) => !isBlankSql(statement));
   try {
     const headers = { "content-type": "application/json" };
     const response = await fetch(path, { method: "POST", headers, body: JSON.stringify(all) });
-    const answer = JSON.parse(await response.text(), exactly);
-    return answer.results ?? [{ error: answer.error ?? `HTTP status ${response.status}` }];
+    const body = JSON.parse(await response.text(), exactly);
+    return body.results ?? [{ error: body.error ?? `HTTP status ${response.status}` }];
   } catch {
     return [{ error: "The node did not respond. The statements may or may not have been applied." }];
   }

@@ -26,24 +26,24 @@ export function useOverview(): View {
   const [view, setView] = useState<View>({ overview: null, fault: null });
   useEffect(() => {
     let timer = 0;
-    let isOver = false;
+    let isUnmounted = false;
     let last: Overview | null = null;
     const poll = async (): Promise<void> => {
       if (!document.hidden) {
         try {
-          last = await askNode();
+          last = await fetchOverview();
           setView({ overview: last, fault: null });
         } catch (error) {
           const fault = String(error instanceof Error ? error.message : error);
           setView((before) => ({ ...before, fault }));
-          if (last !== null) await moveOn(last);
+          if (last !== null) await failOver(last);
         }
       }
-      if (!isOver) timer = window.setTimeout(poll, POLL_MS);
+      if (!isUnmounted) timer = window.setTimeout(poll, POLL_MS);
     };
     void poll();
     return () => {
-      isOver = true;
+      isUnmounted = true;
       window.clearTimeout(timer);
     };
   }, []);
@@ -55,7 +55,7 @@ export function useOverview(): View {
  * nothing is resent. Over the network the page stays, because another box would ask for the token again and the site address
  * fails over by itself.
  */
-async function moveOn({ status, localApis }: Overview): Promise<void> {
+async function failOver({ status, localApis }: Overview): Promise<void> {
   if (location.protocol !== "http:") return;
   const probe = async (api: string): Promise<string> => {
     // The fetch fails if the node belongs to another cluster.
@@ -68,7 +68,7 @@ async function moveOn({ status, localApis }: Overview): Promise<void> {
   if (api !== null) location.replace(`${api}/#${new URLSearchParams({ sql })}`);
 }
 
-async function askNode(): Promise<Overview> {
+async function fetchOverview(): Promise<Overview> {
   const response = await fetch("/overview", { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (!response.ok) throw new Error(`HTTP status ${response.status}`);
   return response.json();

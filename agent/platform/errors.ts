@@ -305,7 +305,7 @@ export const ERRORS = {
   "too-many-boxes": FAILED,
 
   // The command line
-  "ask-next": FAILED,
+  "try-next-agent": FAILED,
   // The user sees only the message, so a failure needs a code of its own only if a caller handles it.
   "command-failed": FAILED,
   interrupted: FAILED,

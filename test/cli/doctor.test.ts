@@ -1,46 +1,46 @@
 import { t } from "tap";
 import { redact } from "../../agent/cli/doctor/doctor.ts";
 import {
-  judgeDisk,
-  judgeDownLink,
-  judgeKernel,
-  judgeMulticast,
-  judgeProbes,
-} from "../../agent/cli/doctor/judge.ts";
+  diagnoseDisk,
+  diagnoseDownLink,
+  diagnoseKernel,
+  diagnoseMulticast,
+  diagnoseProbes,
+} from "../../agent/cli/doctor/findings.ts";
 
 // Faults that a test cannot cause. test/network/doctor.test.ts has the real ones.
 
-t.test("judgeKernel() distinguishes a missing module from one that it cannot look up", async (t) => {
+t.test("diagnoseKernel() distinguishes a missing module from one that it cannot look up", async (t) => {
   const kernel = { release: "6.1.0-rpi7", loaded: ["overlay", "bridge", "nf_tables", "nf_conntrack"] };
   const index = "kernel/net/bridge/br_netfilter.ko.xz: kernel/net/bridge/bridge.ko.xz\n";
-  t.match(judgeKernel({ ...kernel, index }), [{ result: "problem", text: /lacks veth\./ }]);
-  t.match(judgeKernel({ ...kernel, index: `${index}kernel/drivers/net/veth.ko` }), [{ result: "ok" }]);
-  t.match(judgeKernel({ ...kernel, index: null }), [{ result: "skipped" }]);
-  t.match(judgeKernel({ ...kernel, index, release: "5.10.0" }), [{ result: "problem", text: /too old/ }]);
+  t.match(diagnoseKernel({ ...kernel, index }), [{ result: "problem", text: /lacks veth\./ }]);
+  t.match(diagnoseKernel({ ...kernel, index: `${index}kernel/drivers/net/veth.ko` }), [{ result: "ok" }]);
+  t.match(diagnoseKernel({ ...kernel, index: null }), [{ result: "skipped" }]);
+  t.match(diagnoseKernel({ ...kernel, index, release: "5.10.0" }), [{ result: "problem", text: /too old/ }]);
 });
 
-t.test("judgeDisk() reports file system errors and wear", async (t) => {
+t.test("diagnoseDisk() reports file system errors and wear", async (t) => {
   const disk = { freeBytes: 2 ** 30, fileSystem: "errors", lifeLeftPercent: 10 } as const;
-  t.match(judgeDisk("/data", disk, { diskWatermarkBytes: 1 }), [{ text: /fsck/ }, { text: /eMMC/ }]);
+  t.match(diagnoseDisk("/data", disk, { diskWatermarkBytes: 1 }), [{ text: /fsck/ }, { text: /eMMC/ }]);
 });
 
-t.test("judgeProbes() tolerates one lost probe, but not latency above a heartbeat", async (t) => {
+t.test("diagnoseProbes() tolerates one lost probe, but not latency above a heartbeat", async (t) => {
   const probes = { url: "mqtts://shop-2:8883", sent: 4, roundTripsMs: [200, 1, 300], error: null };
-  t.match(judgeProbes(probes, 250), [{ result: "ok" }]);
-  t.match(judgeProbes(probes, 150), [{ result: "problem", text: /latency is 200.0 ms/ }]);
-  t.match(judgeProbes({ ...probes, roundTripsMs: [] }, 150), [{ result: "problem", text: /unreachable/ }]);
+  t.match(diagnoseProbes(probes, 250), [{ result: "ok" }]);
+  t.match(diagnoseProbes(probes, 150), [{ result: "problem", text: /latency is 200.0 ms/ }]);
+  t.match(diagnoseProbes({ ...probes, roundTripsMs: [] }, 150), [{ result: "problem", text: /unreachable/ }]);
 });
 
-t.test("judgeDownLink() does not blame the key for a broker that is silent", async (t) => {
+t.test("diagnoseDownLink() does not blame the key for a broker that is silent", async (t) => {
   const url = "mqtts://10.0.0.2:8883";
-  t.match(judgeDownLink({ url, code: "unresponsive", reason: "connack timeout" }), {
+  t.match(diagnoseDownLink({ url, code: "unresponsive", reason: "connack timeout" }), {
     text: /frozen or overloaded/,
   });
-  t.match(judgeDownLink({ url, code: "disconnected", reason: "Not authorized" }), { text: /cluster key/ });
+  t.match(diagnoseDownLink({ url, code: "disconnected", reason: "Not authorized" }), { text: /cluster key/ });
 });
 
-t.test("judgeMulticast() does not treat silence as success", async (t) => {
-  t.match(judgeMulticast([], new Set()), [{ result: "skipped" }]);
+t.test("diagnoseMulticast() does not treat silence as success", async (t) => {
+  t.match(diagnoseMulticast([], new Set()), [{ result: "skipped" }]);
 });
 
 t.test("redact() keeps what a maintainer needs", async (t) => {

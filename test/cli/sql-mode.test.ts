@@ -1,7 +1,7 @@
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { formatAnswer } from "../../agent/cli/sql/sql-mode.ts";
+import { formatResult } from "../../agent/cli/sql/sql-mode.ts";
 import { needPrograms } from "../network/need-programs.ts";
 
 const withoutSqlite = await needPrograms({ sqlite3: "sqlite3" });
@@ -15,19 +15,19 @@ const rows = {
 };
 const write = { rows_affected: 2 };
 
-t.test("formatAnswer() prints rows as sqlite3 does in the mode of that name", async (t) => {
-  t.strictSame(formatAnswer(rows, "csv"), ['id,"a,b"', '9007199254740993,"x ""y"""', "2,"]);
-  t.strictSame(formatAnswer(rows, "json"), [
+t.test("formatResult() prints rows as sqlite3 does in the mode of that name", async (t) => {
+  t.strictSame(formatResult(rows, "csv"), ['id,"a,b"', '9007199254740993,"x ""y"""', "2,"]);
+  t.strictSame(formatResult(rows, "json"), [
     '[{"id":9007199254740993,"a,b":"x \\"y\\""},\n{"id":2,"a,b":null}]',
   ]);
-  t.strictSame(formatAnswer(rows, "line"), [
+  t.strictSame(formatResult(rows, "line"), [
     "   id = 9007199254740993",
     '  a,b = x "y"',
     "",
     "   id = 2",
     "  a,b = ",
   ]);
-  t.equal(formatAnswer(rows, "table").at(-1), "2 rows");
+  t.equal(formatResult(rows, "table").at(-1), "2 rows");
 });
 
 /**
@@ -70,13 +70,13 @@ t.test("awkward values look as sqlite3 prints them", { skip: withoutSqlite ?? fa
   for (const mode of ["csv", "line", "json"] as const) {
     const sql = `${select} UNION ALL ${select}`;
     const { stdout } = await promisify(execFile)("sqlite3", [`-${mode}`, "-header", ":memory:", sql]);
-    const printed = `${formatAnswer(answer, mode).join("\n")}\n`;
+    const printed = `${formatResult(answer, mode).join("\n")}\n`;
     if (mode === "json") t.strictSame(JSON.parse(printed), JSON.parse(stdout));
     else t.equal(printed, stdout, mode);
   }
 });
 
 t.test("only the modes for humans print anything for a write", async (t) => {
-  t.strictSame([formatAnswer(write, "csv"), formatAnswer(write, "json")], [[], []]);
-  for (const mode of ["table", "line"] as const) t.strictSame(formatAnswer(write, mode), ["2 rows affected"]);
+  t.strictSame([formatResult(write, "csv"), formatResult(write, "json")], [[], []]);
+  for (const mode of ["table", "line"] as const) t.strictSame(formatResult(write, mode), ["2 rows affected"]);
 });

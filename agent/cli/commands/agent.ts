@@ -22,9 +22,9 @@ export const agentCommand: Command = {
     "TRIVET_DATA=/srv/trivet trivet agent":
       "every flag has an environment variable; the flag takes precedence",
   },
-  async run(given) {
+  async run(args) {
     const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(
-      given,
+      args,
       process.env,
     );
     const siteAuthorities = settings.peerCa === null ? null : readAuthorities(settings.peerCa);
@@ -48,7 +48,7 @@ export const agentCommand: Command = {
       logger.log("warn", "The cluster key file is accessible to all users. Run chmod 600 on it.", {
         file: settings.key,
       });
-    if (given.list("peer").some((url) => url.includes("@")))
+    if (args.list("peer").some((url) => url.includes("@")))
       logger.log(
         "warn",
         "The broker password in --peer is visible to all local users. Move it to the --config file or TRIVET_PEER.",

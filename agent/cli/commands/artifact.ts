@@ -10,7 +10,7 @@ import {
 } from "../../fleet/artifact.ts";
 import { parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printAnswer } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printResult } from "../command.ts";
 import { operatorKey, read } from "../fleet/with-broker.ts";
 
 const keygen: Command = {
@@ -21,11 +21,11 @@ const keygen: Command = {
   examples: {
     "trivet artifact keygen shop.key": "writes the private key shop.key and the public key shop.key.pem",
   },
-  async run(given) {
-    const path = given.operand;
+  async run(args) {
+    const path = args.operand;
     const keyId = await makeKey(path);
     const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem to /etc/trivet/artifact-keys on the boxes.`;
-    printAnswer(given, { keyId }, text);
+    printResult(args, { keyId }, text);
   },
 };
 
@@ -49,12 +49,12 @@ const build: Command = {
     "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key":
       "packs and signs a Debian package, for trivet firmware install",
   },
-  async run(given) {
-    const [path = "", ...files] = given.operands;
-    const [name, version] = [given.text("name") ?? "", given.text("version") ?? ""];
-    const artifact = await buildArtifact({ name, version, compatible: given.list("compatible") }, files);
-    await writeArtifact(path, given.has("key") ? signed(artifact, given) : artifact);
-    return printManifest(given);
+  async run(args) {
+    const [path = "", ...files] = args.operands;
+    const [name, version] = [args.text("name") ?? "", args.text("version") ?? ""];
+    const artifact = await buildArtifact({ name, version, compatible: args.list("compatible") }, files);
+    await writeArtifact(path, args.has("key") ? signed(artifact, args) : artifact);
+    return printManifest(args);
   },
 };
 
@@ -66,9 +66,9 @@ const sign: Command = {
   examples: {
     "trivet artifact sign app-12.tvt --key shop.key": "signs it, and keeps signatures made with other keys",
   },
-  async run(given) {
-    await writeArtifact(given.operand, signed(await open(given.operand), given));
-    return printManifest(given);
+  async run(args) {
+    await writeArtifact(args.operand, signed(await open(args.operand), args));
+    return printManifest(args);
   },
 };
 
@@ -81,15 +81,15 @@ const verify: Command = {
     "trivet artifact verify app-12.tvt --key shop.key.pem":
       "fails if the artifact is corrupt, or not signed with this key",
   },
-  async run(given) {
-    const artifact = await open(given.operand);
-    const keyPath = given.text("key") ?? "";
+  async run(args) {
+    const artifact = await open(args.operand);
+    const keyPath = args.text("key") ?? "";
     verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
       parseTrustedKey(read(keyPath), keyPath),
     ]);
     // Reading the files verifies their checksums.
     for await (const { body } of artifact.files()) for await (const _ of body);
-    return printManifest(given);
+    return printManifest(args);
   },
 };
 
@@ -107,23 +107,23 @@ export const artifactCommand: CommandGroup = {
   subcommands: [keygen, build, sign, verify, inspect],
 };
 
-async function printManifest(given: ParsedArguments): Promise<void> {
-  const { manifest, signatures } = await open(given.operand);
+async function printManifest(args: ParsedArguments): Promise<void> {
+  const { manifest, signatures } = await open(args.operand);
   const signedBy = signatures.map(({ keyId }) => keyId);
   const lines = [
     `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
     ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
     `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
   ];
-  printAnswer(given, { ...manifest, signedBy }, lines.join("\n"));
+  printResult(args, { ...manifest, signedBy }, lines.join("\n"));
 }
 
 function open(path: string): Promise<OpenArtifact> {
   return openArtifact(createReadStream(path));
 }
 
-function signed<T extends Artifact>(artifact: T, given: ParsedArguments): T {
-  const signature = signWith(operatorKey(given), "artifact", artifact.manifestBytes);
+function signed<T extends Artifact>(artifact: T, args: ParsedArguments): T {
+  const signature = signWith(operatorKey(args), "artifact", artifact.manifestBytes);
   const others = artifact.signatures.filter(({ keyId }) => keyId !== signature.keyId);
   return { ...artifact, signatures: [...others, signature] };
 }

@@ -4,7 +4,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printAnswer } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
 import { wrap } from "../help-text.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
@@ -18,8 +18,8 @@ const check: Command = {
   examples: {
     "trivet config check --config /etc/trivet.yaml": "lists the errors, and exits with 78 if there are any",
   },
-  async run(given) {
-    const { settings, faults } = await agentSettings(given, process.env);
+  async run(args) {
+    const { settings, faults } = await agentSettings(args, process.env);
     for (const fault of faults) throw fault;
     if (settings.peerCa !== null) readAuthorities(settings.peerCa);
     process.stdout.write("The settings are valid.\n");
@@ -39,18 +39,18 @@ const show: Command = {
   name: "show",
   summary: "print the settings of the running agent",
   flags: [{ name: "origin", doc: "also show where each value comes from" }, JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given) {
-    const { text, status } = await getApi(apisForAdmin(given), "/settings");
+  async run(args) {
+    const { text, status } = await getApi(apisForAdmin(args), "/settings");
     if (status !== 200)
       throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
-    const titles = ["SETTING", "VALUE", ...(given.has("origin") ? ["SET BY"] : [])];
+    const titles = ["SETTING", "VALUE", ...(args.has("origin") ? ["SET BY"] : [])];
     const cells = settings.map(({ name, value, source }) => [
       name,
       printable(formatDefault(value)) || "-",
       source,
     ]);
-    printAnswer(given, settings, drawTable(titles, cells).join("\n"));
+    printResult(args, settings, drawTable(titles, cells).join("\n"));
   },
 };
 

@@ -11,13 +11,13 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
-  printAnswer,
+  printResult,
   UsageError,
 } from "../command.ts";
 import { uploadFile } from "../transfer.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
-const ANSWER_MS = 10_000;
+const RESPONSE_MS = 10_000;
 const POLL_MS = 500;
 /** Each `download-enter` hook may run for an hour and be retried for half an hour before the installer reads the artifact. */
 const STALL_MS = 6 * 3_600_000;
@@ -37,12 +37,12 @@ const install: Command = {
   operands: "ARTIFACT",
   flags: [SOCKET_FLAG, JSON_FLAG],
   examples: { "trivet firmware install app-12.tvt": "waits until the installation has succeeded or failed" },
-  async run(given) {
-    const installer = installerOf(given);
-    const { id } = await send(installer, given.operand);
-    const over = await follow(installer, id);
-    printAnswer(given, over, describe(over));
-    return over.failure === null ? EXIT_CODE.done : EXIT_CODE.failed;
+  async run(args) {
+    const installer = installerOf(args);
+    const { id } = await send(installer, args.operand);
+    const final = await follow(installer, id);
+    printResult(args, final, describe(final));
+    return final.failure === null ? EXIT_CODE.done : EXIT_CODE.failed;
   },
 };
 
@@ -50,9 +50,9 @@ const status: Command = {
   name: "status",
   summary: "show the state of the latest installation, even after a reboot",
   flags: [SOCKET_FLAG, JSON_FLAG],
-  async run(given) {
-    const transaction = await fetchTransaction(installerOf(given));
-    printAnswer(given, transaction, describe(transaction));
+  async run(args) {
+    const transaction = await fetchTransaction(installerOf(args));
+    printResult(args, transaction, describe(transaction));
   },
 };
 
@@ -62,8 +62,8 @@ export const firmwareCommand: CommandGroup = {
   subcommands: [install, status],
 };
 
-function installerOf(given: ParsedArguments): ApiAddress {
-  return anonymousApi(`unix:${given.text("socket") ?? SOCKET}`);
+function installerOf(args: ParsedArguments): ApiAddress {
+  return anonymousApi(`unix:${args.text("socket") ?? SOCKET}`);
 }
 
 async function send(installer: ApiAddress, path: string): Promise<Transaction> {
@@ -71,7 +71,9 @@ async function send(installer: ApiAddress, path: string): Promise<Transaction> {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
   });
   try {
-    return transactionIn(await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }));
+    return parseTransaction(
+      await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }),
+    );
   } catch (error) {
     throw isTrivetError(error, "not-connected") ? unreachable(installer, error) : error;
   }
@@ -79,14 +81,14 @@ async function send(installer: ApiAddress, path: string): Promise<Transaction> {
 
 /** Prints each step until the installation ends or the box reboots. */
 async function follow(installer: ApiAddress, id: string): Promise<Transaction> {
-  let [printedStep, heardMs] = ["", systemClock.nowMs()];
+  let [printedStep, respondedMs] = ["", systemClock.nowMs()];
   for (; ; await pause(systemClock, POLL_MS, NEVER)) {
     const transaction = await fetchTransaction(installer).catch((error: unknown) => {
-      if (systemClock.nowMs() - heardMs > RESTART_MS) throw error;
+      if (systemClock.nowMs() - respondedMs > RESTART_MS) throw error;
       return null;
     });
     if (transaction === null) continue;
-    heardMs = systemClock.nowMs();
+    respondedMs = systemClock.nowMs();
     if (transaction.id !== id)
       throw new TrivetError(
         "outcome-unknown",
@@ -100,15 +102,15 @@ async function follow(installer: ApiAddress, id: string): Promise<Transaction> {
 
 async function fetchTransaction(installer: ApiAddress): Promise<Transaction> {
   try {
-    return transactionIn(await getApi([installer], "/transaction", ANSWER_MS));
+    return parseTransaction(await getApi([installer], "/transaction", RESPONSE_MS));
   } catch (error) {
     throw isTrivetError(error, "unreachable") ? unreachable(installer, error) : error;
   }
 }
 
-function transactionIn(answer: ApiResponse): Transaction {
-  const found = parseResponse(answer);
-  if (!isTransaction(found)) throw errorFromResponse(answer);
+function parseTransaction(response: ApiResponse): Transaction {
+  const found = parseResponse(response);
+  if (!isTransaction(found)) throw errorFromResponse(response);
   return found;
 }
 

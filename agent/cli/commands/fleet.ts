@@ -6,7 +6,7 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
-  printAnswer,
+  printResult,
 } from "../command.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
@@ -81,9 +81,9 @@ export const fleetCommand: CommandGroup = {
       examples: {
         "trivet fleet keygen fleet.key": "writes the private key fleet.key and the public key fleet.key.pem",
       },
-      async run(given) {
-        const keyId = await makeKey(given.operand);
-        printAnswer(given, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
+      async run(args) {
+        const keyId = await makeKey(args.operand);
+        printResult(args, { keyId }, `Wrote ${args.operand}, the fleet's signing key. Keep it secret.`);
       },
     },
     {
@@ -262,14 +262,14 @@ export const fleetCommand: CommandGroup = {
   ],
 };
 
-async function join(given: ParsedArguments): Promise<number> {
-  const path = given.operand;
-  const answer = await callAgent(apisForAdmin(given), "/fleet/join", undefined, read(path));
-  const { fault } = answer;
+async function join(args: ParsedArguments): Promise<number> {
+  const path = args.operand;
+  const response = await callAgent(apisForAdmin(args), "/fleet/join", undefined, read(path));
+  const { fault } = response;
   const text =
     fault === null
       ? "This site has joined the fleet and is connected to the broker."
       : `Saved ${path}, but this site cannot connect to the broker: ${printable(String(fault))}\nThe site will keep retrying. Check with trivet fleet show.`;
-  printAnswer(given, answer, text);
+  printResult(args, response, text);
   return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
 }

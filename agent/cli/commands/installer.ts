@@ -66,7 +66,7 @@ export const installerCommand: Command = {
   summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
   flags: Object.values(FLAGS),
   examples: { "trivet firmware install app-12.tvt": "sends an artifact to the installer" },
-  async run(given) {
+  async run(args) {
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
     const logger = createLineLogger({
@@ -74,9 +74,9 @@ export const installerCommand: Command = {
       journal: process.env["JOURNAL_STREAM"] !== undefined,
       write: (line) => process.stderr.write(`${line}\n`),
     });
-    const directory = await NodeDirectory.open(given.text("state") ?? "/var/lib/trivet-firmware");
+    const directory = await NodeDirectory.open(args.text("state") ?? "/var/lib/trivet-firmware");
     const lock = await lockDirectory(directory.path, { program: "installer", flag: "--state" });
-    const hooks = given.list("hooks").map((path) => resolve(path));
+    const hooks = args.list("hooks").map((path) => resolve(path));
     const state = (await NodeDirectory.open(join(directory.path, "hooks"))).path;
     const failed = new AbortController();
     const installer = await Installer.open({
@@ -90,8 +90,8 @@ export const installerCommand: Command = {
         state,
       },
       box: await thisBox(),
-      hookTimeoutMs: FLAGS.timeout.readMs(given),
-      retryMs: FLAGS.retry.readMs(given),
+      hookTimeoutMs: FLAGS.timeout.readMs(args),
+      retryMs: FLAGS.retry.readMs(args),
       onFailed: (error) => failed.abort(error),
     });
     const server = createInstallerServer({
@@ -99,9 +99,9 @@ export const installerCommand: Command = {
       systemFiles: SYSTEM_FILES,
       random,
       logger,
-      trustedKeys: given.text("keys") ?? "/etc/trivet/artifact-keys",
+      trustedKeys: args.text("keys") ?? "/etc/trivet/artifact-keys",
     });
-    const isPassed = await listen(server, given);
+    const isPassed = await listen(server, args);
     const end = AbortSignal.any([stop.signal, failed.signal]);
     do await pauseAtMost(clock, IDLE_MS, end);
     while (!end.aborted && !(isPassed && (await isIdle(server, installer))));
@@ -115,9 +115,9 @@ export const installerCommand: Command = {
 };
 
 /** Returns true if the socket came from systemd, which then starts this program on demand. */
-async function listen(server: Server, given: ParsedArguments): Promise<boolean> {
+async function listen(server: Server, args: ParsedArguments): Promise<boolean> {
   const fd = passedFd(process.env, process.pid, FD_NAME);
-  const path = given.text("socket");
+  const path = args.text("socket");
   if (path !== undefined) await listenOnPath(server, path);
   else if (fd !== null) await once(server.listen({ fd }), "listening");
   else

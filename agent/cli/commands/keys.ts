@@ -5,21 +5,21 @@ import { SETTINGS } from "../../config/settings.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { systemRandom } from "../../platform/random.ts";
 import { Authority } from "../../tls/authority.ts";
-import { CLUSTER_KEY_BYTES, keptClusterName, readClusterKey } from "../agent-settings.ts";
+import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, JSON_FLAG, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { apisForAdmin, DATA_FLAG, dataOf, keyInUse, keysIn } from "../operator-keys.ts";
+import { apisForAdmin, DATA_FLAG, readActiveKey, readKeyRing, resolveDataPath } from "../operator-keys.ts";
 
 const show: Command = {
   name: "show",
   summary: "print the cluster key that this node uses",
   flags: [JSON_FLAG, DATA_FLAG],
   examples: { "(umask 077; trivet key show > trivet.key)": "saves the key for a new box" },
-  async run(given) {
-    const key = Buffer.from(keyInUse(given).secret).toString("hex");
-    printAnswer(given, { key }, key);
+  async run(args) {
+    const key = Buffer.from(readActiveKey(args).secret).toString("hex");
+    printResult(args, { key }, key);
   },
 };
 
@@ -27,10 +27,10 @@ const rotate: Command = {
   name: "rotate",
   summary: "replace the cluster key while the cluster keeps running",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given) {
-    const answer = await callAgent(apisForAdmin(given), "/cluster/key/rotate");
-    const text = `Rotating cluster key ${answer["replacing"]}. Run \`trivet status\` to see when it is done.`;
-    printAnswer(given, answer, text);
+  async run(args) {
+    const response = await callAgent(apisForAdmin(args), "/cluster/key/rotate");
+    const text = `Rotating cluster key ${response["replacing"]}. Run \`trivet status\` to see when it is done.`;
+    printResult(args, response, text);
   },
 };
 
@@ -43,9 +43,9 @@ export const keyCommand: Command = {
     "(umask 077; trivet key > /etc/trivet.key)":
       "creates a key for trivet agent --key: copy it to every box, and keep it secret",
   },
-  async run(given) {
+  async run(args) {
     const key = newClusterKey();
-    printAnswer(given, { key }, key);
+    printResult(args, { key }, key);
   },
 };
 
@@ -66,8 +66,8 @@ export const DAYS_FLAG = durationFlag({
 });
 
 /** Returns the expiry of a certificate issued now, according to `DAYS_FLAG`, in Unix milliseconds. */
-export function endOf(given: ParsedArguments): number {
-  return systemClock.wallMs() + DAYS_FLAG.readMs(given);
+export function readExpiryMs(args: ParsedArguments): number {
+  return systemClock.wallMs() + DAYS_FLAG.readMs(args);
 }
 
 export const authorityCommand: Command = {
@@ -94,20 +94,20 @@ export const authorityCommand: Command = {
     "(umask 077; trivet authority --client ana > ana.pem)":
       "creates a file for etcdctl --cert ana.pem --key ana.pem, with full access to all etcd keys",
   },
-  async run(given) {
-    const path = given.text("key");
-    const dataPath = dataOf(given);
+  async run(args) {
+    const path = args.text("key");
+    const dataPath = resolveDataPath(args);
     const fileKey = path === undefined ? null : readClusterKey(path).key;
     // During a key rotation, nodes may present certificates from either key.
-    const secrets = fileKey ? [fileKey] : keysIn(dataPath).keys.map(({ secret }) => secret);
-    const kept = path === undefined ? await keptClusterName(dataPath) : undefined;
-    const cluster = given.text("cluster") ?? kept ?? DEFAULT_CLUSTER;
-    const client = given.text("client");
+    const secrets = fileKey ? [fileKey] : readKeyRing(dataPath).keys.map(({ secret }) => secret);
+    const stored = path === undefined ? await storedClusterName(dataPath) : undefined;
+    const cluster = args.text("cluster") ?? stored ?? DEFAULT_CLUSTER;
+    const client = args.text("client");
     if (client === undefined) {
       for (const secret of secrets) process.stdout.write(new Authority(secret, cluster).certificate);
     } else {
-      const authority = new Authority(fileKey ?? keyInUse(given).secret, cluster, "client authority");
-      process.stdout.write(certifyClient(authority, client, endOf(given)));
+      const authority = new Authority(fileKey ?? readActiveKey(args).secret, cluster, "client authority");
+      process.stdout.write(certifyClient(authority, client, readExpiryMs(args)));
     }
   },
 };

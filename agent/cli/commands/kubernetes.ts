@@ -26,7 +26,7 @@ import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
-import { DAYS_FLAG, endOf } from "./keys.ts";
+import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",
@@ -67,12 +67,12 @@ export const kubeconfigCommand: Command = {
     "(umask 077; trivet kubeconfig --user ana --role edit > ana.yaml)":
       "creates a kubeconfig for a developer",
   },
-  async run(given) {
-    const user = given.text("user") ?? "admin";
-    const role = parseChoice(given, "role", Object.keys(ROLES)) ?? (given.has("user") ? "view" : "admin");
+  async run(args) {
+    const user = args.text("user") ?? "admin";
+    const role = parseChoice(args, "role", Object.keys(ROLES)) ?? (args.has("user") ? "view" : "admin");
     if (!/^[\w.@-]{1,60}$/.test(user))
       throw new UsageError(`--user: found ${JSON.stringify(user)}, but it must be a name such as "ana"`);
-    const untilMs = endOf(given);
+    const untilMs = readExpiryMs(args);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
     // The name "site.address" cannot collide with the name of a box.
@@ -138,7 +138,7 @@ export const kubernetesHostCommand: Command = {
     },
   ],
   examples: { "journalctl -u trivet-kubernetes": "shows the helper's log" },
-  async run(given) {
+  async run(args) {
     const journal = process.env["JOURNAL_STREAM"] !== undefined;
     const logger = createLineLogger({
       level: () => "info",
@@ -147,9 +147,9 @@ export const kubernetesHostCommand: Command = {
     });
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
-    const isStandalone = given.has("standalone");
+    const isStandalone = args.has("standalone");
     const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
-    if (given.has("stop")) return stopKubernetes(host);
+    if (args.has("stop")) return stopKubernetes(host);
     const { server, isBusy } = createHostServer(host);
     const fd = passedFd(process.env, process.pid, FD_NAME);
     if (isStandalone) await listenOnPath(server, HOST_SOCKET);

@@ -2,8 +2,8 @@ import { type NodeSummary, partOf } from "../../membership/view/node-summaries.t
 import { describeBytes } from "../../placement/score.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
-import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { resolveClusterApis } from "../cluster-apis.ts";
+import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { alignedRight, drawTable, printable } from "../text-table.ts";
 
@@ -22,16 +22,16 @@ export const nodesCommand: Command = {
   summary: "list all nodes in the cluster, including spares",
   flags: [JSON_FLAG, API_FLAG],
   examples: { "trivet nodes --json | jq '.[] | select(.isUp | not).name'": "lists the unreachable nodes" },
-  async run(given) {
-    const answer = parseResponse(await getApi(await clusterApisOf(given), "/overview"));
-    const nodes = (answer["nodes"] ?? []) as readonly NodeSummary[];
+  async run(args) {
+    const response = parseResponse(await getApi(await resolveClusterApis(args), "/overview"));
+    const nodes = (response["nodes"] ?? []) as readonly NodeSummary[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
       const cells = [node.name || "-", ...known, node.id.slice(0, 8)];
       const free = node.freeBytes == null ? "-" : describeBytes(node.freeBytes);
       return [...cells.map(printable), String(node.score ?? "-"), String(node.behind ?? "-"), free];
     });
-    printAnswer(given, nodes, drawTable(COLUMNS, rows).join("\n"));
+    printResult(args, nodes, drawTable(COLUMNS, rows).join("\n"));
   },
 };
 
@@ -43,11 +43,11 @@ export const transferCommand: Command = {
     "trivet transfer":
       "takes over from a leader that needs maintenance; leadership later returns to the best node",
   },
-  async run(given) {
-    const apis = apisForAdmin(given);
+  async run(args) {
+    const apis = apisForAdmin(args);
     if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
-    const answer = await callAgent(apis, "/cluster/lead");
-    printAnswer(given, answer, "This node is now the leader.");
+    const response = await callAgent(apis, "/cluster/lead");
+    printResult(args, response, "This node is now the leader.");
   },
 };
 
@@ -56,13 +56,13 @@ export const leaveCommand: Command = {
   summary: "leave the cluster: hand over this node's data, then stop its agent",
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: { "trivet leave": "removes the local node from its cluster" },
-  async run(given) {
-    const apis = apisForAdmin(given);
+  async run(args) {
+    const apis = apisForAdmin(args);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
-    const answer = await callAgent(apis, "/cluster/leave");
+    const response = await callAgent(apis, "/cluster/leave");
     const text =
       "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.";
-    printAnswer(given, answer, text);
+    printResult(args, response, text);
   },
 };
 
@@ -85,13 +85,13 @@ export const removeCommand: Command = {
     API_FLAG,
   ],
   examples: { "trivet remove shop-3": "removes shop-3; an id or id prefix also works" },
-  async run(given) {
-    const node = given.operand;
-    const answer = await callAgent(
-      apisForAdmin(given, await clusterApisOf(given)),
-      `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
+  async run(args) {
+    const node = args.operand;
+    const response = await callAgent(
+      apisForAdmin(args, await resolveClusterApis(args)),
+      `/cluster/remove?node=${encodeURIComponent(node)}${args.has("force") ? "&force" : ""}`,
     );
     const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`;
-    printAnswer(given, answer, text);
+    printResult(args, response, text);
   },
 };

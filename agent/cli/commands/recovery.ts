@@ -5,15 +5,15 @@ import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
 import { callAgent, getApi } from "../api-client.ts";
-import { API_FLAG, type ApiAddress, apisOf, ONE_API_FLAG } from "../api-flags.ts";
-import { clusterApisOf } from "../cluster-apis.ts";
+import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
+import { resolveClusterApis } from "../cluster-apis.ts";
 import {
   type Command,
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
   parseChoice,
-  printAnswer,
+  printResult,
   UsageError,
 } from "../command.ts";
 import { parseStatus } from "../format-status.ts";
@@ -38,12 +38,12 @@ export const backupCommand: Command = {
     "trivet backup --sql - | gzip > shop.sql.gz":
       "writes an SQL dump to standard output (-) and compresses it",
   },
-  async run(given) {
-    const path = given.operand;
-    const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
-    const apis = wanted.isOwn ? apisOf(given) : await clusterApisOf(given);
-    const bytes = await fetchBackup(apisForAdmin(given, apis), wanted, path);
-    if (path !== "-") printAnswer(given, { path, bytes }, `${path}: ${bytes} bytes`);
+  async run(args) {
+    const path = args.operand;
+    const wanted = { isSql: args.has("sql"), isOwn: args.has("noleader"), hasKeys: true };
+    const apis = wanted.isOwn ? resolveApis(args) : await resolveClusterApis(args);
+    const bytes = await fetchBackup(apisForAdmin(args, apis), wanted, path);
+    if (path !== "-") printResult(args, { path, bytes }, `${path}: ${bytes} bytes`);
   },
 };
 
@@ -67,30 +67,30 @@ export const restoreCommand: Command = {
     "trivet restore shop.db": "restores a backup, or any other SQLite database",
     "trivet sql < shop.sql": "loads an SQL dump instead, adding to the existing data",
   },
-  async run(given) {
-    const path = given.operand;
-    const only = parseChoice(given, "only", ["sql", "etcd"]);
+  async run(args) {
+    const path = args.operand;
+    const only = parseChoice(args, "only", ["sql", "etcd"]);
     await requireFile(path).catch((error: unknown) => {
       throw new UsageError(`cannot read ${path}: ${messageOf(error)}`);
     });
     // The WAL file holds the newest writes, which the restore would silently omit.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
-    const apis = apisForAdmin(given, await clusterApisOf(given));
+    const apis = apisForAdmin(args, await resolveClusterApis(args));
     const warning = `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`;
-    await confirmCluster(warning, apis, given);
+    await confirmCluster(warning, apis, args);
     const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
-    const isKept = !given.has("no-backup");
-    if (isKept) await fetchBackup(apis, { hasKeys: true }, replaced);
+    const isBackedUp = !args.has("no-backup");
+    if (isBackedUp) await fetchBackup(apis, { hasKeys: true }, replaced);
     const sent = { purpose: "replace", path, only } as const;
     const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
-      const isUndone = isTrivetError(error) && error.code !== "outcome-unknown";
-      if (isKept && isUndone) await rm(replaced, { force: true });
+      const isNotApplied = isTrivetError(error) && error.code !== "outcome-unknown";
+      if (isBackedUp && isNotApplied) await rm(replaced, { force: true });
       throw error;
     });
-    const way = isKept ? `\nThe previous data is saved in ${replaced}.` : "";
-    const answer = { ...loaded, ...(isKept && { replaced }) };
-    printAnswer(given, answer, `Restored ${path}: ${describe(loaded)}.${way}`);
+    const note = isBackedUp ? `\nThe previous data is saved in ${replaced}.` : "";
+    const response = { ...loaded, ...(isBackedUp && { replaced }) };
+    printResult(args, response, `Restored ${path}: ${describe(loaded)}.${note}`);
   },
 };
 
@@ -139,19 +139,19 @@ export const recoverCommand: Command = {
   examples: {
     "trivet recover": "rebuilds the cluster from this node's data; fails if another node has newer data",
   },
-  async run(given) {
-    const apis = apisForAdmin(given);
+  async run(args) {
+    const apis = apisForAdmin(args);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");
-    const kept = given.text("keep");
-    await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given);
-    const query = kept === undefined ? "" : `?keep=${encodeURIComponent(kept)}`;
-    const answer = await callAgent(apis, `/cluster/recover${query}`);
-    const { recovered } = answer as { readonly recovered?: { readonly backup?: unknown } };
+    const keep = args.text("keep");
+    await confirmCluster(WARNINGS[keep ?? ""] ?? "", apis, args);
+    const query = keep === undefined ? "" : `?keep=${encodeURIComponent(keep)}`;
+    const response = await callAgent(apis, `/cluster/recover${query}`);
+    const { recovered } = response as { readonly recovered?: { readonly backup?: unknown } };
     const text =
-      kept === "others"
+      keep === "others"
         ? `This node is rejoining as a new member, with the other nodes' data. Its old data is quarantined in ${String(recovered?.backup)}.`
         : `Recovered the cluster from this node. Its previous data is backed up in ${String(recovered?.backup)}.\nNodes that come back rejoin automatically as new members, and their old data is quarantined.`;
-    printAnswer(given, answer, text);
+    printResult(args, response, text);
   },
 };
 
@@ -159,10 +159,10 @@ export const recoverCommand: Command = {
 async function confirmCluster(
   what: string,
   apis: readonly ApiAddress[],
-  given: ParsedArguments,
+  args: ParsedArguments,
 ): Promise<void> {
   const { stdin, stdout } = process;
-  if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
+  if (args.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
   const { name } = parseStatus(await getApi(apis, "/status")).cluster;
   const prompt = createInterface({ input: stdin, output: stdout });
   try {

@@ -1,6 +1,6 @@
 import type { AgentScore } from "../../membership/view/agent-status.ts";
 import { getApi, parseResponse } from "../api-client.ts";
-import { API_FLAG, apisOf } from "../api-flags.ts";
+import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printLines } from "../command.ts";
 import { alignedRight, drawTable, printable, type TextColumn } from "../text-table.ts";
 
@@ -12,10 +12,10 @@ export const scoreCommand: Command = {
     "trivet score": "shows the local box's score",
     "trivet score --json | jq .score": "prints only the number",
   },
-  async run(given) {
-    const answer = await getApi(apisOf(given), "/score");
-    const lines = formatScore(parseResponse<AgentScore>(answer, "node", "dimensions", "obstacles"));
-    printLines(given.has("json") ? [answer.text.trimEnd()] : lines);
+  async run(args) {
+    const response = await getApi(resolveApis(args), "/score");
+    const lines = formatScore(parseResponse<AgentScore>(response, "node", "dimensions", "obstacles"));
+    printLines(args.has("json") ? [response.text.trimEnd()] : lines);
   },
 };
 
@@ -46,18 +46,18 @@ function formatScore(report: AgentScore): string[] {
     ...obstacles.map(({ text }) => `  ${printable(text)}`),
     ...(words.length > 0 ? [`  ${printable(words.join(", "))}`] : []),
     "",
-    ...drawTable(COLUMNS, dimensions.flatMap(rowsOf)),
+    ...drawTable(COLUMNS, dimensions.flatMap(dimensionRows)),
     ...(helpful.length > 0 ? ["", "To raise the score (maximum gain in points):"] : []),
     ...helpful.map(({ gain, advice }) => `${`+${Math.round(gain)}`.padStart(5)}  ${printable(advice ?? "")}`),
   ];
 }
 
-function rowsOf({ name, weight, mark, figures }: Dimension): string[][] {
+function dimensionRows({ name, weight, mark, figures }: Dimension): string[][] {
   const part = weight === 0 ? "unknown and not counted" : `${percent(weight)} of the score`;
-  return [[`${name}, ${part}`, "", percent(mark)], ...figures.map(rowOf)];
+  return [[`${name}, ${part}`, "", percent(mark)], ...figures.map(figureRow)];
 }
 
-function rowOf({ name, shown, worst, best, mark, gain }: Figure): string[] {
+function figureRow({ name, shown, worst, best, mark, gain }: Figure): string[] {
   const lost = gain >= GAIN_MIN ? `-${Math.round(gain)}` : "";
   return [`  ${name}`, shown, percent(mark), lost, `${worst} .. ${best}`].map(printable);
 }

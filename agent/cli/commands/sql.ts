@@ -1,9 +1,9 @@
 import { UNIT_MS } from "../../config/duration.ts";
 import { READ_LEVELS } from "../../replica/sql-service.ts";
 import { offsetAt } from "../../store/data/time-zone.ts";
-import { API_FLAG, apisOf } from "../api-flags.ts";
-import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, parseChoice, printAnswer } from "../command.ts";
+import { API_FLAG, resolveApis } from "../api-flags.ts";
+import { resolveClusterApis } from "../cluster-apis.ts";
+import { type Command, JSON_FLAG, parseChoice, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
@@ -41,13 +41,13 @@ export const sqlCommand: Command = {
       "exports a result of any size as CSV, with a header line",
     "trivet sql": "opens a prompt: type help for its commands",
   },
-  async run(given) {
-    const apis = await clusterApisOf(given);
-    const mode = parseChoice(given, "mode", SQL_MODES) ?? "table";
-    const level = parseChoice(given, "level", READ_LEVELS);
-    const client = new SqlClient(apis, TIMEOUT.readMs(given), level);
-    const shell = { client, mode, isJson: given.has("json") };
-    const [statement] = given.operands;
+  async run(args) {
+    const apis = await resolveClusterApis(args);
+    const mode = parseChoice(args, "mode", SQL_MODES) ?? "table";
+    const level = parseChoice(args, "level", READ_LEVELS);
+    const client = new SqlClient(apis, TIMEOUT.readMs(args), level);
+    const shell = { client, mode, isJson: args.has("json") };
+    const [statement] = args.operands;
     if (statement === undefined && process.stdin.isTTY) return new SqlPrompt(shell).run();
     return new ScriptRunner(shell).run(statement);
   },
@@ -64,13 +64,13 @@ export const importCommand: Command = {
     "trivet import sales.csv sale":
       "reads the column names from the first line; creates the table with TEXT columns if needed",
   },
-  async run(given) {
-    const [path = "", table = ""] = given.operands;
-    const client = new SqlClient(await clusterApisOf(given), IMPORT_TIMEOUT_MS);
+  async run(args) {
+    const [path = "", table = ""] = args.operands;
+    const client = new SqlClient(await resolveClusterApis(args), IMPORT_TIMEOUT_MS);
     // Imported lazily, because no other command needs the CSV parser.
     const { importRows } = await import("../sql/import-rows.ts");
     const rows = await importRows(path, table, client);
-    printAnswer(given, { table, rows }, `${table}: ${rows} rows imported`);
+    printResult(args, { table, rows }, `${table}: ${rows} rows imported`);
   },
 };
 
@@ -78,11 +78,11 @@ export const timeZoneCommand: Command = {
   name: "time-zone",
   summary: "show the time zone for 'localtime' in SQL (change it with the time-zone setting)",
   flags: [JSON_FLAG, API_FLAG],
-  async run(given) {
-    const zone = await fetchTimeZone(apisOf(given));
+  async run(args) {
+    const zone = await fetchTimeZone(resolveApis(args));
     const local = new Date(Date.now() + 1_000 * offsetAt(zone, Date.now() / 1_000));
     const now = local.toISOString().slice(0, 19).replace("T", " ");
     const { name, tzdata } = zone;
-    printAnswer(given, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
+    printResult(args, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
   },
 };

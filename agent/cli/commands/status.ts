@@ -3,14 +3,14 @@ import { describeHealth } from "../../membership/view/health.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
-import { clusterApisOf } from "../cluster-apis.ts";
+import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
 
 /** The command must finish within a second, even if the first of several agents hangs. */
-const ANSWER_TIMEOUT_MS = 800;
+const RESPONSE_TIMEOUT_MS = 800;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });
 
@@ -37,17 +37,17 @@ export const statusCommand: Command = {
     "trivet status --wait ha --timeout 60s": "wait for HA in a setup script",
     "trivet status --json | jq .cluster.failuresTolerated": "read one field in a script",
   },
-  async run(given) {
-    const apis = await clusterApisOf(given);
-    const isJson = given.has("json");
-    const goal = parseChoice(given, "wait", ["leader", "ha", "kubernetes"]);
-    const timeoutMs = TIMEOUT.readMs(given);
+  async run(args) {
+    const apis = await resolveClusterApis(args);
+    const isJson = args.has("json");
+    const goal = parseChoice(args, "wait", ["leader", "ha", "kubernetes"]);
+    const timeoutMs = TIMEOUT.readMs(args);
     if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
     const draw = ({ text, status }: FoundStatus) => (isJson ? [text.trimEnd()] : formatStatus(status));
-    if (!given.has("watch")) {
+    if (!args.has("watch")) {
       const found = await firstStatus(apis);
       printLines(draw(found));
-      return given.has("check") ? checkCode(found.status) : EXIT_CODE.done;
+      return args.has("check") ? checkCode(found.status) : EXIT_CODE.done;
     }
     process.once("SIGINT", () => process.exit(EXIT_CODE.done));
     const screen = process.stdout.isTTY && !isJson ? new LiveScreen() : { show: printLines };
@@ -110,12 +110,12 @@ interface FoundStatus {
 
 /** Queries all APIs in parallel and returns the status from the first one in the list that responds. */
 async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
-  const answers = apis.map(async (api) => {
-    const answer = await getApi([api], "/status", ANSWER_TIMEOUT_MS);
-    return { text: answer.text, status: parseStatus(answer) };
+  const responses = apis.map(async (api) => {
+    const response = await getApi([api], "/status", RESPONSE_TIMEOUT_MS);
+    return { text: response.text, status: parseStatus(response) };
   });
   const reasons: string[] = [];
-  for (const result of await Promise.allSettled(answers)) {
+  for (const result of await Promise.allSettled(responses)) {
     if (result.status === "fulfilled") return result.value;
     reasons.push(messageOf(result.reason));
   }

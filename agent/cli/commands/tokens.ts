@@ -1,7 +1,7 @@
 import { UNIT_MS } from "../../config/duration.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printAnswer } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
@@ -34,10 +34,10 @@ const create: Command = {
     API_FLAG,
   ],
   examples: { "trivet token create --uses 1 --ttl 1h": "prints a token for trivet agent --token-file" },
-  async run(given) {
-    const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
-    const made = await callAgent(apisForAdmin(given), `/cluster/tokens?${query}`);
-    printAnswer(given, made, String(made["token"]));
+  async run(args) {
+    const query = new URLSearchParams({ uses: args.text("uses") ?? "1", ttl: `${TTL.readMs(args)}ms` });
+    const response = await callAgent(apisForAdmin(args), `/cluster/tokens?${query}`);
+    printResult(args, response, String(response["token"]));
   },
 };
 
@@ -45,9 +45,9 @@ const list: Command = {
   name: "list",
   summary: "list the join tokens",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given) {
-    const { tokens } = await callAgent(apisForAdmin(given), "/cluster/tokens", "GET");
-    printAnswer(given, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
+  async run(args) {
+    const { tokens } = await callAgent(apisForAdmin(args), "/cluster/tokens", "GET");
+    printResult(args, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
   },
 };
 
@@ -57,11 +57,11 @@ const revoke: Command = {
   operands: "ID",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: { "trivet token revoke 1f0c": "revokes the token whose id starts with 1f0c" },
-  async run(given) {
-    const path = `/cluster/tokens/${encodeURIComponent(given.operand)}`;
-    const answer = await callAgent(apisForAdmin(given), path, "DELETE");
-    const id = String(answer["revoked"]).slice(0, ID_DIGITS);
-    printAnswer(given, answer, `Revoked the join token ${id}.`);
+  async run(args) {
+    const path = `/cluster/tokens/${encodeURIComponent(args.operand)}`;
+    const response = await callAgent(apisForAdmin(args), path, "DELETE");
+    const id = String(response["revoked"]).slice(0, ID_DIGITS);
+    printResult(args, response, `Revoked the join token ${id}.`);
   },
 };
 
@@ -107,10 +107,10 @@ const createAccess: Command = {
     "trivet sql --api https://shop-1:4443 --api-token-file till-3.token 'SELECT 1'":
       "authenticates with the token; other clients send it as the password",
   },
-  async run(given) {
-    const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
-    const made = await callAgent(apisForAdmin(given), `/cluster/access?${query}`);
-    printAnswer(given, made, String(made["token"]));
+  async run(args) {
+    const query = new URLSearchParams({ name: args.operand, role: args.text("role") ?? "reader" });
+    const response = await callAgent(apisForAdmin(args), `/cluster/access?${query}`);
+    printResult(args, response, String(response["token"]));
   },
 };
 
@@ -118,10 +118,10 @@ const listAccess: Command = {
   name: "list",
   summary: "list the access tokens and their roles",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
-  async run(given) {
-    const { tokens } = await callAgent(apisForAdmin(given), "/cluster/access", "GET");
+  async run(args) {
+    const { tokens } = await callAgent(apisForAdmin(args), "/cluster/access", "GET");
     const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
-    printAnswer(given, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
+    printResult(args, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
   },
 };
 
@@ -131,10 +131,10 @@ const revokeAccess: Command = {
   operands: "NAME",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: { "trivet access revoke till-3": "locks out every client that uses this token" },
-  async run(given) {
-    const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
-    const answer = await callAgent(apisForAdmin(given), path, "DELETE");
-    printAnswer(given, answer, `Revoked the access token ${answer["revoked"]}.`);
+  async run(args) {
+    const path = `/cluster/access/${encodeURIComponent(args.operand)}`;
+    const response = await callAgent(apisForAdmin(args), path, "DELETE");
+    printResult(args, response, `Revoked the access token ${response["revoked"]}.`);
   },
 };
 

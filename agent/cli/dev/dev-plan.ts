@@ -33,7 +33,7 @@ const FIRST_MQTT_PORT = 18_831;
 const FIRST_ETCD_PORT = 23_791;
 const PORTS_TRIED_MAX = 200;
 /** Sites are hashed into this many port ranges, each of this size. */
-const [CLUSTERS, PORTS_A_CLUSTER] = [200, 10];
+const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
 
 /**
  * Loads the nodes' names and ports from `dev.json` in `directory`, or creates them. A saved port that another program now uses is
@@ -124,7 +124,7 @@ function freshNode(offset: number, index: number): DevNodePlan {
 
 function offsetOf(site: string): number {
   const digest = createHash("sha256").update(site).digest();
-  return PORTS_A_CLUSTER * (1 + (digest.readUInt32BE() % CLUSTERS));
+  return PORTS_PER_CLUSTER * (1 + (digest.readUInt32BE() % CLUSTERS));
 }
 
 async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<void> {

@@ -46,14 +46,14 @@ export const devCommand: Command = {
     "trivet dev --nodes 5 --data /tmp/five": "starts five nodes, with their data in /tmp/five",
     "trivet dev --kubernetes": "starts three Kubernetes nodes; press a node's number to simulate a power cut",
   },
-  async run(given) {
-    const count = nodesOf(given.text("nodes"));
-    const site = given.text("site");
+  async run(args) {
+    const count = parseNodeCount(args.text("nodes"));
+    const site = args.text("site");
     if (site !== undefined && !existsSync(site)) throw new UsageError(`--site: file not found: ${site}`);
     const siteId = site === undefined ? null : basename(site, ".site");
-    const hasKubernetes = given.has("kubernetes");
+    const hasKubernetes = args.has("kubernetes");
     const place = join(DATA_DEFAULT, "..", siteId ?? (hasKubernetes ? "kubernetes" : "dev"));
-    const directory = resolve(given.text("data") ?? place);
+    const directory = resolve(args.text("data") ?? place);
     const plan = await loadDevPlan(directory, count, siteId);
     const isLive = process.stdout.isTTY === true;
     const api = `http://127.0.0.1:${plan.nodes[0]?.http}`;
@@ -78,7 +78,7 @@ export const devCommand: Command = {
       const view = isLive ? liveView(intro) : lineView([about, ...plan.notices], hint);
       const flags = [
         ...(site === undefined ? [] : ["--site-file", resolve(site)]),
-        ...given.list("http-origin").map((origin) => `--http-origin=${origin}`),
+        ...args.list("http-origin").map((origin) => `--http-origin=${origin}`),
       ];
       return await superviseNodes(plan.nodes, directory, flags, boxes, view);
     } finally {
@@ -219,7 +219,7 @@ function startedAs(): string {
   return `node ${path.startsWith("..") ? script : path}`;
 }
 
-function nodesOf(text: string | undefined): number {
+function parseNodeCount(text: string | undefined): number {
   if (text === undefined) return NODES_DEFAULT;
   const count = /^\d+$/.test(text) ? Number(text) : Number.NaN;
   if (count >= 1 && count <= NODES_MAX) return count;
@@ -237,10 +237,10 @@ const COLUMNS: readonly TextColumn[] = [
 ];
 
 function drawCluster(nodes: readonly DevNodeView[]): string[] {
-  const unwell = nodes.filter(({ reason }) => reason !== "");
+  const unhealthy = nodes.filter(({ reason }) => reason !== "");
   return [
     ...drawTable(COLUMNS, nodes.map(drawNode)),
-    ...unwell.map(({ name, reason }) => `${name} ${printable(reason)}`),
+    ...unhealthy.map(({ name, reason }) => `${name} ${printable(reason)}`),
   ];
 }
 

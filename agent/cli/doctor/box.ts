@@ -10,7 +10,7 @@ import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
 import { anonymousApi } from "../api-flags.ts";
 import type { ParsedArguments } from "../command.ts";
 import { parseStatus, type StatusResponse } from "../format-status.ts";
-import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
+import { apisForAdmin, readIdentity, resolveDataPath } from "../operator-keys.ts";
 
 /** The input of the checks and the report. A field holds an `Error` if its value could not be obtained. */
 export interface Box {
@@ -25,25 +25,25 @@ export interface Box {
 }
 
 /** Reads the local agent's settings and queries its API. Never rejects. */
-export async function readBox(given: ParsedArguments): Promise<Box> {
-  const env = await withServiceEnv(given);
-  const config = await agentSettings(given, env).catch(toError);
+export async function readBox(args: ParsedArguments): Promise<Box> {
+  const env = await withServiceEnv(args);
+  const config = await agentSettings(args, env).catch(toError);
   const settings = config instanceof Error ? null : config.settings;
-  const dataPath = settings?.data ?? dataOf(given, env);
+  const dataPath = settings?.data ?? resolveDataPath(args, env);
 
   const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
   const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
   const apis = urls.map(anonymousApi);
   // Without a valid identity key, send the requests without proof. The "keys" check reports that problem.
   const admin = await Promise.resolve()
-    .then(() => apisForAdmin(given, apis, dataPath))
+    .then(() => apisForAdmin(args, apis, dataPath))
     .catch(() => apis);
-  const ask = <T>(path: string, parse: (answer: ApiResponse) => T): Promise<T | Error> =>
+  const get = <T>(path: string, parse: (response: ApiResponse) => T): Promise<T | Error> =>
     getApi(admin, path).then(parse).catch(toError);
   const [status, score, runningSettings] = await Promise.all([
-    ask("/status", parseStatus),
-    ask("/score", parseJson<AgentScore>),
-    ask("/settings", parseJson),
+    get("/status", parseStatus),
+    get("/score", parseJson<AgentScore>),
+    get("/settings", parseJson),
   ]);
   const ownId = await Promise.resolve()
     .then(() => readIdentity(dataPath).nodeId)
@@ -60,9 +60,9 @@ export async function readBox(given: ParsedArguments): Promise<Box> {
 const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";
 
 /** Adds the environment that trivet.service gives its agent, unless the user has selected another agent. */
-async function withServiceEnv(given: ParsedArguments): Promise<NodeJS.ProcessEnv> {
+async function withServiceEnv(args: ParsedArguments): Promise<NodeJS.ProcessEnv> {
   const { env } = process;
-  const isOther = given.has("data") || given.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];
+  const isOther = args.has("data") || args.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];
   if (isOther || !existsSync(SERVICE_CONFIG)) return env;
   return {
     TRIVET_CONFIG: SERVICE_CONFIG,
@@ -73,9 +73,9 @@ async function withServiceEnv(given: ParsedArguments): Promise<NodeJS.ProcessEnv
   };
 }
 
-function parseJson<T>(answer: ApiResponse): T {
-  if (answer.status !== 200) throw errorFromResponse(answer);
-  return JSON.parse(answer.text);
+function parseJson<T>(response: ApiResponse): T {
+  if (response.status !== 200) throw errorFromResponse(response);
+  return JSON.parse(response.text);
 }
 
 export function toError(cause: unknown): Error {

@@ -29,8 +29,21 @@ import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { KEYS_FILE, readStoredKeys } from "../../security/keys/cluster-keys.ts";
 import { readAuthorities } from "../agent-settings.ts";
 import type { Box } from "./box.ts";
-import * as judge from "./judge.ts";
-import { type Finding, judgeMulticast, ok, type Probes, problem, problemsOr, skipped } from "./judge.ts";
+import {
+  diagnoseCluster,
+  diagnoseDisk,
+  diagnoseDownLink,
+  diagnoseKernel,
+  diagnoseMulticast,
+  diagnoseProbes,
+  diagnoseSyncLatency,
+  type Finding,
+  ok,
+  type Probes,
+  problem,
+  problemsOr,
+  skipped,
+} from "./findings.ts";
 
 export type NamedFinding = { readonly check: string } & Finding;
 
@@ -49,13 +62,13 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
   await run("cluster", () =>
     box.status instanceof Error
       ? [skipped("The agent did not return its status.")]
-      : judge.judgeCluster(box.status),
+      : diagnoseCluster(box.status),
   );
   await run("settings", () => checkSettings(box));
   await run("keys", () => checkKeys(box));
   await run("clock", checkClock);
   await run("disk", () => checkDisk(box));
-  await run("disk", () => [judge.judgeSyncLatency(box.score instanceof Error ? null : box.score)]);
+  await run("disk", () => [diagnoseSyncLatency(box.score instanceof Error ? null : box.score)]);
   await run("kernel", () => forKubernetes(box, checkKernel));
   await run("cgroups", () => forKubernetes(box, checkCgroups));
   await run("network", () => checkNetwork(box, (host) => upHosts.push(host)));
@@ -133,7 +146,7 @@ async function checkDisk({ config, dataPath }: Box): Promise<Finding[]> {
   if (path === null) return [skipped(`${dataPath} does not exist. Specify the data directory with --data.`)];
   const disk = { freeBytes: await diskSpaceAt(path).freeBytes(), ...(await readMedium(FILES, path)) };
   const defaults = { diskWatermarkBytes: SETTINGS.diskWatermarkBytes.defaultOf() };
-  return judge.judgeDisk(dataPath, disk, config instanceof Error ? defaults : config.settings);
+  return diagnoseDisk(dataPath, disk, config instanceof Error ? defaults : config.settings);
 }
 
 async function forKubernetes(box: Box, check: () => Promise<Finding[]>): Promise<Finding[]> {
@@ -146,7 +159,7 @@ async function checkKernel(): Promise<Finding[]> {
   if (process.platform !== "linux") return [problem("Kubernetes needs Linux. Set `kubernetes: off`.")];
   const read = (name: string) => FILES.read(`lib/modules/${release()}/modules.${name}`);
   const index = [await read("dep"), await read("builtin")].join("") || null;
-  return judge.judgeKernel({ release: release(), loaded: await FILES.list("sys/module"), index });
+  return diagnoseKernel({ release: release(), loaded: await FILES.list("sys/module"), index });
 }
 
 async function checkCgroups(): Promise<Finding[]> {
@@ -169,12 +182,12 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
   if (nodeIds.size === 0) return [skipped("No other box is known. To probe one: --peer mqtts://HOST:8883")];
   return (await Promise.all([...nodeIds.keys()].map(probeBroker))).flatMap((probes) => {
     const { url, roundTripsMs } = probes;
-    const findings = judge.judgeProbes(probes, heartbeatMs);
+    const findings = diagnoseProbes(probes, heartbeatMs);
     if (roundTripsMs.length === 0) return findings;
     if (nodeIds.get(url)) onAgent(hostOfUrl(url));
     const down = links.find((link) => link.url === url && !link.up);
     if (down === undefined) return findings;
-    return [...findings.filter(({ result }) => result !== "ok"), judge.judgeDownLink(down)];
+    return [...findings.filter(({ result }) => result !== "ok"), diagnoseDownLink(down)];
   });
 }
 
@@ -211,8 +224,8 @@ async function probeBroker(url: string): Promise<Probes> {
 }
 
 /** The query is repeated, because an agent responds at most once a second and a response may be lost. */
-const QUESTIONS = 4;
-const QUESTION_INTERVAL_MS = 1_000;
+const MDNS_QUERIES = 4;
+const MDNS_INTERVAL_MS = 1_000;
 
 /** Sends the same mDNS query as an agent, but announces nothing. `hosts` lists the boxes whose agents are known to be up. */
 async function checkMulticast(
@@ -221,7 +234,7 @@ async function checkMulticast(
 ): Promise<Finding[]> {
   if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
   const links = servedNetworks(mqtt.host, networkInterfaces());
-  // An answer from this box says nothing about the network.
+  // A response from this box says nothing about the network.
   const isNeighbour = (host: string): boolean =>
     links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);
   const expected = [...new Set(hosts)].filter(isNeighbour);
@@ -232,11 +245,11 @@ async function checkMulticast(
       heard.add(message.address);
   });
   if (!(await sockets.use(links))) return [skipped(`Cannot open a multicast socket for ${mqtt.host}.`)];
-  for (let nth = 0; nth < QUESTIONS; nth += 1) {
+  for (let nth = 0; nth < MDNS_QUERIES; nth += 1) {
     await sockets.send(() => QUERY);
-    await delay(QUESTION_INTERVAL_MS);
+    await delay(MDNS_INTERVAL_MS);
     if (heard.size > 0 && expected.every((host) => heard.has(host))) break;
   }
   sockets.close();
-  return judgeMulticast(expected, heard);
+  return diagnoseMulticast(expected, heard);
 }

@@ -7,7 +7,7 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, printResult } from "../command.ts";
 import { printable } from "../text-table.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type NamedFinding, runChecks } from "./checks.ts";
@@ -26,8 +26,8 @@ export const doctorCommand: Command = {
     "trivet doctor --report report.json": "also saves the status, versions, settings and recent logs",
     "trivet doctor --config my.yaml": "checks an agent that uses my.yaml",
   },
-  async run(given) {
-    const box = await readBox(given);
+  async run(args) {
+    const box = await readBox(args);
     const findings = await runChecks(box);
     const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
     const problems = count("problem");
@@ -38,10 +38,10 @@ export const doctorCommand: Command = {
       "",
       `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
     ];
-    printAnswer(given, { problems, findings }, lines.join("\n"));
-    const path = given.text("report");
+    printResult(args, { problems, findings }, lines.join("\n"));
+    const path = args.text("report");
     if (path !== undefined) {
-      await writeReport(path, box, findings, given.text("log-file"));
+      await writeReport(path, box, findings, args.text("log-file"));
       process.stderr.write(
         `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
       );

@@ -4,9 +4,9 @@ import { rm, writeFile } from "node:fs/promises";
 import { plainName } from "../../config/setting-kind.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
-import { type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { type ParsedArguments, printResult, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
-import { authoritiesIn, brokerIn, connectionOptionsOf, publicPem, read } from "./with-broker.ts";
+import { parseBrokerFlag, publicPem, read, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
@@ -22,19 +22,19 @@ interface Credentials {
 }
 
 /** Adds the sites to `fleet.json`, and writes `<site>.site` for each. If any input is bad, it throws before writing anything. */
-export async function enrol(given: ParsedArguments): Promise<void> {
-  const fleet = readFleet() ?? newFleet(given);
-  assertSameFleet(fleet, given);
-  assertNewSites(fleet, given.operands);
-  const isGenerated = given.has("generate-password");
-  if (isGenerated && given.has("password-file"))
+export async function enrol(args: ParsedArguments): Promise<void> {
+  const fleet = readFleet() ?? newFleet(args);
+  assertSameFleet(fleet, args);
+  assertNewSites(fleet, args.operands);
+  const isGenerated = args.has("generate-password");
+  if (isGenerated && args.has("password-file"))
     throw new UsageError("Use either --generate-password or --password-file, not both");
-  const shared = ["password-file", "client-cert"].find(given.has);
-  if (shared !== undefined && given.operands.length > 1)
+  const shared = ["password-file", "client-cert"].find(args.has);
+  if (shared !== undefined && args.operands.length > 1)
     throw new UsageError(
       `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
     );
-  const all = given.operands.map((site) => issue(fleet, site, given, isGenerated));
+  const all = args.operands.map((site) => issue(fleet, site, args, isGenerated));
   const existing = all.flatMap(({ files }) => Object.keys(files)).find((path) => existsSync(path));
   if (existing !== undefined)
     throw new UsageError(
@@ -44,10 +44,10 @@ export async function enrol(given: ParsedArguments): Promise<void> {
   const lines = [
     ...all.map(({ site }) => `Wrote ${site}.site, the credentials for site ${site}.`),
     ...(isGenerated ? ["On the broker, add each site as a user, with the password in SITE.password."] : []),
-    `On one box of ${all.length > 1 ? "each" : "the"} site, run trivet fleet join ${all.length > 1 ? "SITE" : given.operand}.site. Then delete the file.`,
+    `On one box of ${all.length > 1 ? "each" : "the"} site, run trivet fleet join ${all.length > 1 ? "SITE" : args.operand}.site. Then delete the file.`,
   ];
-  const answer = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
-  printAnswer(given, answer, lines.join("\n"));
+  const result = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
+  printResult(args, result, lines.join("\n"));
 }
 
 function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
@@ -66,17 +66,17 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
  * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
  * a stolen box can read everything that the site can.
  */
-export async function rekey(given: ParsedArguments): Promise<void> {
-  const site = given.operand;
+export async function rekey(args: ParsedArguments): Promise<void> {
+  const site = args.operand;
   const fleet = knownFleet();
   const { flags = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
-  const missing = flags.find((flag) => flag !== "password-file" && !given.has(flag));
+  const missing = flags.find((flag) => flag !== "password-file" && !args.has(flag));
   if (missing !== undefined)
     throw new UsageError(
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
-  const isGenerated = flags.includes("password-file") && !given.has("password-file");
-  const credentials = issue(fleet, site, given, isGenerated);
+  const isGenerated = flags.includes("password-file") && !args.has("password-file");
+  const credentials = issue(fleet, site, args, isGenerated);
   await save(fleet, [credentials]);
   const { passwordFile } = credentials;
   const steps = [
@@ -86,33 +86,33 @@ export async function rekey(given: ParsedArguments): Promise<void> {
           `- On the broker, change the password of user ${site} to the one in ${passwordFile}. Until then, the old password still works.`,
         ]
       : []),
-    ...(given.has("client-cert")
+    ...(args.has("client-cert")
       ? ["- On the broker, revoke the old certificate. Until then, it still works."]
       : []),
     `- On one box of the site, run trivet fleet join ${site}.site. Then delete the file.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printAnswer(given, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
+  printResult(args, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
 }
 
 /** Creates a key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with them. */
-function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: boolean): Credentials {
-  const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : passwordIn(given);
-  const { broker, login } = brokerIn(given.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
+function issue(fleet: Fleet, site: string, args: ParsedArguments, isGenerated: boolean): Credentials {
+  const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : readPassword(args);
+  const { broker, login } = parseBrokerFlag(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
   if (login !== null)
     throw new UsageError(
       "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from --password-file",
     );
-  if ((given.has("client-cert") || given.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
+  if ((args.has("client-cert") || args.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
     throw new UsageError("--client-cert and --broker-ca need a broker with TLS: mqtts:// or wss://");
-  const authorities = authoritiesIn(given) ?? fleet.authorities;
+  const authorities = readBrokerCa(args) ?? fleet.authorities;
   const { privateKey: identity, publicKey: key } = generateKeyPairSync("ed25519", {
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
     publicKeyEncoding: { type: "spki", format: "pem" },
   });
   // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
-  const access = { broker, authorities, password, ...connectionOptionsOf(given) };
+  const access = { broker, authorities, password, ...readConnectionOptions(args) };
   const text = toText({ fleet: fleet.fleet, site, ...access, operators, identity });
   if (Buffer.byteLength(text) > ENROLMENT_BYTES_MAX)
     throw new UsageError(
@@ -121,13 +121,13 @@ function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: 
   const flags = [
     ...(password === null ? [] : ["password-file"]),
     ...(authorities === fleet.authorities ? [] : ["broker-ca"]),
-    ...["client-cert", "proxy"].filter((flag) => given.has(flag)),
+    ...["client-cert", "proxy"].filter((flag) => args.has(flag)),
   ];
   return {
     site,
     entry: { key, flags, ...(broker !== fleet.broker && { broker }) },
     files: { [`${site}.site`]: text, ...(isGenerated && { [`${site}.password`]: `${password}\n` }) },
-    passwordFile: isGenerated ? `${site}.password` : given.text("password-file"),
+    passwordFile: isGenerated ? `${site}.password` : args.text("password-file"),
   };
 }
 
@@ -140,35 +140,41 @@ async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
 }
 
 /** Later `enrol` commands may repeat the flags of the first, but must not change their values. */
-function assertSameFleet({ fleet, operators }: Fleet, given: ParsedArguments): void {
-  if ((given.text("fleet") ?? fleet) !== fleet)
+function assertSameFleet({ fleet, operators }: Fleet, args: ParsedArguments): void {
+  if ((args.text("fleet") ?? fleet) !== fleet)
     throw new UsageError(
       `--fleet: fleet.json belongs to the fleet ${fleet}. Use a separate directory for each fleet`,
     );
-  const key = given.text("key");
+  const key = args.text("key");
   if (key !== undefined && readPublicPem(key) !== operators.at(-1))
     throw new UsageError(
       "--key is not the fleet's current key. To rotate the key, use trivet fleet publish --new-key",
     );
 }
 
-function newFleet(given: ParsedArguments): Fleet {
+function newFleet(args: ParsedArguments): Fleet {
   const [fleet, broker, key] = ["fleet", "broker", "key"].map((flag) => {
-    const value = given.text(flag);
+    const value = args.text(flag);
     if (value === undefined) throw new UsageError(`The first trivet fleet enrol needs --${flag}`);
     return value;
   }) as [string, string, string];
   if (plainName.parse(fleet) === undefined) throw new UsageError(`--fleet: ${plainName.allowed}`);
   const operators = [readPublicPem(key)];
-  return { fleet, broker: brokerIn(broker).broker, authorities: authoritiesIn(given), operators, sites: {} };
+  return {
+    fleet,
+    broker: parseBrokerFlag(broker).broker,
+    authorities: readBrokerCa(args),
+    operators,
+    sites: {},
+  };
 }
 
 function readPublicPem(path: string): string {
   return publicPem(parseTrustedKey(read(path), path));
 }
 
-function passwordIn(given: ParsedArguments): string | null {
-  const path = given.text("password-file");
+function readPassword(args: ParsedArguments): string | null {
+  const path = args.text("password-file");
   if (path === undefined) return null;
   const password = read(path).replace(/\r?\n$/, "");
   // A byte order mark would become part of the password.

@@ -11,7 +11,7 @@ import type { Fleet } from "./fleet-file.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
 /** Cloud brokers accept at most this many topics per SUBSCRIBE packet. */
-const TOPICS_A_PACKET = 8;
+const TOPICS_PER_PACKET = 8;
 /** The retained messages of this many topics must fit into the broker's per-client queue, which is 1,000 by default in Mosquitto. */
 const TOPICS_AT_ONCE = 400;
 /** The timeout for the echo message, long enough for the slowest link. */
@@ -19,7 +19,7 @@ const ECHO_MS = 30_000;
 /** A clustered broker may deliver retained messages slightly later. */
 const RETAINED_MS = 200;
 /** The target rate of site responses, and the minimum time allowed for a response on the slowest link. */
-const [ANSWERS_A_SECOND, ANSWER_MS] = [1_000, 3_000];
+const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
 
 export interface PolledSite {
@@ -30,13 +30,13 @@ export interface PolledSite {
   readonly report: FleetReport | null;
 }
 
-interface AskOptions {
+interface PollOptions {
   /** Polls only this site instead of all sites. */
   readonly only?: string | undefined;
   /** How long the slowest site may take to respond. */
   readonly timeoutMs?: number;
   /** Called with the number of online sites that have responded so far. */
-  readonly onProgress?: ((answered: number, online: number) => void) | undefined;
+  readonly onProgress?: ((responded: number, online: number) => void) | undefined;
 }
 
 /** The operator's connection to the fleet's broker. Others may publish there too, so unsigned documents and reports are ignored. */
@@ -134,26 +134,26 @@ export class FleetBroker {
    * Polls the sites, and resolves once all online sites have responded or the time is up. A site that does not respond may still
    * have an older, retained report.
    */
-  async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, PolledSite>> {
+  async reports(options: PollOptions = {}): Promise<ReadonlyMap<string, PolledSite>> {
     const { fleet, sites } = this.fleet;
-    const { only, timeoutMs = ANSWER_MS, onProgress = () => undefined } = options;
-    const asked = only === undefined ? this.sites : [only];
-    const topics = new Map(asked.map((site) => [site, topicsOf({ fleet, site })]));
+    const { only, timeoutMs = RESPONSE_MS, onProgress = () => undefined } = options;
+    const polledSites = only === undefined ? this.sites : [only];
+    const topics = new Map(polledSites.map((site) => [site, topicsOf({ fleet, site })]));
     const polled = new Map<string, Buffer>();
-    const answered = new Set<string>();
+    const responded = new Set<string>();
     const isOnline = (online: string): boolean => polled.get(online)?.toString() === "online";
     const take: OnMessageCallback = (topic, payload, { retain }) => {
       if (payload.length > 0) polled.set(topic, payload);
-      if (!retain) answered.add(topic);
+      if (!retain) responded.add(topic);
     };
     await this.#listening(take, async () => {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
-      const withinS = topics.size / ANSWERS_A_SECOND;
+      const withinS = topics.size / RESPONSES_PER_SECOND;
       const { ask, askSite } = topicsOf({ fleet, site: only ?? "" });
       await this.#send(only === undefined ? ask : askSite, String(withinS), false);
-      for (let leftMs = 1_000 * withinS + Math.max(ANSWER_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
+      for (let leftMs = 1_000 * withinS + Math.max(RESPONSE_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
-        const count = online.filter(({ status }) => answered.has(status)).length;
+        const count = online.filter(({ status }) => responded.has(status)).length;
         onProgress(count, online.length);
         if (count === online.length) break;
         await delay(POLL_MS);
@@ -164,8 +164,8 @@ export class FleetBroker {
       [...topics].map(([site, { status, online }]) => {
         const key = parseTrustedKey(sites[site]?.key ?? "", "fleet.json");
         const bytes = polled.get(status);
-        const report = unlessInvalid(() => (bytes === undefined ? null : reportIn(bytes, key)));
-        return [site, { isOnline: isOnline(online), hasAnswered: answered.has(status), report }];
+        const report = unlessInvalid(() => (bytes === undefined ? null : openReport(bytes, key)));
+        return [site, { isOnline: isOnline(online), hasAnswered: responded.has(status), report }];
       }),
     );
   }
@@ -197,8 +197,8 @@ export class FleetBroker {
 
   /** Subscribes, and resolves once the retained messages have arrived. */
   async #subscribe(topics: readonly string[]): Promise<void> {
-    const packets = inParts(topics, TOPICS_A_PACKET);
-    for (const some of inParts(packets, TOPICS_AT_ONCE / TOPICS_A_PACKET))
+    const packets = inParts(topics, TOPICS_PER_PACKET);
+    for (const some of inParts(packets, TOPICS_AT_ONCE / TOPICS_PER_PACKET))
       await Promise.all(
         some.map((packet) => this.#call((client) => client.subscribeAsync([...packet], { qos: 0 }))),
       );
@@ -255,7 +255,7 @@ function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] 
   );
 }
 
-function reportIn(bytes: Buffer, key: KeyObject): FleetReport | null {
+function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
   const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
   return parseReport(openJson("report", bytes, [key], unusable).content);
 }

@@ -70,8 +70,8 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
  * Wraps `run` so that it holds the lock on the operator's directory. The kernel releases the lock if the process is killed. The
  * command rejects with `command-failed` if the lock is not free within `LOCK_TIMEOUT_MS`.
  */
-export function exclusively<T>(run: (given: ParsedArguments) => Promise<T>): typeof run {
-  return (given) => lockFleet().then((lock) => run(given).finally(() => lock.release()));
+export function exclusively<T>(run: (args: ParsedArguments) => Promise<T>): typeof run {
+  return (args) => lockFleet().then((lock) => run(args).finally(() => lock.release()));
 }
 
 async function lockFleet(): ReturnType<typeof lockDirectory> {

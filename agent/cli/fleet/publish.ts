@@ -24,67 +24,67 @@ import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
 import { describeChanges, planChange } from "./plan-change.ts";
 import { prepareRollout } from "./rollout.ts";
-import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./signers.ts";
+import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
-import { connectionOptionsOf, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
+import { parseSitesFlag, publicPem, read, readConnectionOptions, withBroker } from "./with-broker.ts";
 
 /** The version assumed for a file that has no `version` field. */
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
-export async function get(given: ParsedArguments): Promise<void> {
-  const site = given.operand;
-  const content = (await withBroker(given, (broker) => broker.documents([site]))).get(site);
+export async function get(args: ParsedArguments): Promise<void> {
+  const site = args.operand;
+  const content = (await withBroker(args, (broker) => broker.documents([site]))).get(site);
   if (content === undefined)
     throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
-  printAnswer(given, content, formatYaml(content).trimEnd());
+  printResult(args, content, formatYaml(content).trimEnd());
 }
 
-export async function plan(given: ParsedArguments): Promise<void> {
-  const { changes, shown } = await withBroker(given, (broker) => compare(given.operand, broker));
-  printAnswer(given, changes, shown);
+export async function plan(args: ParsedArguments): Promise<void> {
+  const { changes, shown } = await withBroker(args, (broker) => compare(args.operand, broker));
+  printResult(args, changes, shown);
 }
 
 /** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
-export async function publish(given: ParsedArguments): Promise<number> {
-  const path = given.operand;
-  return withBroker(given, async (broker, fleet) => {
+export async function publish(args: ParsedArguments): Promise<number> {
+  const path = args.operand;
+  return withBroker(args, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker);
-    const signers = signersFor(given, fleet, wanted);
+    const signers = readSigners(args, fleet, wanted);
     const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
     const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
-    if (!given.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
+    if (!args.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
-    assertAcceptable(content, signers, await pollSites(broker, wanted, given));
+    assertAcceptable(content, signers, await pollSites(broker, wanted, args));
     await broker.publish(wanted.site ?? "", bytes);
     // From now on, the operator's commands and newly enrolled sites trust only the new key.
     if (newKey !== null && isRotation)
       await writeFleet({ ...fleet, operators: [...fleet.operators, publicPem(newKey)] });
     // Record the version, because the next edit of this file will be based on it.
     await recordVersion(path, text, version);
-    const trust = await followAuthorities(wanted, given);
+    const trust = await followAuthorities(wanted, args);
     const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
-    const sites = (await pollSites(broker, wanted, given)).map(([site, polled]) =>
+    const sites = (await pollSites(broker, wanted, args)).map(([site, polled]) =>
       progressOf(site, polled, sent),
     );
     const summary = `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`;
-    printAnswer(given, { version, changes, sites }, summary);
+    printResult(args, { version, changes, sites }, summary);
     return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
 /** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
-export async function seal(given: ParsedArguments): Promise<void> {
-  const site = given.operand;
+export async function seal(args: ParsedArguments): Promise<void> {
+  const site = args.operand;
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
@@ -94,39 +94,39 @@ export async function seal(given: ParsedArguments): Promise<void> {
   const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");
   if (text === "") throw new UsageError(`No secret on standard input. Run trivet fleet seal ${site} <FILE`);
   const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
-  printAnswer(given, value, `{ sealed: ${value.sealed} }`);
+  printResult(args, value, `{ sealed: ${value.sealed} }`);
 }
 
 /** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
-export async function prepare(given: ParsedArguments): Promise<void> {
-  const path = given.operand;
-  const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
+export async function prepare(args: ParsedArguments): Promise<void> {
+  const path = args.operand;
+  const shares = (args.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
     throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
-  return withBroker(given, async (broker, fleet) => {
+  return withBroker(args, async (broker, fleet) => {
     const { text, wanted, before, shown } = await compare(path, broker);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
         "A rollout can only update an existing fleet-wide document. Use trivet fleet publish instead",
       );
-    const signers = signersFor(given, fleet, wanted);
+    const signers = readSigners(args, fleet, wanted);
     const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);
-    assertAcceptable({ version }, signers, await pollSites(broker, wanted, given));
-    const pilots = sitesIn(given, "pilots", fleet);
+    assertAcceptable({ version }, signers, await pollSites(broker, wanted, args));
+    const pilots = parseSitesFlag(args, "pilots", fleet);
     const rollout = prepareRollout({ before, after: wanted, pilots, shares, key: signers.key, version });
     const file = `${path}.rollout`;
     await replaceFileAt(file, toText(rollout));
     await recordVersion(path, text, rollout.steps.at(-1)?.version ?? 0);
-    const steps = rollout.steps.map(({ whom }) => whom).join("; ");
+    const steps = rollout.steps.map(({ label }) => label).join("; ");
     const done = `Wrote ${file} with these signed steps: ${steps}.\nTo start, run trivet fleet rollout ${file} on any machine.`;
-    printAnswer(given, { file }, `${shown}\n${done}`);
+    printResult(args, { file }, `${shown}\n${done}`);
   });
 }
 
 /** Polls the sites that a document applies to, and returns their reports, except for the sites in `--skip`. */
-async function pollSites(broker: FleetBroker, { site }: FleetDocument, given: ParsedArguments) {
-  const skipped = sitesIn(given, "skip", broker.fleet);
+async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
+  const skipped = parseSitesFlag(args, "skip", broker.fleet);
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
 }
 
@@ -143,7 +143,7 @@ async function recordVersion(path: string, text: string, version: number): Promi
 async function compare(path: string, broker: FleetBroker) {
   const { fleet } = broker;
   const text = read(path);
-  const wanted = documentIn(path, text);
+  const wanted = parseDocument(path, text);
   const { site } = wanted;
   assertKnown(path, wanted, fleet);
   const sites = site === undefined ? broker.sites : [site];
@@ -189,7 +189,7 @@ function withVersion(text: string, version: number): string {
 }
 
 /** Throws `document-refused` for an invalid document, and also for unknown fields that a site would merely report. */
-function documentIn(path: string, text: string): FleetDocument {
+function parseDocument(path: string, text: string): FleetDocument {
   let found: unknown;
   try {
     found = parseYaml(text);
@@ -206,12 +206,12 @@ function documentIn(path: string, text: string): FleetDocument {
  * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them.
  * Like a site, it first tests them with a connection. Resolves with a message for the operator, or "".
  */
-async function followAuthorities(document: FleetDocument, given: ParsedArguments): Promise<string> {
+async function followAuthorities(document: FleetDocument, args: ParsedArguments): Promise<string> {
   const fleet = knownFleet();
   const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
   if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
   try {
-    (await connectToBroker({ broker: url, authorities, ...connectionOptionsOf(given) })).destroy();
+    (await connectToBroker({ broker: url, authorities, ...readConnectionOptions(args) })).destroy();
   } catch (error) {
     return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
   }
@@ -239,7 +239,7 @@ function parseYaml(text: string): unknown {
     if (tag === "" ? event.style !== SCALAR_STYLE.PLAIN : tag === "!!str") continue;
     const fault =
       tag === ""
-        ? faultOf(getScalarValue(text, event))
+        ? findScalarProblem(getScalarValue(text, event))
         : `the YAML tag ${tag} is not allowed. Remove it, or quote the value`;
     if (fault !== null) faults.push(`line ${text.slice(0, at).split("\n").length}: ${fault}`);
   }
@@ -247,7 +247,7 @@ function parseYaml(text: string): unknown {
   return value;
 }
 
-function faultOf(source: string): string | null {
+function findScalarProblem(source: string): string | null {
   if (source === "")
     return "missing value (# starts a comment). Quote the value, or write null to remove the key";
   const { value, tag } = SCHEMA.resolveImplicitScalarTag(source);

@@ -5,7 +5,7 @@ import { describeTime } from "../../placement/plan/explain.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { knownFleet } from "./fleet-file.ts";
@@ -18,14 +18,14 @@ import {
   sentDocument,
   sitesAt,
 } from "./site-progress.ts";
-import { read, sitesIn, withBroker } from "./with-broker.ts";
+import { parseSitesFlag, read, withBroker } from "./with-broker.ts";
 
 /** Polls are rate-limited, because every site responds to each poll and some are on metered links. */
 const POLL_MS_MIN = 2_000;
 const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
 /** A site on a slow link must not count as silent. */
-const ANSWER_MS_MAX = 30_000;
+const RESPONSE_MS_MAX = 30_000;
 /** A step's soak time starts when this fraction of its newly added online sites has applied it. */
 const SOAK_SHARE = 0.8;
 const UNDO_WAIT_MS = 30_000;
@@ -63,7 +63,7 @@ class RolloutRun {
   /** The steps, followed by the undo. */
   readonly #all: readonly RolloutStep[];
   /** The sites that have responded since the last poll that evaluated them. */
-  readonly #answered: Set<string>;
+  readonly #responded: Set<string>;
   /** The sites that were `ok` before they got the change. */
   readonly #healthy: Set<string>;
   /** The highest version reported in the last poll, not counting skipped sites. */
@@ -79,7 +79,7 @@ class RolloutRun {
     // The version distinguishes this rollout from an earlier one of the same name.
     const isOwn = saved?.["version"] === options.rollout.undo.version;
     const load = (name: string) => new Set<string>(isOwn && Array.isArray(saved[name]) ? saved[name] : []);
-    this.#answered = load("participants");
+    this.#responded = load("participants");
     this.#healthy = load("healthy");
     this.#all = [...options.rollout.steps, options.rollout.undo];
   }
@@ -94,7 +94,7 @@ class RolloutRun {
     let sites: readonly SiteProgress[] | null = [];
     for (const step of rollout.steps) {
       if (sites === null || step.version < this.#reached) continue;
-      log(`${step.whom}: version ${step.version}, soak time ${describeTime(soakMs)}`);
+      log(`${step.label}: version ${step.version}, soak time ${describeTime(soakMs)}`);
       await this.#save();
       if (step.version > this.#reached) await broker.publish("", bytesOf(step));
       this.#reached = step.version;
@@ -129,13 +129,13 @@ class RolloutRun {
     for (let logged = ""; ; ) {
       const sites = await this.#poll(broker, (site, polled) => {
         const first = firstSteps.get(site) ?? step;
-        if (first.version <= step.version) return [this.#judge(site, polled, step, first)];
+        if (first.version <= step.version) return [this.#evaluate(site, polled, step, first)];
         this.#noteHealth(site, polled);
         return [];
       });
       if ((await this.#current(broker, step)) !== step) return sites;
       await this.#save();
-      const line = `${step.whom}: ${describeProgress(sites)}`;
+      const line = `${step.label}: ${describeProgress(sites)}`;
       if (line !== logged) log(line);
       logged = line;
 
@@ -144,7 +144,7 @@ class RolloutRun {
       if (sitesAt(sites, "failed").length > (stopAt / 100) * online) return null;
       const isUntried = online === 0 && sitesAt(sites, "offline").length > 0;
       if (isUntried && nowMs - beganMs >= deadlineMs)
-        throw stalled(`No site in the step "${step.whom}" is online`);
+        throw stalled(`No site in the step "${step.label}" is online`);
       const added = sites.filter(({ site }) => firstSteps.get(site) === step);
       const [done, pending] = [sitesAt(added, "good", "incomplete"), sitesAt(added, "applying", "silent")];
       const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
@@ -158,16 +158,17 @@ class RolloutRun {
   }
 
   /** `first` is the first step that included this site. */
-  #judge(site: string, polled: PolledSite, step: RolloutStep, first: RolloutStep): SiteProgress {
+  #evaluate(site: string, polled: PolledSite, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
-    const hasTaken = this.#all.some(
+    const hasApplied = this.#all.some(
       ({ version }) => version >= first.version && version === polled.report?.seen.fleet,
     );
-    const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
+    const isParticipant = hasApplied || this.#responded.has(site) || this.#waitingSinceMs.has(site);
     const sent = sentDocument("fleet", step.version, bytesOf(step));
     const found = progressOf(site, polled, sent, this.#healthy.has(site));
-    const progress: SiteProgress = found.stage === "offline" && takesPart ? { site, stage: "silent" } : found;
+    const progress: SiteProgress =
+      found.stage === "offline" && isParticipant ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
       this.#waitingSinceMs.delete(site);
       return progress;
@@ -179,18 +180,20 @@ class RolloutRun {
     return { site, stage: "failed", reason: progress.reason ? `${overdue}: ${progress.reason}` : overdue };
   }
 
-  async #poll(broker: FleetBroker, judge?: (site: string, polled: PolledSite) => readonly SiteProgress[]) {
+  async #poll(broker: FleetBroker, evaluate?: (site: string, polled: PolledSite) => readonly SiteProgress[]) {
     const { rollout, deadlineMs, skipped } = this.#options;
-    const timeoutMs = Math.min(ANSWER_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
+    const timeoutMs = Math.min(RESPONSE_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
     const reports = [...(await broker.reports({ timeoutMs }))];
-    const sites = reports.flatMap(([site, polled]) => judge?.(site, polled) ?? []);
-    const answers = reports.filter(([, polled]) => polled.report && polled.hasAnswered);
-    if (judge) this.#answered.clear();
-    for (const [site, polled] of answers) {
-      this.#answered.add(site);
+    const sites = reports.flatMap(([site, polled]) => evaluate?.(site, polled) ?? []);
+    const responses = reports.filter(([, polled]) => polled.report && polled.hasAnswered);
+    if (evaluate) this.#responded.clear();
+    for (const [site, polled] of responses) {
+      this.#responded.add(site);
       if (Number(polled.report?.seen.fleet) <= rollout.base) this.#noteHealth(site, polled);
     }
-    const seen = answers.map(([site, { report }]) => (skipped.includes(site) ? 0 : report?.seen.fleet || 0));
+    const seen = responses.map(([site, { report }]) =>
+      skipped.includes(site) ? 0 : report?.seen.fleet || 0,
+    );
     this.#newestSeen = Math.max(0, ...seen);
     return sites;
   }
@@ -204,7 +207,7 @@ class RolloutRun {
   /** The participants must be saved, because a site that a step kills immediately never reports that step. */
   #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
-    const participants = [...new Set([...this.#answered, ...this.#waitingSinceMs.keys()])];
+    const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];
     const state = { version: rollout.undo.version, participants, healthy: [...this.#healthy] };
     return replaceFileAt(statePath, JSON.stringify(state));
   }
@@ -284,15 +287,15 @@ export const DEADLINE = durationFlag({
  * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
  * some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(given: ParsedArguments): Promise<number> {
-  const run = runOf(given.operand, given);
+export async function rollOut(args: ParsedArguments): Promise<number> {
+  const run = loadRun(args.operand, args);
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
-      return await withBroker(given, async (broker) => {
+      return await withBroker(args, async (broker) => {
         retries = RETRIES_MAX;
         const { isUndone, sites } = await run.run(broker);
-        printAnswer(given, { isUndone, sites }, describeOutcome({ isUndone, sites }));
+        printResult(args, { isUndone, sites }, describeOutcome({ isUndone, sites }));
         if (isUndone) return EXIT_CODE.failed;
         return sitesAt(sites, "failed", "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
       });
@@ -314,35 +317,35 @@ function describeOutcome({ isUndone, sites }: Outcome): string {
 }
 
 /** Reverts a running or finished rollout. Without an operand, uses the only rollout file in the working directory. */
-export async function undo(given: ParsedArguments): Promise<number> {
-  const [only, ...others] = given.operand
-    ? [given.operand]
+export async function undo(args: ParsedArguments): Promise<number> {
+  const [only, ...others] = args.operand
+    ? [args.operand]
     : readdirSync(".").filter((name) => name.endsWith(".rollout"));
   if (only === undefined || others.length > 0)
     throw new UsageError(
       "Specify the rollout: trivet fleet undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
     );
-  const run = runOf(only, given);
-  return withBroker(given, async (broker) => {
+  const run = loadRun(only, args);
+  return withBroker(args, async (broker) => {
     const { isUndone, sites } = await run.undo(broker);
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
-    printAnswer(given, { isUndone, sites }, text);
+    printResult(args, { isUndone, sites }, text);
     if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
     return sitesAt(sites, "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
-function runOf(path: string, given: ParsedArguments): RolloutRun {
+function loadRun(path: string, args: ParsedArguments): RolloutRun {
   const rollout = parseRollout(read(path));
   if (rollout === null)
     throw new UsageError(`${path} is not a rollout file. Create one with trivet fleet prepare`);
   const fleet = knownFleet();
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
-  const soakMs = SOAK.readMs(given);
-  const deadlineMs = DEADLINE.readMs(given);
-  const stopAt = Number(given.text("stop-at") ?? "2");
+  const soakMs = SOAK.readMs(args);
+  const deadlineMs = DEADLINE.readMs(args);
+  const stopAt = Number(args.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  const skipped = sitesIn(given, "skip", fleet);
+  const skipped = parseSitesFlag(args, "skip", fleet);
   return new RolloutRun({ rollout, soakMs, deadlineMs, stopAt, skipped, statePath: `${path}.sites` });
 }

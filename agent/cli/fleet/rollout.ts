@@ -21,7 +21,7 @@ export interface Rollout {
 
 export interface RolloutStep {
   /** A label for the operator, such as `pilots 0007, 0421` or `10 %`. */
-  readonly whom: string;
+  readonly label: string;
   readonly version: number;
   /** The rule conditions that select this step's sites. Empty means all sites. */
   readonly for: readonly JsonObject[];
@@ -53,12 +53,12 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
   };
   const first = pilots.length === 0 ? [] : [{ site: pilots }];
-  const everyone = { whom: "all sites", for: [] };
-  const groups: readonly { readonly whom: string; readonly for: readonly JsonObject[] }[] = [
-    ...(first.length === 0 ? [] : [{ whom: `pilots ${pilots.join(", ")}`, for: first }]),
+  const everyone = { label: "all sites", for: [] };
+  const groups: readonly { readonly label: string; readonly for: readonly JsonObject[] }[] = [
+    ...(first.length === 0 ? [] : [{ label: `pilots ${pilots.join(", ")}`, for: first }]),
     ...shares
       .filter((share) => share < 100)
-      .map((share) => ({ whom: `${share} %`, for: [...first, { share }] })),
+      .map((share) => ({ label: `${share} %`, for: [...first, { share }] })),
     everyone,
   ];
   const sign = (group: (typeof groups)[number], nth: number, content: FleetDocument): RolloutStep => {

@@ -1,7 +1,7 @@
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
 import { getApi, parseResponse } from "../api-client.ts";
-import { apisOf } from "../api-flags.ts";
-import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
+import { resolveApis } from "../api-flags.ts";
+import { EXIT_CODE, type ParsedArguments, printResult } from "../command.ts";
 import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
@@ -33,9 +33,9 @@ interface SiteStatus extends PolledSite {
 }
 
 /** Shows all sites, or the details of one. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
-export async function showSites(given: ParsedArguments): Promise<number> {
-  const only = given.operand || undefined;
-  return withBroker(given, async (broker, fleet) => {
+export async function showSites(args: ParsedArguments): Promise<number> {
+  const only = args.operand || undefined;
+  return withBroker(args, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const newest = documents.get("")?.version;
@@ -44,22 +44,22 @@ export async function showSites(given: ParsedArguments): Promise<number> {
       ...(await broker.reports({ only, onProgress: process.stderr.isTTY ? showProgress : undefined })),
     ]
       .map(([site, polled]) =>
-        statusOf(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
+        summarizeSite(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
       )
       .sort((one, other) => rankOf(one) - rankOf(other));
-    const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
-    const shown = given.has("behind") ? unwell : sites;
+    const unhealthy = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
+    const shown = args.has("behind") ? unhealthy : sites;
     if (only === undefined)
-      printAnswer(given, shown, [...tableOf(shown), summaryOf(sites, newest)].join("\n"));
-    else printAnswer(given, sites[0], sites.flatMap(detailsOf).join("\n"));
+      printResult(args, shown, [...formatTable(shown), formatSummary(sites, newest)].join("\n"));
+    else printResult(args, sites[0], sites.flatMap(formatDetails).join("\n"));
     if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
       return EXIT_CODE.noQuorum;
-    return unwell.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+    return unhealthy.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
 /** `published` holds the broker's document versions for this site. `keys` holds the ids of the keys in fleet.json. */
-function statusOf(
+function summarizeSite(
   site: string,
   polled: PolledSite,
   published: Record<"fleet" | "site", number | undefined>,
@@ -104,7 +104,7 @@ function rankOf({ health, state }: SiteStatus): number {
 const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGENT", "LAST SEEN"];
 
 /** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
-function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
+function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
   const lastSeen =
     report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
   const { seen, nodes, agent } = report ?? {};
@@ -112,23 +112,23 @@ function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): read
   return cells.map((cell) => printable(String(cell ?? "-")));
 }
 
-function tableOf(sites: readonly SiteStatus[]): readonly string[] {
+function formatTable(sites: readonly SiteStatus[]): readonly string[] {
   const rows = sites.map((site) => {
     const [first = "", ...rest] = site.problems;
-    return [...cellsOf(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
+    return [...formatCells(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
   });
   return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
 }
 
-function detailsOf(site: SiteStatus): readonly string[] {
+function formatDetails(site: SiteStatus): readonly string[] {
   const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
   return [
-    ...cellsOf(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
     ...site.problems.map((problem) => line("problem", printable(problem))),
   ];
 }
 
-function summaryOf(sites: readonly SiteStatus[], newest: number | undefined): string {
+function formatSummary(sites: readonly SiteStatus[], newest: number | undefined): string {
   const count = (member: "health" | "state", values: readonly string[]): string =>
     values
       .map((value) => `${sites.filter((site) => site[member] === value).length} ${value}`)
@@ -143,9 +143,9 @@ function showProgress(responded: number, online: number): void {
   process.stderr.write(`\r\x1b[K${text}`);
 }
 
-export async function showOwn(given: ParsedArguments): Promise<void> {
-  const answer = await getApi(apisOf(given), "/fleet");
-  const { report = null } = parseResponse<{ readonly report?: FleetReport | null }>(answer);
+export async function showOwn(args: ParsedArguments): Promise<void> {
+  const response = await getApi(resolveApis(args), "/fleet");
+  const { report = null } = parseResponse<{ readonly report?: FleetReport | null }>(response);
   const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
-  printAnswer(given, report, lines.join("\n"));
+  printResult(args, report, lines.join("\n"));
 }

@@ -21,9 +21,9 @@ export interface Signers {
 }
 
 /** Reads `--key` and `--new-key`. Throws a `UsageError` if sites would refuse `wanted` with these signatures. */
-export function signersFor(given: ParsedArguments, fleet: Fleet, wanted: FleetDocument): Signers {
-  const key = operatorKey(given);
-  const path = given.text("new-key");
+export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDocument): Signers {
+  const key = operatorKey(args);
+  const path = args.text("new-key");
   const newKey = path === undefined ? null : parseSigningKey(read(path), path);
   const idOf = (pem: string): string => idOfKey(parseTrustedKey(pem, "fleet.json"));
   const known = keyIdsOf(fleet);

@@ -11,38 +11,38 @@ import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
 
 export async function withBroker<T>(
-  given: ParsedArguments,
+  args: ParsedArguments,
   act: (broker: FleetBroker, fleet: Fleet) => Promise<T>,
 ): Promise<T> {
   const fleet = knownFleet();
-  const url = given.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
-  const { broker: address, login } = brokerIn(url);
-  const authorities = authoritiesIn(given) ?? fleet.authorities;
-  const access = { broker: address, authorities, ...connectionOptionsOf(given) };
+  const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
+  const { broker: address, login } = parseBrokerFlag(url);
+  const authorities = readBrokerCa(args) ?? fleet.authorities;
+  const access = { broker: address, authorities, ...readConnectionOptions(args) };
   const broker = await FleetBroker.open(fleet, access, login);
   return act(broker, fleet).finally(() => broker.close());
 }
 
-export function authoritiesIn(given: ParsedArguments): string | null {
-  const path = given.text("broker-ca");
+export function readBrokerCa(args: ParsedArguments): string | null {
+  const path = args.text("broker-ca");
   return path === undefined ? null : readAuthorities(path);
 }
 
-export function brokerIn(url: string): BrokerUrl {
+export function parseBrokerFlag(url: string): BrokerUrl {
   const found = parseBrokerUrl(url);
   if (found === undefined) throw new UsageError(`--broker: ${BROKER_URL_ALLOWED}`);
   return found;
 }
 
-export function connectionOptionsOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" | "proxy"> {
-  const [chain, key, proxy = null] = ["client-cert", "client-key", "proxy"].map((flag) => given.text(flag));
+export function readConnectionOptions(args: ParsedArguments): Pick<BrokerAccess, "certificate" | "proxy"> {
+  const [chain, key, proxy = null] = ["client-cert", "client-key", "proxy"].map((flag) => args.text(flag));
   if ((chain === undefined) !== (key === undefined))
     throw new UsageError("--client-cert and --client-key must be used together");
   if (proxy !== null && !isProxyUrl(proxy))
     throw new UsageError(
       "--proxy must be http://[USER:PASSWORD@]HOST:PORT. In the user name and password, write %25 for % and %23 for #",
     );
-  return { certificate: chain && key ? certificateIn(chain, key) : null, proxy };
+  return { certificate: chain && key ? readCertificate(chain, key) : null, proxy };
 }
 
 function isProxyUrl(text: string): boolean {
@@ -50,7 +50,7 @@ function isProxyUrl(text: string): boolean {
   return /^http:\/\/(?!:)/.test(text) && parseBrokerUrl(text.replace(/^http/, "mqtt")) !== undefined;
 }
 
-function certificateIn(chainPath: string, keyPath: string): BrokerAccess["certificate"] {
+function readCertificate(chainPath: string, keyPath: string): BrokerAccess["certificate"] {
   const [chain, key] = [read(chainPath), read(keyPath)];
   try {
     const certificate = new X509Certificate(chain);
@@ -67,13 +67,13 @@ function certificateIn(chainPath: string, keyPath: string): BrokerAccess["certif
 }
 
 /** Parses a flag's comma-separated list of sites. Throws a `UsageError` for an unknown site. */
-export function sitesIn(given: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
-  const names = given.list(flag).flatMap((list) => list.split(","));
+export function parseSitesFlag(args: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
+  const names = args.list(flag).flatMap((list) => list.split(","));
   return names.filter(Boolean).map((site) => knownSite(fleet, site));
 }
 
-export function operatorKey(given: ParsedArguments): KeyObject {
-  const path = given.text("key") ?? "";
+export function operatorKey(args: ParsedArguments): KeyObject {
+  const path = args.text("key") ?? "";
   return parseSigningKey(read(path), path);
 }
 

@@ -16,7 +16,7 @@ import {
   type TemporaryDirectory,
 } from "../whole-database.ts";
 import { fetchTimeZone } from "./sql-client.ts";
-import type { SqlAnswer } from "./sql-mode.ts";
+import type { SqlResult } from "./sql-mode.ts";
 
 const SCRIPT_FILE = "script.db";
 /** Until the upload, the transaction exists only in a local file. */
@@ -123,7 +123,7 @@ const ROWS_AT_ONCE = 2_000;
 export async function* querySnapshot(
   sql: string,
   apis: readonly ApiAddress[],
-): AsyncGenerator<SqlAnswer, void> {
+): AsyncGenerator<SqlResult, void> {
   const { directory, remove } = await createTemporaryDirectory();
   try {
     const path = join(directory, "copy.db");
@@ -133,9 +133,9 @@ export async function* querySnapshot(
     const connection = new SqliteConnection(wasm, path, "read-only");
     const statement = connection.prepare(sql);
     for (let isMore = statement !== null; statement !== null && isMore; ) {
-      const answer = readSome(statement);
-      isMore = answer.values.length === ROWS_AT_ONCE;
-      yield answer;
+      const result = readSome(statement);
+      isMore = result.values.length === ROWS_AT_ONCE;
+      yield result;
     }
   } finally {
     await remove();
@@ -143,7 +143,7 @@ export async function* querySnapshot(
 }
 
 /** Reads one batch of rows in the format of the API. */
-function readSome(statement: PreparedStatement): SqlAnswer & { readonly values: readonly unknown[][] } {
+function readSome(statement: PreparedStatement): SqlResult & { readonly values: readonly unknown[][] } {
   const values: unknown[][] = [];
   let types: readonly string[] = [];
   while (values.length < ROWS_AT_ONCE && statement.step()) {

@@ -5,7 +5,7 @@ import { readSqlShape } from "../../store/sql/sql-shape.ts";
 import { printLines, UsageError } from "../command.ts";
 import type { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
-import { printAnswers, runAndPrint, type SqlShell } from "./sql-shell.ts";
+import { printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 
 /** Executes a script of any size and stops at the first error. */
@@ -80,9 +80,9 @@ export class ScriptRunner {
     const before = this.#drop === null ? [] : [this.#drop];
     this.#drop = null;
     const next = sql === null ? [] : [sql];
-    const isNaming = before.length > 0 && next.some(isRenaming);
-    if (!isNaming && isOneByOne && next.some(isDropTable)) this.#drop = next.pop() ?? null;
-    const all = isNaming ? ["BEGIN", ...before, ...next, "COMMIT"] : [...before, ...next];
+    const isRenamingAfterDrop = before.length > 0 && next.some(isRenaming);
+    if (!isRenamingAfterDrop && isOneByOne && next.some(isDropTable)) this.#drop = next.pop() ?? null;
+    const all = isRenamingAfterDrop ? ["BEGIN", ...before, ...next, "COMMIT"] : [...before, ...next];
     for (const each of all) await this.#execute(this.#script.take(each, this.#line));
   }
 
@@ -109,9 +109,9 @@ export class ScriptRunner {
     const rows = this.#rows;
     this.#rows = [];
     const statements = rows.flatMap(({ request }) => request.statements);
-    const answers = rows.length > 1 && (await this.#shell.client.runTogether(statements));
-    if (answers) {
-      printAnswers(answers, this.#shell.mode);
+    const results = rows.length > 1 && (await this.#shell.client.runTogether(statements));
+    if (results) {
+      printResults(results, this.#shell.mode);
       this.#hasWritten = true;
       return;
     }
@@ -144,7 +144,7 @@ export class ScriptRunner {
     this.#line = 0;
     const results = [{ rows_affected: await this.#database.send(client.apis) }];
     if (isJson) printLines([JSON.stringify({ results })]);
-    else printAnswers(results, mode);
+    else printResults(results, mode);
     this.#hasWritten = true;
     await this.#database.remove();
     this.#database = null;

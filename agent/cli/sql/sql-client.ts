@@ -4,16 +4,16 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
 import {
   type ApiResponse,
-  beginningAt,
   errorFromResponse,
   getApi,
   parseResponse,
-  type Repetition,
+  type RetryPolicy,
   requestApi,
   responsiveFirst,
+  rotateTo,
 } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import type { SqlAnswer } from "./sql-mode.ts";
+import type { SqlResult } from "./sql-mode.ts";
 import { isFrame, isReadOnly, type SqlRequest } from "./sql-script.ts";
 
 const BROKEN_KEY = "FOREIGN KEY constraint failed";
@@ -47,47 +47,47 @@ export class SqlClient {
   async run(
     request: SqlRequest,
     signal?: AbortSignal,
-  ): Promise<{ readonly answers: readonly SqlAnswer[]; readonly text: string }> {
+  ): Promise<{ readonly results: readonly SqlResult[]; readonly text: string }> {
     this.#signal = signal;
-    const answer = await this.#send(request);
-    const { status, text } = answer;
+    const response = await this.#send(request);
+    const { status, text } = response;
     const body = status === 200 ? parseJson(text) : null;
     if (!isResults(body) || body.results.length === 0) {
-      const refusal = errorFromResponse(answer);
-      if (refusal.code === "session-expired") this.#session = null;
-      throw refusal;
+      const error = errorFromResponse(response);
+      if (error.code === "session-expired") this.#session = null;
+      throw error;
     }
     const failed = body.results.findIndex(({ error }) => error !== undefined);
-    if (failed >= 0) throw failureOf(request, failed, body.results[failed]);
-    return { answers: body.results, text };
+    if (failed >= 0) throw statementError(request, failed, body.results[failed]);
+    return { results: body.results, text };
   }
 
   /**
    * Runs independent writes in one transaction, which is much faster than one request each. Resolves with their results, or with
    * null if any was refused, in which case none was applied. Rejects if the outcome is unknown.
    */
-  async runTogether(statements: readonly string[]): Promise<readonly SqlAnswer[] | null> {
-    const answer = await this.#send({ statements, isTransaction: true });
-    if (answer.status === 504) throw errorFromResponse(answer);
-    const body = answer.status === 200 ? parseJson(answer.text) : null;
+  async runTogether(statements: readonly string[]): Promise<readonly SqlResult[] | null> {
+    const response = await this.#send({ statements, isTransaction: true });
+    if (response.status === 504) throw errorFromResponse(response);
+    const body = response.status === 200 ? parseJson(response.text) : null;
     return isResults(body) && body.results.every(({ error }) => error === undefined) ? body.results : null;
   }
 
   async #send({ statements, isTransaction }: SqlRequest): Promise<ApiResponse> {
     // An invalid statement is sent as a write, and the node reports the error.
     if (statements.every(isReadOnly))
-      return this.#post("/db/query", this.#level ? { level: this.#level } : {}, statements, "harmless");
+      return this.#post("/db/query", this.#level ? { level: this.#level } : {}, statements, "safe");
     this.#session ??= await this.#openSession();
     this.#sequence++;
     const guard = { session: String(this.#session), sequence: String(this.#sequence) };
     const parameters = isTransaction ? { ...guard, transaction: "true" } : guard;
-    return this.#post("/db/execute", parameters, statements, "guarded");
+    return this.#post("/db/execute", parameters, statements, "idempotent");
   }
 
   async #openSession(): Promise<number> {
-    const answer = await this.#post("/db/session", {}, [], "harmless");
-    const { session } = parseResponse(answer);
-    if (typeof session !== "number") throw errorFromResponse(answer);
+    const response = await this.#post("/db/session", {}, [], "safe");
+    const { session } = parseResponse(response);
+    if (typeof session !== "number") throw errorFromResponse(response);
     return session;
   }
 
@@ -95,26 +95,26 @@ export class SqlClient {
     path: string,
     parameters: Readonly<Record<string, string>>,
     statements: readonly string[],
-    repetition: Repetition,
+    retry: RetryPolicy,
   ): Promise<ApiResponse> {
     const apis = this.#ordered ?? (await responsiveFirst(this.apis));
     const query = new URLSearchParams({ timeout: `${this.#timeoutMs}ms`, ...parameters });
-    const answer = await requestApi(apis, {
+    const response = await requestApi(apis, {
       path: `${path}?${query}`,
       body: statements.length === 0 ? "" : JSON.stringify(statements),
       timeoutMs: this.#timeoutMs + GRACE_MS,
-      repetition,
+      retry,
       signal: this.#signal,
     });
-    this.#ordered = beginningAt(answer.api, apis);
-    return answer;
+    this.#ordered = rotateTo(response.api, apis);
+    return response;
   }
 }
 
-function failureOf(
+function statementError(
   { statements, isTransaction, repeated = 0, isJoined }: SqlRequest,
   at: number,
-  { code: received = "", error = "" }: SqlAnswer = {},
+  { code: received = "", error = "" }: SqlResult = {},
 ): TrivetError {
   const code = parseErrorCode(received);
   if (!isTransaction || statements.length === repeated + 1) return new TrivetError(code, error);
@@ -128,7 +128,7 @@ function failureOf(
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);
 }
 
-function isResults(body: unknown): body is { readonly results: readonly SqlAnswer[] } {
+function isResults(body: unknown): body is { readonly results: readonly SqlResult[] } {
   return typeof body === "object" && body !== null && "results" in body && Array.isArray(body.results);
 }
 
@@ -137,8 +137,8 @@ const TIME_ZONE_MS = 15_000;
 /** Rejects with the errors of `requestApi`, or with the agent's error. */
 export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZone> {
   const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
-  const answer = await getApi(apis, path, TIME_ZONE_MS);
-  if (answer.status === 404) return UTC;
-  if (answer.status !== 200) throw errorFromResponse(answer);
-  return TIME_ZONE.decode(Buffer.from(answer.text));
+  const response = await getApi(apis, path, TIME_ZONE_MS);
+  if (response.status === 404) return UTC;
+  if (response.status !== 200) throw errorFromResponse(response);
+  return TIME_ZONE.decode(Buffer.from(response.text));
 }

@@ -9,12 +9,12 @@ const MODES = { table: formatTable, csv: formatCsv, json: formatJson, line: form
 export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
 
 /** Formats a successful result as lines without line endings. */
-export function formatAnswer(answer: SqlAnswer, mode: SqlMode): readonly string[] {
-  return MODES[mode](answer);
+export function formatResult(result: SqlResult, mode: SqlMode): readonly string[] {
+  return MODES[mode](result);
 }
 
 /** RFC 4180 with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
-function formatCsv({ columns, types = [], values = [] }: SqlAnswer): readonly string[] {
+function formatCsv({ columns, types = [], values = [] }: SqlResult): readonly string[] {
   if (columns === undefined) return [];
   const rows = values.map((row) => row.map((value, at) => formatValue(value, types[at])));
   return [columns, ...rows].map((row) => row.map(csvField).join(","));
@@ -27,25 +27,27 @@ function csvField(text: string | null): string {
 }
 
 /** Prints an array with one object per row. Column order and duplicate names are preserved. A write prints nothing. */
-function formatJson({ columns, types = [], values = [] }: SqlAnswer): readonly string[] {
+function formatJson({ columns, types = [], values = [] }: SqlResult): readonly string[] {
   if (columns === undefined) return [];
   const rows = values.map((row) => {
-    const members = row.map((value, at) => `${writeJson(columns[at] ?? "")}:${jsonOf(value, types[at])}`);
+    const members = row.map(
+      (value, at) => `${writeJson(columns[at] ?? "")}:${formatJsonValue(value, types[at])}`,
+    );
     return `{${members.join(",")}}`;
   });
   return [`[${rows.join(",\n")}]`];
 }
 
-function jsonOf(value: unknown, type: string | undefined): string {
+function formatJsonValue(value: unknown, type: string | undefined): string {
   const isText =
     typeof value === "string" || value === null || Math.abs(Number(value)) === Number.POSITIVE_INFINITY;
   return isText ? writeJson(value as JsonValue) : String(formatValue(value, type));
 }
 
 /** Prints one line per value, with an empty line between rows. */
-function formatLines(answer: SqlAnswer): readonly string[] {
-  const { columns, types = [], values = [] } = answer;
-  if (columns === undefined) return formatTable(answer);
+function formatLines(result: SqlResult): readonly string[] {
+  const { columns, types = [], values = [] } = result;
+  if (columns === undefined) return formatTable(result);
   const titles = columns.map(printable);
   const width = Math.max(LINE_TITLE_MIN, ...titles.map((title) => title.length));
   return values.flatMap((row, nth) => [
@@ -60,7 +62,7 @@ function formatLines(answer: SqlAnswer): readonly string[] {
 const LINE_TITLE_MIN = 5;
 
 /** The result of one statement, as returned by the HTTP API. */
-export interface SqlAnswer {
+export interface SqlResult {
   readonly error?: string;
   readonly code?: string;
   readonly columns?: readonly string[];
@@ -70,8 +72,8 @@ export interface SqlAnswer {
 }
 
 /** Formats a successful result as a table, or as the number of affected rows. */
-function formatTable(answer: SqlAnswer): string[] {
-  const { columns, types = [], values = [], rows_affected: affected = 0 } = answer;
+function formatTable(result: SqlResult): string[] {
+  const { columns, types = [], values = [], rows_affected: affected = 0 } = result;
   if (columns === undefined)
     return affected === 0 ? ["ok"] : [count(affected, "row affected", "rows affected")];
   const isNumeric = columns.map((_, index) =>

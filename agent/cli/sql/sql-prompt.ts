@@ -93,8 +93,8 @@ export class SqlPrompt {
 
   /** Resolves with the first column of a query's result. */
   async #list(sql: string, signal?: AbortSignal): Promise<readonly string[]> {
-    const { answers } = await this.#shell.client.run({ statements: [sql], isTransaction: false }, signal);
-    return answers.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
+    const { results } = await this.#shell.client.run({ statements: [sql], isTransaction: false }, signal);
+    return results.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
   }
 
   /** Offers nothing if the cluster does not respond: the next statement will report why. */

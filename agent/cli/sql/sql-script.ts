@@ -47,7 +47,7 @@ export class SqlScript {
   /** The number of statements in `#collected` that come from `#held`. */
   #repeated = 0;
   /** True if no statement has followed the held PRAGMAs yet. */
-  #areHeldInVain = false;
+  #areHeldUnused = false;
   #hasNotedStatistics = false;
 
   /** `onNote` receives messages about skipped statements. */
@@ -89,7 +89,7 @@ export class SqlScript {
       case "PRAGMA":
         return this.#takePragma(sql, shape);
       default:
-        return restoresStatistics(sql) ? this.#passOver() : this.#add(sql);
+        return restoresStatistics(sql) ? this.#skipStatistics() : this.#add(sql);
     }
   }
 
@@ -97,12 +97,12 @@ export class SqlScript {
   end(): SqlRequest | null {
     if (this.#begunAt !== null)
       throw misplaced("The input ended without COMMIT. The open transaction was not applied.");
-    const left = this.#collected ?? (this.#areHeldInVain ? [...this.#held.values()] : []);
+    const left = this.#collected ?? (this.#areHeldUnused ? [...this.#held.values()] : []);
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
     // Trailing PRAGMAs would have no effect on a later script. Send them anyway, so that the node refuses them with an explanation.
-    const isInVain = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
-    return isInVain ? { statements: left, isTransaction: true } : rest;
+    const isUnused = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
+    return isUnused ? { statements: left, isTransaction: true } : rest;
   }
 
   /** Discards the queued statements. */
@@ -120,14 +120,14 @@ export class SqlScript {
     const found = readScopedPragma(tokens);
     if (found === null) return this.#add(sql);
     if (found.name === "foreign_keys")
-      return this.#begunAt === null ? this.#switchKeys(sql, found) : this.#add(sql);
+      return this.#begunAt === null ? this.#setForeignKeys(sql, found) : this.#add(sql);
     if (found.isDefault) this.#held.delete(found.name);
     else this.#held.set(found.name, sql);
-    this.#areHeldInVain = true;
+    this.#areHeldUnused = true;
     return this.#collected === null ? null : this.#add(sql);
   }
 
-  #switchKeys(sql: string, { isOn }: ScopedPragma): SqlRequest | null {
+  #setForeignKeys(sql: string, { isOn }: ScopedPragma): SqlRequest | null {
     if (isOn && !this.#areKeysOff) return null;
     this.#open();
     if (isOn) {
@@ -138,7 +138,7 @@ export class SqlScript {
     return this.#add(sql);
   }
 
-  #passOver(): null {
+  #skipStatistics(): null {
     if (!this.#hasNotedStatistics)
       this.#onNote("Skipped the dump's query planner statistics. Run ANALYZE to rebuild them.");
     this.#hasNotedStatistics = true;
@@ -155,7 +155,7 @@ export class SqlScript {
   }
 
   #add(sql: string): SqlRequest | null {
-    this.#areHeldInVain = false;
+    this.#areHeldUnused = false;
     if (this.#collected === null) return this.#alone(sql);
     this.#collect(sql);
     return this.#bytes > REQUEST_BYTES_MAX ? this.#takePart("more") : null;

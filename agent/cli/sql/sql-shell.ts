@@ -3,7 +3,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { printLines } from "../command.ts";
 import type { SqlClient } from "./sql-client.ts";
-import { formatAnswer, type SqlAnswer, type SqlMode } from "./sql-mode.ts";
+import { formatResult, type SqlMode, type SqlResult } from "./sql-mode.ts";
 import type { SqlRequest } from "./sql-script.ts";
 
 /** Where `trivet sql` sends its statements, and how it prints their results. */
@@ -17,9 +17,9 @@ export interface SqlShell {
 /** Rejects like `SqlClient.run`. */
 export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?: AbortSignal): Promise<void> {
   try {
-    const { answers, text } = await shell.client.run(request, signal);
+    const { results, text } = await shell.client.run(request, signal);
     if (shell.isJson) printLines([text.trimEnd()]);
-    else printAnswers(answers.slice(request.repeated), shell.mode);
+    else printResults(results.slice(request.repeated), shell.mode);
   } catch (cause) {
     const [sql = "", ...more] = request.statements;
     if (!isTrivetError(cause, "result-too-large") || more.length > 0) throw cause;
@@ -28,8 +28,8 @@ export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?:
   }
 }
 
-export function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode): void {
-  printLines(answers.flatMap((answer) => formatAnswer(answer, mode)));
+export function printResults(results: readonly SqlResult[], mode: SqlMode): void {
+  printLines(results.flatMap((result) => formatResult(result, mode)));
 }
 
 /** Prints a result of any size. A table is not possible, because it needs the column widths in advance. */
@@ -37,8 +37,8 @@ async function streamCsv(sql: string, apis: readonly ApiAddress[]): Promise<void
   // Imported lazily, because most commands do not need SQLite.
   const { querySnapshot } = await import("./local-sqlite.ts");
   let titles = 0;
-  for await (const answer of querySnapshot(sql, apis)) {
-    if (!printLines(formatAnswer(answer, "csv").slice(titles))) await once(process.stdout, "drain");
+  for await (const result of querySnapshot(sql, apis)) {
+    if (!printLines(formatResult(result, "csv").slice(titles))) await once(process.stdout, "drain");
     titles = 1;
   }
 }

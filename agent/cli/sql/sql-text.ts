@@ -39,7 +39,7 @@ export class StatementSplitter {
   take(lines: string): readonly string[] {
     const statements: string[] = [];
     let start = 0;
-    for (const { text, end } of tokensOf(lines, this.#open)) {
+    for (const { text, end } of tokenize(lines, this.#open)) {
       if (text !== ";" || (isTrigger(this.#tokens) && !isTriggerEnd(this.#tokens))) {
         this.#tokens.push(text);
         continue;
@@ -65,7 +65,7 @@ export function splitStatements(text: string): {
 
 /** Whether `text` contains only whitespace and comments. */
 export function isBlankSql(text: string): boolean {
-  return tokensOf(text, { closing: "" }).next().done === true;
+  return tokenize(text, { closing: "" }).next().done === true;
 }
 
 function isTrigger(tokens: readonly string[]): boolean {
@@ -80,7 +80,7 @@ function isTriggerEnd(tokens: readonly string[]): boolean {
 }
 
 /** `open.closing` carries state between calls. It is the delimiter of the open string or comment, or empty if none is open. */
-function* tokensOf(lines: string, open: { closing: string }): Generator<Token, void> {
+function* tokenize(lines: string, open: { closing: string }): Generator<Token, void> {
   const pattern = /--|\/\*|[\p{L}_][\p{L}\p{N}_$]*|\S/gu;
   for (;;) {
     if (open.closing !== "") {

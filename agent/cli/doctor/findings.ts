@@ -25,7 +25,7 @@ export function problemsOr(problems: readonly string[], otherwise: Finding): Fin
 }
 
 /** Returns one finding for each problem that `trivet status` reports. */
-export function judgeCluster({ cluster, members, kubernetes, failover }: StatusResponse): Finding[] {
+export function diagnoseCluster({ cluster, members, kubernetes, failover }: StatusResponse): Finding[] {
   // `cluster.problems` lists unreachable voters but not unreachable learners.
   const lost = members.filter(({ reachable, role }) => !reachable && role === "learner");
   const problems = [
@@ -42,7 +42,7 @@ export function judgeCluster({ cluster, members, kubernetes, failover }: StatusR
 
 const LIFE_LEFT_PERCENT_MIN = 20;
 
-export function judgeDisk(
+export function diagnoseDisk(
   path: string,
   disk: Pick<Measures, "fileSystem" | "lifeLeftPercent"> & { readonly freeBytes: number },
   { diskWatermarkBytes }: Pick<Settings, "diskWatermarkBytes">,
@@ -66,7 +66,7 @@ export function judgeDisk(
 const SYNC_MS_MAX = 100;
 
 /** The first figure of the disk's score is its sync latency in milliseconds. */
-export function judgeSyncLatency(score: AgentScore | null): Finding {
+export function diagnoseSyncLatency(score: AgentScore | null): Finding {
   const [figure] = score?.dimensions.find(({ name }) => name === "disk")?.figures ?? [];
   if (figure?.value == null) return skipped("Disk sync latency has not been measured yet.");
   const text = `Sync latency is ${figure.shown} (p95).`;
@@ -87,7 +87,7 @@ export interface Kernel {
 }
 
 /** Checks the kernel's version and modules against the requirements of Kubernetes. */
-export function judgeKernel({ release, loaded, index }: Kernel): Finding[] {
+export function diagnoseKernel({ release, loaded, index }: Kernel): Finding[] {
   const [major = 0, minor = 0] = release.split(".").map((part) => Number.parseInt(part, 10));
   if (major < MAJOR_MIN || (major === MAJOR_MIN && minor < MINOR_MIN))
     return [problem(`Linux ${release} is too old. Upgrade it to ${MAJOR_MIN}.${MINOR_MIN} or later.`)];
@@ -111,7 +111,7 @@ export interface Probes {
 /** A single lost probe is not significant. */
 const LOST_MAX = 1;
 
-export function judgeProbes({ url, sent, roundTripsMs, error }: Probes, heartbeatMs: number): Finding[] {
+export function diagnoseProbes({ url, sent, roundTripsMs, error }: Probes, heartbeatMs: number): Finding[] {
   const medianMs = roundTripsMs.toSorted((a, b) => a - b)[Math.floor(roundTripsMs.length / 2)];
   if (error === "ECONNREFUSED")
     return [problem(`${url} refuses connections. Start the agent or broker there, or open the port.`)];
@@ -127,7 +127,7 @@ export function judgeProbes({ url, sent, roundTripsMs, error }: Probes, heartbea
 }
 
 /** Both arguments hold IP addresses. `expected` lists the other boxes on this subnet whose agents accept connections. */
-export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
+export function diagnoseMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
   const advice =
     "Allow UDP port 5353 to 224.0.0.251 in firewalls and switches, or list the boxes in the `peer` setting.";
   return problemsOr(
@@ -139,7 +139,11 @@ export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<s
 }
 
 /** Explains a link that is down although its port accepts connections. The kernel accepts them even for a frozen process. */
-export function judgeDownLink({ url, code, reason }: Pick<LinkStatus, "url" | "code" | "reason">): Finding {
+export function diagnoseDownLink({
+  url,
+  code,
+  reason,
+}: Pick<LinkStatus, "url" | "code" | "reason">): Finding {
   const advice =
     code === "unresponsive"
       ? "The broker is frozen or overloaded. Run `trivet doctor` on that box."
