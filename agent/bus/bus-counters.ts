@@ -14,8 +14,6 @@ export function newBusCounters() {
     droppedWrongKey: 0,
     /** Packets encrypted for another process, such as this node's previous one. */
     droppedMisdirected: 0,
-    /** Datagrams for another cluster or node. */
-    droppedForeign: 0,
     /** Datagrams that are duplicates, or too old for the replay window. */
     droppedReplayed: 0,
     /** Datagrams from an earlier process of the sender. */

@@ -20,7 +20,7 @@ import { type Peer, type PeerEvent, PeerTable } from "./mesh/peer-table.ts";
 import { PresenceProbes } from "./mesh/presence-probes.ts";
 import type { BrokerLogin, LinkStatus } from "./open-broker-client.ts";
 import type { PresenceBody } from "./presence.ts";
-import { MessageBatches, messagesIn, REPLY_KIND, REQUEST_KIND } from "./requests/messages.ts";
+import { BATCH, MessageBatches, REPLY_KIND, REQUEST_KIND } from "./requests/messages.ts";
 import { RequestClient, type RequestOptions } from "./requests/request-client.ts";
 import { type RequestHandler, RequestServer } from "./requests/request-server.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
@@ -362,7 +362,7 @@ export class Bus {
 
   /** Passes each message of a batch to `take`, and counts the rejected ones. */
   #takeEach(body: Uint8Array, take: (message: Uint8Array) => boolean): void {
-    const messages = messagesIn(body);
+    const messages = BATCH.tryDecode(body) ?? [];
     const unused = messages.filter((message) => !take(message)).length;
     this.#counters.droppedUnhandled += messages.length === 0 ? 1 : unused;
   }

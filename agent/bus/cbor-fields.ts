@@ -1,16 +1,14 @@
 import { invariant } from "../platform/invariant.ts";
 
 /**
- * A hand-written codec for the four CBOR types (RFC 8949) in datagrams: unsigned integers, byte strings, text strings and definite-length
- * arrays. A general decoder would allocate whatever an attacker's header claims. This reader never allocates by a claimed length, returns
- * byte strings as views, and accepts only the shortest encoding of a number.
+ * A hand-written codec for the four CBOR types (RFC 8949) in unauthenticated messages: unsigned integers, byte strings, text strings and
+ * definite-length arrays. A general decoder would allocate whatever an attacker's header claims. This reader never allocates by a claimed
+ * length, returns byte strings as views, and accepts only the shortest encoding of a number.
  */
 const MAJOR_UINT = 0;
 const MAJOR_BYTES = 2;
 const MAJOR_TEXT = 3;
 const MAJOR_ARRAY = 4;
-/** The maximum size of an item's head. */
-export const CBOR_HEAD_BYTES_MAX = 9;
 
 /** Writes items into a buffer of fixed capacity. Exceeding the capacity is a bug in the caller. */
 export class CborWriter {
@@ -39,13 +37,8 @@ export class CborWriter {
 
   bytes(value: Uint8Array): this {
     this.#head(MAJOR_BYTES, value.byteLength);
-    return this.raw(value);
-  }
-
-  /** Appends items that are already encoded. */
-  raw(items: Uint8Array): this {
-    this.#buffer.set(items, this.#offset);
-    this.#offset += items.byteLength;
+    this.#buffer.set(value, this.#offset);
+    this.#offset += value.byteLength;
     return this;
   }
 
@@ -77,8 +70,8 @@ export class CborWriter {
 }
 
 /**
- * Reads items in order, and never throws on bad input. The first unexpected item sets `ok` to false permanently, and all later calls return
- * zero or an empty value.
+ * Reads items in order, and never throws on bad input. The first unexpected item makes `done` false permanently, and all later calls
+ * return zero or an empty value.
  */
 export class CborReader {
   readonly #buffer: Buffer;
@@ -89,10 +82,6 @@ export class CborReader {
     this.#buffer = Buffer.isBuffer(bytes)
       ? bytes
       : Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
-  }
-
-  get ok(): boolean {
-    return this.#ok;
   }
 
   /** True if everything read was well formed and nothing is left over. */

@@ -9,7 +9,7 @@ import { type IClientOptions, MqttClient } from "mqtt";
 import { Bus, type BusOptions } from "../../agent/bus/bus.ts";
 import { ClusterCipher, type ClusterCipherOptions } from "../../agent/bus/encryption/cluster-cipher.ts";
 import { KEYLESS_RING, ringOf } from "../../agent/bus/encryption/keys.ts";
-import type { EnvelopeCodec, Fragment } from "../../agent/bus/envelope.ts";
+import { ENVELOPE, type Fragment } from "../../agent/bus/envelope.ts";
 import type { PeerEvent } from "../../agent/bus/mesh/peer-table.ts";
 import type { PresenceBody, PresenceMessage } from "../../agent/bus/presence.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -82,14 +82,13 @@ export function presenceOf(name: string, broker: string | null, commit = 0): Pre
 
 /** A datagram on the first path, from a sender that has nothing to acknowledge. */
 export function encodePlain(
-  codec: EnvelopeCodec,
-  to: string,
+  session: number,
   seq: number,
   kind: string,
   body: Uint8Array,
   fragment: Fragment | null,
 ): Buffer {
-  return codec.encode({ to, seq, path: 0, heard: [], kind, body, fragment });
+  return ENVELOPE.encode({ session, seq, path: 0, heard: [], kind, body, fragment });
 }
 
 export type TestBus = Bus & { close(): Promise<void> };

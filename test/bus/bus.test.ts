@@ -3,9 +3,8 @@ import { createRequire } from "node:module";
 import { type AddressInfo, createServer } from "node:net";
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
-import { CBOR_HEAD_BYTES_MAX, CborWriter } from "../../agent/bus/cbor-fields.ts";
-import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { messagesIn, REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
+import { ENVELOPE } from "../../agent/bus/envelope.ts";
+import { BATCH, REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
@@ -174,7 +173,6 @@ t.test("datagrams that a Bus would not send", async (t) => {
     for (const each of [client, e.client]) each.end(true);
     await a.close();
   });
-  const codec = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("d"), session: { current: 5 } });
   const inbox = inboxTopic(CLUSTER, nodeIdOf("a"));
   const received: string[] = [];
   a.onDatagram("x", (from, body) => received.push(`${from[0]} ${text(body)}`));
@@ -186,7 +184,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
     const before = a.counters();
     received.length = 0;
     for (const payload of payloads) client.publish(inbox, payload);
-    client.publish(inbox, fromD(encodePlain(codec, nodeIdOf("a"), seq++, "x", Buffer.from("end"), null)));
+    client.publish(inbox, fromD(encodePlain(5, seq++, "x", Buffer.from("end"), null)));
     await eventually("the last one", () => received.includes("d end"));
     const after = a.counters();
     const dropped = Object.entries(after).filter(([name]) => name.startsWith("dropped"));
@@ -196,8 +194,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
         .filter(([, count]) => count !== 0),
     );
   };
-  const good = (number: number, body: string) =>
-    encodePlain(codec, nodeIdOf("a"), number, "x", Buffer.from(body), null);
+  const good = (number: number, body: string) => encodePlain(5, number, "x", Buffer.from(body), null);
 
   await t.test("the same bytes twice are delivered once", async (t) => {
     const payload = good(1, "once");
@@ -206,8 +203,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   });
 
   await t.test("an older session is dropped after a newer one", async (t) => {
-    const older = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("d"), session: { current: 4 } });
-    const payload = encodePlain(older, nodeIdOf("a"), 10_000, "x", Buffer.from("late"), null);
+    const payload = encodePlain(4, 10_000, "x", Buffer.from("late"), null);
     t.strictSame(await publish(payload), { droppedOldSession: 1 });
   });
 
@@ -219,23 +215,24 @@ t.test("datagrams that a Bus would not send", async (t) => {
     t.strictSame(received, ["d end"]);
   });
 
-  await t.test(
-    "an envelope of another cluster, for another node, or from ourselves is dropped",
-    async (t) => {
-      const foreign = new EnvelopeCodec({ cluster: "other", nodeId: nodeIdOf("d"), session: { current: 5 } });
-      const own = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("a"), session: { current: 5 } });
-      const payloads = [
-        encodePlain(foreign, nodeIdOf("a"), 200, "x", Buffer.alloc(0), null),
-        encodePlain(codec, nodeIdOf("b"), 201, "x", Buffer.alloc(0), null),
-        encodePlain(own, nodeIdOf("a"), 202, "x", Buffer.alloc(0), null),
-      ];
-      t.strictSame(await publish(...payloads), { droppedForeign: 3 });
-    },
-  );
+  await t.test("a datagram for another node, or one that this node sent, is dropped", async (t) => {
+    cipher.decryptPresence(nodeIdOf("e"), e.cipher.encryptPresence(presenceMessageOf("e")));
+    const own = new Promise<Buffer>((resolve) =>
+      client.on(
+        "message",
+        (topic, packet) => topic === inboxTopic(CLUSTER, nodeIdOf("d")) && resolve(packet),
+      ),
+    );
+    await client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
+    t.ok(a.send(nodeIdOf("d"), "x", Buffer.from("reflected")));
+    const forOther = encrypted(cipher, nodeIdOf("e"), good(200, "for e"));
+    t.strictSame(await publishPackets(forOther, await own), { droppedMisdirected: 2 });
+    t.strictSame(received, ["d end"]);
+  });
 
   await t.test("unhandled kinds and malformed requests and replies are dropped", async (t) => {
     const payloads = ["y", "$request", "$reply"].map((kind) =>
-      encodePlain(codec, nodeIdOf("a"), seq++, kind, Buffer.from("?"), null),
+      encodePlain(5, seq++, kind, Buffer.from("?"), null),
     );
     t.strictSame(await publish(...payloads), { droppedUnhandled: 3 });
   });
@@ -246,26 +243,24 @@ t.test("datagrams that a Bus would not send", async (t) => {
       const request = new Promise<Uint8Array>((resolve) =>
         client.on("message", (_topic, packet) => {
           const opened = cipher.decryptDatagram(packet);
-          const envelope = typeof opened === "string" ? null : codec.decode(opened.plain);
+          const envelope = typeof opened === "string" ? null : ENVELOPE.tryDecode(opened.plain);
           if (envelope?.kind === "$request") resolve(envelope.body);
         }),
       );
       await client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
       const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
-      const asks = REQUEST.tryDecode(messagesIn(await request)[0] ?? Buffer.alloc(0));
+      const asks = REQUEST.tryDecode(BATCH.decode(await request)[0] ?? Buffer.alloc(0));
       if (asks === null) throw new Error("that was no request");
       const { requester, id } = asks;
-      const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
-      const reply = (from: EnvelopeCodec, body: string, to = requester) => {
+      const reply = (session: number, body: string, to = requester) => {
         const bytes = REPLY.encode({ kind: "result", requester: to, id, body: Buffer.from(body) });
-        const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
-        return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
+        return encodePlain(session, seq++, "$reply", BATCH.encode([bytes]), null);
       };
       const dropped = await publishPackets(
-        encrypted(e.cipher, nodeIdOf("a"), reply(other, "forged")),
-        fromD(reply(codec, "to a request of the process before", requester - 1)),
-        fromD(reply(codec, "true")),
-        fromD(reply(codec, "again")),
+        encrypted(e.cipher, nodeIdOf("a"), reply(1, "forged")),
+        fromD(reply(5, "to a request of the process before", requester - 1)),
+        fromD(reply(5, "true")),
+        fromD(reply(5, "again")),
       );
       t.strictSame(dropped, { droppedUnhandled: 3 });
       t.equal(text(await answer), "true");
@@ -276,7 +271,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
     "a lost fragment loses only its own body, and interleaved or duplicate fragments do no harm",
     async (t) => {
       const part = (messageId: number, index: number, letter: string) =>
-        encodePlain(codec, nodeIdOf("a"), seq++, "x", Buffer.alloc(1024, letter), {
+        encodePlain(5, seq++, "x", Buffer.alloc(1024, letter), {
           messageId,
           index,
           count: 3,
@@ -302,7 +297,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   await t.test("fragments that contradict each other or claim too much are dropped", async (t) => {
     const fragment = (over: object, body = Buffer.alloc(1024)) => {
       const fields = { messageId: seq, index: 0, count: 2, totalBytes: 2048, ...over };
-      return encodePlain(codec, nodeIdOf("a"), seq++, "x", body, fields);
+      return encodePlain(5, seq++, "x", body, fields);
     };
     const dropped = await publish(
       fragment({ totalBytes: 2 ** 40 }),

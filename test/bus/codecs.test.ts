@@ -5,69 +5,52 @@ import { FrameGuard } from "../../agent/bus/broker/client-limiter.ts";
 import { matchesFilter } from "../../agent/bus/broker/topic-fanout.ts";
 import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
-import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
+import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
 import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
-import { RAW } from "../platform/raw-cbor.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const count = fc.maxSafeNat();
 const bytes = fc.uint8Array({ maxLength: 300 }).map((value) => Buffer.from(value));
-const nodeId = fc.constantFrom("0", "9", "a", "f").map(nodeIdOf);
 const fragment = fc.record({ messageId: count, index: count, count, totalBytes: count });
 
-t.test("EnvelopeCodec", async (t) => {
+t.test("ENVELOPE", async (t) => {
   const envelope: fc.Arbitrary<Envelope> = fc.record({
-    cluster: fc.constantFrom("a", "shop-17"),
-    from: nodeId,
-    to: nodeId,
     session: fc.nat({ max: SESSIONS - 1 }),
     seq: count,
-    path: count,
+    path: fc.option(count),
     heard: fc.array(count, { maxLength: 64 }),
     kind: fc.string({ maxLength: 8 }),
     body: bytes,
     fragment: fc.option(fragment),
   });
-  const encode = ({ cluster, from, session, ...rest }: Envelope) =>
-    new EnvelopeCodec({ cluster, nodeId: from, session: { current: session } }).encode(rest);
-  const codec = new EnvelopeCodec({ cluster: "a", nodeId: nodeIdOf("a"), session: { current: 1 } });
+  const { encode, tryDecode } = ENVELOPE;
 
-  await t.test("decode() returns what encode() was given", async () => {
+  await t.test("tryDecode() returns what encode() was given", async () => {
     fc.assert(
       fc.property(envelope, (original) => {
-        const decoded = codec.decode(encode(original));
+        const decoded = tryDecode(encode(original));
         return decoded !== null && JSON.stringify(decoded) === JSON.stringify(original);
       }),
     );
   });
 
-  await t.test("encode() makes CBOR that any decoder reads", async (t) => {
-    const common = { to: nodeIdOf("b"), seq: 2 ** 40, path: 3, heard: [0, 300], kind: "raft" };
-    const plain = codec.encode({ ...common, body: Buffer.from("hi"), fragment: null });
-    const ids = [nodeIdOf("a"), nodeIdOf("b")];
-    t.strictSame(RAW.decode(plain), [1, "a", ...ids, 1, 2n ** 40n, 3, [0, 300], "raft", Buffer.from("hi")]);
-    const fragment = { messageId: 70_000, index: 24, count: 300, totalBytes: 2 ** 32 };
-    const parts = codec.encode({ ...common, body: Buffer.alloc(0), fragment });
-    t.strictSame((RAW.decode(parts) as unknown[]).slice(10), [70_000, 24, 300, 2n ** 32n]);
-  });
-
-  await t.test("decode() refuses every truncation, and anything appended", async () => {
+  await t.test("tryDecode() refuses every truncation, and anything appended", async () => {
     fc.assert(
       fc.property(envelope, fc.nat(), (original, cut) => {
         const whole = encode(original);
         const longer = Buffer.concat([whole, Buffer.from([0])]);
-        return codec.decode(whole.subarray(0, cut % whole.length)) === null && codec.decode(longer) === null;
+        return tryDecode(whole.subarray(0, cut % whole.length)) === null && tryDecode(longer) === null;
       }),
     );
   });
 
-  await t.test("decode() never throws, whatever the bytes", async () => {
+  await t.test("tryDecode() never throws, whatever the bytes", async () => {
     fc.assert(
-      fc.property(fc.uint8Array({ maxLength: 200 }), (garbage) => codec.decode(garbage) === null),
+      fc.property(fc.uint8Array({ maxLength: 200 }), (garbage) => tryDecode(garbage) === null),
       { numRuns: 2_000 },
     );
     const flips = fc.array(fc.tuple(fc.nat(), fc.integer({ min: 0, max: 255 })), { maxLength: 4 });
@@ -75,7 +58,7 @@ t.test("EnvelopeCodec", async (t) => {
       fc.property(envelope, flips, (original, changes) => {
         const mutated = Buffer.from(encode(original));
         for (const [at, value] of changes) mutated[at % mutated.length] = value;
-        const decoded = codec.decode(mutated);
+        const decoded = tryDecode(mutated);
         return decoded === null || decoded.body.byteLength <= mutated.length;
       }),
       { numRuns: 2_000 },

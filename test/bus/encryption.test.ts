@@ -10,7 +10,6 @@ import {
   SIGNED_WILL,
 } from "../../agent/bus/encryption/cluster-cipher.ts";
 import { type KeyRing, ringOf } from "../../agent/bus/encryption/keys.ts";
-import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { PRESENCE, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../agent/platform/identity-key.ts";
@@ -173,10 +172,9 @@ t.test("ClusterCipher", async (t) => {
     t.equal(textOf(b.decryptPresence(C, keyless.encryptPresence(said(C)))), "fault: sender-keyless");
     t.equal(textOf(keyless.decryptPresence(A, a.encryptPresence(said(A)))), "fault: receiver-keyless");
     t.equal(textOf(keyless.decryptDatagram(encrypted(a, B, "x"))), "fault: misdirected");
-    const codec = new EnvelopeCodec({ cluster: CLUSTER, nodeId: A, session: { current: 1 } });
     for (const cipher of [b, keyless]) {
       t.equal(
-        textOf(cipher.decryptDatagram(encodePlain(codec, B, 1, "x", Buffer.alloc(0), null))),
+        textOf(cipher.decryptDatagram(encodePlain(1, 1, "x", Buffer.alloc(0), null))),
         "fault: malformed",
       );
       t.equal(textOf(cipher.decryptPresence(A, PRESENCE.encode(said(A)))), "fault: malformed");

@@ -1,7 +1,6 @@
-import fc from "fast-check";
 import t from "tap";
 import type { SendResult } from "../../agent/bus/datagrams/datagrams.ts";
-import { MessageBatches, messagesIn } from "../../agent/bus/requests/messages.ts";
+import { BATCH, MessageBatches } from "../../agent/bus/requests/messages.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 function scene(fragmentBytes = 1_000) {
@@ -12,7 +11,7 @@ function scene(fragmentBytes = 1_000) {
     clock,
     limits: { fragmentBytes },
     send: (to, kind, body) => {
-      const messages = messagesIn(body).map((message) => Buffer.from(message).toString());
+      const messages = BATCH.decode(body).map((message) => Buffer.from(message).toString());
       sent.push(`${kind} to ${to}: ${messages.join(" ")}`);
       return way.result;
     },
@@ -66,15 +65,4 @@ t.test("each send without a route reports the failure", async (t) => {
   t.strictSame(take(), ["ask to a: 1", "ask to a: 2", "ask to a: 3"]);
   clock.advance(0);
   t.equal(clock.timers, 0);
-});
-
-t.test("messagesIn() decodes all messages or none", async (t) => {
-  t.strictSame(messagesIn(Buffer.from([0x41, 1, 0x42, 2])), []);
-  t.strictSame(messagesIn(Buffer.alloc(0)), []);
-  fc.assert(
-    fc.property(fc.uint8Array({ maxLength: 60 }), (bytes) => {
-      const taken = messagesIn(bytes).reduce((sum, { byteLength }) => sum + 1 + byteLength, 0);
-      return taken <= bytes.length;
-    }),
-  );
 });

@@ -11,7 +11,7 @@ import {
   type PathState,
   type Route,
 } from "../../agent/bus/datagrams/paths.ts";
-import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
+import { ENVELOPE } from "../../agent/bus/envelope.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { reaches } from "../platform/long-form.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -194,14 +194,13 @@ t.test(
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
+      ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
       counters: newBusCounters(),
       routesTo: () => routes,
       health: new PathHealth(DEFAULT_BUS_LIMITS),
       ...ofA,
     });
     t.teardown(() => scope.close());
-    const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
     const routesOf = (bytes: number): readonly number[] => {
       taken.length = 0;
       datagrams.send(B, "x", Buffer.alloc(bytes));
@@ -212,8 +211,8 @@ t.test(
     clock.advance(silenceMs + 1);
     t.strictSame(routesOf(copyBytesMax), [1, 2]);
     t.strictSame(routesOf(copyBytesMax + 1), [2]);
-    const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-    datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [1] })));
+    const common = { session: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
+    datagrams.receive(encrypted(cipherOfB, A, ENVELOPE.encode({ ...common, heard: [1] })));
     t.strictSame(routesOf(copyBytesMax), [1], "proven");
     t.strictSame(routesOf(copyBytesMax + 1), [1]);
   },
@@ -226,7 +225,7 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, nodeId, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+      ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
       routesTo: () =>
         [0, 1].map(
           (path): Route => ({ path, send: (_, packet) => deliver(packet, path), backlogBytes: () => 0 }),
@@ -262,16 +261,15 @@ t.test("Datagrams count no drop when there is no path for a confirmation", async
   const scope = testScope(clock);
   const datagrams = new Datagrams({
     scope,
-    ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+    ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
     ...ofA,
   });
   t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
-  const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
-  const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [] })));
+  const common = { session: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
+  datagrams.receive(encrypted(cipherOfB, A, ENVELOPE.encode({ ...common, heard: [] })));
   clock.advance(DEFAULT_BUS_LIMITS.confirmDelayMs + 1);
   t.strictSame(counters, { ...newBusCounters(), received: 1 });
 });
@@ -284,7 +282,6 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
     scope,
     ...ofA,
     cluster: CLUSTER,
-    nodeId: A,
     session: { current: 1 },
     limits: DEFAULT_BUS_LIMITS,
     clock: new ManualClock(),
@@ -296,8 +293,7 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
   t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
   sender.decryptPresence(A, cipher.encryptPresence(presenceMessageOf("a")));
-  const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
-  datagrams.receive(encrypted(sender, A, encodePlain(peer, A, 0, "y", Buffer.alloc(0), null)));
+  datagrams.receive(encrypted(sender, A, encodePlain(1, 0, "y", Buffer.alloc(0), null)));
   cipher.decryptPresence(nodeIdOf("c"), cipherOf("c").encryptPresence(presenceMessageOf("c")));
   datagrams.retryEarly();
   t.equal(counters.received, 0);

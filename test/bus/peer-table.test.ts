@@ -4,7 +4,6 @@ import { newBusCounters } from "../../agent/bus/bus-counters.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragments.ts";
 import { ringOf } from "../../agent/bus/encryption/keys.ts";
-import type { Envelope } from "../../agent/bus/envelope.ts";
 import { Announcer } from "../../agent/bus/mesh/announcer.ts";
 import { wantedBrokers } from "../../agent/bus/mesh/broker-mesh.ts";
 import { HeardPresence } from "../../agent/bus/mesh/heard-presence.ts";
@@ -345,19 +344,7 @@ t.test("FragmentAssembler", async (t) => {
   const first = (from: string, totalBytes: number) => {
     const count = totalBytes / 1024;
     const fragment = { messageId: messageId++, index: 0, count, totalBytes };
-    const envelope: Envelope = {
-      cluster: "c",
-      from,
-      to: A,
-      session: 1,
-      seq: 0,
-      path: 0,
-      heard: [],
-      kind: "x",
-      body: Buffer.alloc(1024),
-      fragment,
-    };
-    return assembler.add(envelope, fragment);
+    return assembler.add(from, { session: 1, body: Buffer.alloc(1024) }, fragment);
   };
   await t.test("add() enforces the limit per sender and the total limit", async (t) => {
     first("s1", 8 * 1024);

@@ -9,7 +9,7 @@ import type {
   DecryptFailure,
   TlsPeer,
 } from "../encryption/cluster-cipher.ts";
-import { type Envelope, EnvelopeCodec, type Fragment } from "../envelope.ts";
+import { ENVELOPE, type Envelope, type Fragment } from "../envelope.ts";
 import type { Session } from "../presence.ts";
 import { inboxTopic } from "../topics.ts";
 import { FragmentAssembler, FragmentSender } from "./fragments.ts";
@@ -21,7 +21,6 @@ export type DatagramHandler = (from: string, body: Uint8Array, session: number) 
 
 interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cluster: string;
-  readonly nodeId: string;
   readonly session: Session;
   readonly limits: BusLimits;
   readonly counters: BusCounters;
@@ -40,8 +39,6 @@ const CONFIRM_KIND = "$confirm";
 /** A datagram that asks for an immediate confirmation. */
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
-/** This path number means that the sender wants no confirmation. */
-const UNCONFIRMED_PATH = 0xffff_ffff;
 
 /** Limits on early datagrams. A flood only displaces older ones. They are kept longer than the delays of two brokers differ. */
 const EARLY_COUNT_MAX = 64;
@@ -74,7 +71,6 @@ export type SendResult = "sent" | "no-route" | "congested";
  */
 export class Datagrams {
   readonly #options: DatagramsOptions;
-  readonly #codec: EnvelopeCodec;
   readonly #replayGuard: ReplayGuard;
   readonly #confirmations: PathConfirmations;
   readonly #assembler: FragmentAssembler;
@@ -85,7 +81,6 @@ export class Datagrams {
 
   constructor(options: DatagramsOptions) {
     this.#options = options;
-    this.#codec = new EnvelopeCodec(options);
     this.#replayGuard = new ReplayGuard(options.limits);
     this.#confirmations = new PathConfirmations({ ...options, confirm: (to) => this.#confirm(to) });
     this.#assembler = new FragmentAssembler(options.limits, options.scope);
@@ -121,10 +116,13 @@ export class Datagrams {
 
   /** Probes a node over this route, even if the node is not known to be on it. Returns false if the route is closed or congested. */
   probe(to: string, route: Route): boolean {
-    const { path } = route;
-    const echo = { to, seq: this.#seq++, path, heard: [], kind: ECHO_KIND, body: NOTHING, fragment: null };
-    const packet = this.#options.cipher.encryptDatagram(to, this.#codec.encode(echo));
-    return packet !== null && route.send(inboxTopic(this.#options.cluster, to), packet);
+    const { cipher, cluster, session } = this.#options;
+    const header = { session: session.current, seq: this.#seq++, path: route.path, heard: [] };
+    const packet = cipher.encryptDatagram(
+      to,
+      ENVELOPE.encode({ kind: ECHO_KIND, body: NOTHING, fragment: null, ...header }),
+    );
+    return packet !== null && route.send(inboxTopic(cluster, to), packet);
   }
 
   /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
@@ -167,18 +165,18 @@ export class Datagrams {
 
   #deliver({ plain, from }: DecryptedDatagram): void {
     const { counters, health, clock, onConfirmed } = this.#options;
-    const envelope = this.#codec.decode(plain);
+    const envelope = ENVELOPE.tryDecode(plain);
     if (envelope === null) {
       counters.droppedMalformed += 1;
       return;
     }
-    if (!this.#isForUs(envelope, from) || !this.#admit(envelope)) return;
+    if (!this.#admit(from, envelope)) return;
     const { session, heard, kind, fragment } = envelope;
     health.confirmed(from, heard, clock.nowMs());
     onConfirmed(from, session, heard);
     if (kind === ECHO_KIND) this.#confirm(from);
     if (kind === CONFIRM_KIND || kind === ECHO_KIND) return;
-    const body = fragment === null ? envelope.body : this.#assembler.add(envelope, fragment);
+    const body = fragment === null ? envelope.body : this.#assembler.add(from, envelope, fragment);
     if (body === null) return;
     const handler = this.#handlers.get(kind);
     if (handler === undefined) counters.droppedUnhandled += 1;
@@ -203,14 +201,15 @@ export class Datagrams {
       counters.droppedNoRoute += 1;
       return "no-route";
     }
+    const session = this.#options.session.current;
     const seq = this.#seq++;
     const heard = this.#confirmations.take(to);
     const isUnconfirmed = isLast && !isDetour;
     let result: SendResult = "congested";
     for (const route of routes) {
-      const path = isUnconfirmed ? UNCONFIRMED_PATH : route.path;
+      const path = isUnconfirmed ? null : route.path;
       // Each copy includes its path number, so each is encrypted separately.
-      const plain = this.#codec.encode({ to, seq, path, heard, kind, body, fragment });
+      const plain = ENVELOPE.encode({ session, seq, path, heard, kind, body, fragment });
       const packet = cipher.encryptDatagram(to, plain, route.tlsPeer);
       if (packet === null) {
         // The receiver's presence has not arrived yet, so there is no channel.
@@ -218,7 +217,7 @@ export class Datagrams {
         return "no-route";
       }
       if (!route.send(inboxTopic(cluster, to), packet)) continue;
-      if (kind !== CONFIRM_KIND && !isUnconfirmed) health.sent(to, path, clock.nowMs());
+      if (kind !== CONFIRM_KIND && path !== null) health.sent(to, path, clock.nowMs());
       counters.sent += 1;
       result = "sent";
     }
@@ -247,20 +246,12 @@ export class Datagrams {
     return route?.backlogBytes(inboxTopic(this.#options.cluster, to)) ?? null;
   }
 
-  #isForUs(envelope: Envelope, encryptedBy: string): boolean {
-    const { cluster, nodeId, counters } = this.#options;
-    const isFrom = envelope.from !== nodeId && envelope.from === encryptedBy;
-    if (envelope.cluster === cluster && envelope.to === nodeId && isFrom) return true;
-    counters.droppedForeign += 1;
-    return false;
-  }
-
   /** Records the path that the datagram arrived on. Returns false for a duplicate or a datagram from an old session. */
-  #admit(envelope: Envelope): boolean {
-    const verdict = this.#replayGuard.check(envelope.from, envelope.session, envelope.seq);
+  #admit(from: string, { session, seq, kind, path }: Envelope): boolean {
+    const verdict = this.#replayGuard.check(from, session, seq);
     // A duplicate still proves that its path works, even though another copy arrived first.
-    if (verdict !== "old-session" && envelope.kind !== CONFIRM_KIND && envelope.path !== UNCONFIRMED_PATH)
-      this.#confirmations.note(envelope.from, envelope.path);
+    if (verdict !== "old-session" && kind !== CONFIRM_KIND && path !== null)
+      this.#confirmations.note(from, path);
     if (verdict === "duplicate") this.#options.counters.droppedReplayed += 1;
     if (verdict === "old-session") this.#options.counters.droppedOldSession += 1;
     return verdict === "fresh";

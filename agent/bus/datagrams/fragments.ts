@@ -49,11 +49,15 @@ export class FragmentAssembler {
   }
 
   /** Adds a fragment. Returns the body if it is now complete, and null otherwise. */
-  add(envelope: Envelope, fragment: Fragment): Buffer | null {
+  add(
+    from: string,
+    { session, body }: Pick<Envelope, "session" | "body">,
+    fragment: Fragment,
+  ): Buffer | null {
     const deadlineMs = this.#clock.nowMs() + this.#limits.assemblyTimeoutMs;
-    const key = `${envelope.from}:${envelope.session}:${fragment.messageId}`;
-    const assembly = this.#assemblies.get(key) ?? this.#begin(key, envelope, fragment);
-    if (assembly === null || !place(assembly, fragment, envelope.body)) {
+    const key = `${from}:${session}:${fragment.messageId}`;
+    const assembly = this.#assemblies.get(key) ?? this.#begin(key, from, fragment);
+    if (assembly === null || !place(assembly, fragment, body)) {
       this.#dropped += 1;
       return null;
     }
@@ -63,15 +67,15 @@ export class FragmentAssembler {
     return assembly.body;
   }
 
-  #begin(key: string, envelope: Envelope, fragment: Fragment): Assembly | null {
+  #begin(key: string, from: string, fragment: Fragment): Assembly | null {
     const { totalBytes, count } = fragment;
-    const senderBytes = (this.#bytesBySender.get(envelope.from) ?? 0) + totalBytes;
+    const senderBytes = (this.#bytesBySender.get(from) ?? 0) + totalBytes;
     if (totalBytes > this.#limits.bodyBytesMax || count < 2 || count > totalBytes / PART_BYTES_MIN)
       return null;
     if (senderBytes > this.#limits.assemblyBytesPerSenderMax) return null;
     if (this.#bytes + totalBytes > this.#limits.assemblyBytesMax) return null;
     const assembly: Assembly = {
-      from: envelope.from,
+      from,
       body: Buffer.allocUnsafeSlow(totalBytes),
       received: new Uint8Array(count),
       missing: count,
@@ -79,7 +83,7 @@ export class FragmentAssembler {
     };
     this.#assemblies.set(key, assembly);
     this.#scheduleExpiry();
-    this.#bytesBySender.set(envelope.from, senderBytes);
+    this.#bytesBySender.set(from, senderBytes);
     this.#bytes += totalBytes;
     return assembly;
   }

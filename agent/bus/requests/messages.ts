@@ -1,6 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import { bytes, convert, struct, text, uint, union, where } from "../../platform/codec.ts";
-import { CBOR_HEAD_BYTES_MAX, CborReader, CborWriter } from "../cbor-fields.ts";
+import { bytes, convert, list, struct, text, uint, union, view, where } from "../../platform/codec.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
 
 export const REQUEST_KIND = "$request";
@@ -59,6 +58,11 @@ export const REPLY = union<ReplyMessage>({
   error: { ...key, code: name, message: convert(text, clip, clip) },
 });
 
+/** The body of a datagram that carries requests or replies. */
+export const BATCH = list(view);
+/** The most bytes that CBOR adds to a message in a batch. */
+const HEAD_BYTES_MAX = 9;
+
 interface MessageBatchesOptions {
   readonly clock: Clock;
   readonly limits: { readonly fragmentBytes: number };
@@ -76,8 +80,6 @@ interface Batch {
  * Combines small messages of the same kind and receiver into one datagram if they are sent in the same turn of the event loop. That is
  * typical of many clients' requests and of the responses after a commit, and a datagram costs far more than its contents. The first message
  * of a turn is sent immediately, so a sequential sender is never delayed.
- *
- * The datagram's body is a sequence of CBOR byte strings (RFC 8742), one per message.
  */
 export class MessageBatches {
   readonly #options: MessageBatchesOptions;
@@ -90,15 +92,16 @@ export class MessageBatches {
 
   /** Like `Datagrams.send`. A batched message is reported as "sent", but is lost if the route is closed or congested at the flush. */
   send(to: string, kind: string, message: Uint8Array): SendResult {
+    const { limits, send } = this.#options;
     const key = `${kind} ${to}`;
     const batch = this.#batches.get(key);
-    const bytes = CBOR_HEAD_BYTES_MAX + message.byteLength;
-    if (batch === undefined || bytes > this.#options.limits.fragmentBytes) {
-      const sent = this.#send(to, kind, [message], bytes);
+    const bytes = HEAD_BYTES_MAX + message.byteLength;
+    if (batch === undefined || bytes > limits.fragmentBytes) {
+      const sent = send(to, kind, BATCH.encode([message]));
       if (sent === "sent" && batch === undefined) this.#open(key, { to, kind, messages: [], bytes: 0 });
       return sent;
     }
-    if (batch.bytes + bytes > this.#options.limits.fragmentBytes) this.#flush(batch);
+    if (batch.bytes + bytes > limits.fragmentBytes) this.#flush(batch);
     batch.messages.push(message);
     batch.bytes += bytes;
     return "sent";
@@ -116,23 +119,9 @@ export class MessageBatches {
   }
 
   #flush(batch: Batch): void {
-    const { to, kind, messages, bytes } = batch;
-    if (messages.length > 0) this.#send(to, kind, messages, bytes);
+    const { to, kind, messages } = batch;
+    if (messages.length > 0) this.#options.send(to, kind, BATCH.encode(messages));
     batch.messages = [];
     batch.bytes = 0;
   }
-
-  #send(to: string, kind: string, messages: readonly Uint8Array[], bytesMax: number): SendResult {
-    const writer = new CborWriter(bytesMax);
-    for (const message of messages) writer.bytes(message);
-    return this.#options.send(to, kind, writer.finish());
-  }
-}
-
-/** Splits a batch into views of its messages. Returns an empty list if the batch is malformed. */
-export function messagesIn(body: Uint8Array): readonly Uint8Array[] {
-  const reader = new CborReader(body);
-  const messages: Uint8Array[] = [];
-  while (reader.ok && !reader.done) messages.push(reader.bytes());
-  return reader.ok ? messages : [];
 }
