@@ -170,19 +170,15 @@ export class Bus {
     this.#datagrams = new Datagrams({
       ...shared,
       routesTo: (to) => this.#mesh.routesTo(to),
-      onConfirmed: (from, session, paths) => {
-        this.#peers.heardFrom(from, session, clock.nowMs());
-        this.#probes.confirmed(from, session, paths);
-      },
+      onHeard: (from, session) => this.#peers.heardFrom(from, session, clock.nowMs()),
     });
     this.#probes = new PresenceProbes({
       ...shared,
       claims: () => this.#peers.claims(),
       probe: ({ nodeId, broker }) => {
         const route = this.#mesh.routeOver(broker);
-        return route !== null && this.#datagrams.probe(nodeId, route) ? route.path : null;
+        if (route !== null) this.#datagrams.probe(nodeId, route);
       },
-      onResponse: (claim, session) => this.#peers.answered(claim, session, clock.nowMs()),
     });
     const batches = new MessageBatches({ ...shared, send: this.#datagrams.send.bind(this.#datagrams) });
     scope.defer(() => batches.flush());

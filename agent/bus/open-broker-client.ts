@@ -47,7 +47,7 @@ export function openBrokerClient(
     ...singleUseOptions(login, nodeId),
     clientId: linkClientId(options),
     keepalive: limits.keepaliveS,
-    // Ping on schedule even if there is other traffic; see `DeliveryProbe`.
+    // Ping on schedule even if there is other traffic; `BrokerLink` checks delivery at each ping.
     reschedulePings: false,
     connectTimeout: limits.connectTimeoutMs,
     queueQoSZero: false,

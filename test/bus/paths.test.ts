@@ -181,7 +181,7 @@ t.test("PathConfirmations", async (t) => {
 const [cipherOfA, cipherOfB] = [cipherOf("a"), cipherOf("b")];
 cipherOfA.decryptPresence(B, cipherOfB.encryptPresence(presenceMessageOf("b")));
 cipherOfB.decryptPresence(A, cipherOfA.encryptPresence(presenceMessageOf("a")));
-const ofA = { cipher: cipherOfA, onDecryptFailed: () => undefined, onConfirmed: () => undefined };
+const ofA = { cipher: cipherOfA, onDecryptFailed: () => undefined, onHeard: () => undefined };
 
 t.test(
   "Datagrams on a detour duplicate small ones until a path is proven, and send a large one once",

@@ -187,16 +187,17 @@ t.test("PeerTable", async (t) => {
       [...table.claims()].map(({ broker }) => broker),
       ["h1", "h2"],
     );
-    table.answered({ nodeId: A, broker: "h1" }, 2, 0);
+    table.heardFrom(A, 2, 0);
     t.strictSame(events, [], "that was another process");
-    table.answered({ nodeId: A, broker: "h1" }, 1, 0);
+    table.heardFrom(A, 1, 0);
     t.strictSame(events, ["up"]);
     t.ok(table.isPresent(A, "h1"));
-    t.notOk(table.isPresent(A, "h2"), "the response came through the other broker");
+    t.ok(table.isPresent(A, "h2"), "the node is running, so its other connections are real too");
     claim("h1");
     t.ok(table.isPresent(A, "h1"), "a confirmed presence may be repeated");
 
     table.forgetBroker("h1", 0);
+    table.forgetBroker("h2", 0);
     claim("h1");
     t.strictSame(events, ["up", "down"], "it was there before that broker was lost");
     observe(table, "h2", says(true), 0);

@@ -112,23 +112,18 @@ t.test(
       claims: () => claims,
       probe: ({ nodeId, broker }) => {
         asked.push(`${nodeId[0]} ${broker}`);
-        return Number(broker[1]);
       },
-      onResponse: (claim) => claims.delete(claim),
-
       random: systemRandom,
     });
     for (let time = 0; time < 3; time++) probes.begin();
     clock.advance(0);
     t.strictSame(asked.splice(0), ["a h1", "a h2", "b h1"]);
-    probes.confirmed(A, 1, [1]);
-    probes.confirmed(B, 1, [2]);
+    for (const claim of claims) if (claim.nodeId === A) claims.delete(claim);
     clock.advance(50);
-    t.strictSame(asked.splice(0), ["a h2", "b h1"], "a response only counts for its own path");
+    t.strictSame(asked.splice(0), ["b h1"], "a has responded");
     clock.advance(3_600_000);
-    t.ok(asked.length < 2 * 140, "one in half a minute at most");
-    probes.confirmed(A, 1, [1, 2]);
-    probes.confirmed(B, 1, [1]);
+    t.ok(asked.length < 140, "one in half a minute at most");
+    claims.clear();
     clock.advance(60_000);
     t.equal(clock.timers, 0);
     void scope.close();

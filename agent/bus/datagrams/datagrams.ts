@@ -30,8 +30,8 @@ interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cipher: ClusterCipher;
   /** Called when a packet cannot be decrypted. */
   readonly onDecryptFailed: (fault: DecryptFailure) => void;
-  /** Called when a node reports the paths on which it has received datagrams from this node. */
-  readonly onConfirmed: (nodeId: string, session: number, paths: readonly number[]) => void;
+  /** Called for each fresh datagram, which proves that this session of the node is running. */
+  readonly onHeard: (nodeId: string, session: number) => void;
 }
 
 /** A datagram that carries only path confirmations. It is not confirmed itself. */
@@ -114,15 +114,15 @@ export class Datagrams {
     return "congested";
   }
 
-  /** Probes a node over this route, even if the node is not known to be on it. Returns false if the route is closed or congested. */
-  probe(to: string, route: Route): boolean {
+  /** Probes a node over this route, even if the node is not known to be on it. */
+  probe(to: string, route: Route): void {
     const { cipher, cluster, session } = this.#options;
     const header = { session: session.current, seq: this.#seq++, path: route.path, heard: [] };
     const packet = cipher.encryptDatagram(
       to,
       ENVELOPE.encode({ kind: ECHO_KIND, body: NOTHING, fragment: null, ...header }),
     );
-    return packet !== null && route.send(inboxTopic(cluster, to), packet);
+    if (packet !== null) route.send(inboxTopic(cluster, to), packet);
   }
 
   /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
@@ -164,7 +164,7 @@ export class Datagrams {
   }
 
   #deliver({ plain, from }: DecryptedDatagram): void {
-    const { counters, health, clock, onConfirmed } = this.#options;
+    const { counters, health, clock, onHeard } = this.#options;
     const envelope = ENVELOPE.tryDecode(plain);
     if (envelope === null) {
       counters.droppedMalformed += 1;
@@ -173,7 +173,7 @@ export class Datagrams {
     if (!this.#admit(from, envelope)) return;
     const { session, heard, kind, fragment } = envelope;
     health.confirmed(from, heard, clock.nowMs());
-    onConfirmed(from, session, heard);
+    onHeard(from, session);
     if (kind === ECHO_KIND) this.#confirm(from);
     if (kind === CONFIRM_KIND || kind === ECHO_KIND) return;
     const body = fragment === null ? envelope.body : this.#assembler.add(from, envelope, fragment);

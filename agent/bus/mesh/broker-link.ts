@@ -20,7 +20,6 @@ import {
   toLinkFault,
 } from "../open-broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
-import { DeliveryProbe, isEcho } from "./presence-probes.ts";
 
 /** The callbacks that a link needs from its owner. */
 export interface BrokerLinkOwner {
@@ -34,7 +33,7 @@ export interface BrokerLinkOwner {
   readonly isAlone: boolean;
   /** Called once the link is connected and subscribed, and the broker has delivered a test message. */
   linkUp(link: BrokerLink): void;
-  /** Called as soon as the socket closes. `wasUp` is false for a failed  */
+  /** Called as soon as the socket closes. `wasUp` is false for a failed attempt. */
   linkDown(link: BrokerLink, wasUp: boolean): void;
   /** Called when the link learns which node runs the broker. */
   linkOwner(link: BrokerLink): void;
@@ -52,6 +51,10 @@ interface BrokerLinkOptions extends Context, BrokerClientOptions {
 
 /** After this long on one connection, raised timeouts are halved. */
 const RELAX_MS = 10 * 60_000;
+/** A link's test message to its own inbox. No datagram begins with this byte. */
+export const ECHO = Buffer.from([0]);
+/** A broker is abandoned after this many consecutive pings without any delivered message. */
+const SILENT_PINGS_MAX = 2;
 const NO_FAULT: LinkFault = { code: null, reason: "" };
 const NOT_TRIED = disconnected("not connected yet");
 
@@ -75,7 +78,8 @@ export class BrokerLink implements Route {
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
-  #probe: DeliveryProbe | null = null;
+  /** The ping responses since the broker last delivered a message. */
+  #pings = 0;
   #fault = NOT_TRIED;
   #nodeId: string | null = null;
   #foreignNode: string | null = null;
@@ -243,7 +247,6 @@ export class BrokerLink implements Route {
     const { socket, client } = openBrokerClient({ ...this.#options, limits: this.#limits }, address, will);
     this.#socket = socket;
     this.#client = client;
-    this.#probe = null;
     this.#unacked = 0;
     this.#foreignNode = null;
     socket.once("connect", () => {
@@ -252,8 +255,7 @@ export class BrokerLink implements Route {
     client.on("connect", () => this.#handshake(client));
     client.on("message", (topic, payload, { retain }) => this.#receive(client, topic, payload, !retain));
     client.on("packetreceive", ({ cmd }) => {
-      if (cmd === "pingresp" && this.#client === client && this.#probe?.pinged() === false)
-        this.#giveUp(client);
+      if (cmd === "pingresp" && this.#client === client && this.#state === "up") this.#checkDelivery(client);
     });
     client.on("error", (error) => {
       if (error instanceof ForeignNodeError) this.#foreignNode = error.nodeId;
@@ -270,9 +272,9 @@ export class BrokerLink implements Route {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
     this.#stateTimeout.set(this.#limits.connectTimeoutMs, () => this.#giveUp(client));
-    this.#subscribe(client, { [BROKER_ID_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
-      this.#probe = new DeliveryProbe((payload) => client.publish(this.#inbox, payload));
-    });
+    this.#subscribe(client, { [BROKER_ID_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () =>
+      client.publish(this.#inbox, ECHO),
+    );
   }
 
   #becomeUp(client: MqttClient): void {
@@ -306,6 +308,16 @@ export class BrokerLink implements Route {
     });
   }
 
+  /**
+   * Call this for each ping response. A broker can answer every ping and still forward nothing, because of its ACL, a full queue or a
+   * partial hang. So if nothing was delivered between two pings, this node sends a message to its own inbox.
+   */
+  #checkDelivery(client: MqttClient): void {
+    const silentPings = this.#pings++;
+    if (silentPings >= SILENT_PINGS_MAX) this.#giveUp(client);
+    else if (silentPings > 0) client.publish(this.#inbox, ECHO);
+  }
+
   /** Ends a connection on which the broker delivers nothing. */
   #giveUp(client: MqttClient): void {
     const { login, nodeId } = this.#options;
@@ -322,9 +334,9 @@ export class BrokerLink implements Route {
   #receive(client: MqttClient, topic: string, payload: Buffer, isLive: boolean): void {
     if (this.#client !== client || this.#state === "closed" || this.#state === "parked") return;
     const { owner, tls } = this.#options;
-    this.#probe?.delivered();
+    this.#pings = 0;
     if (topic === this.#inbox) {
-      if (!isEcho(payload)) owner.linkDatagram(payload);
+      if (!payload.equals(ECHO)) owner.linkDatagram(payload);
       else if (this.#state === "connecting") this.#becomeUp(client);
     } else if (topic === BROKER_ID_TOPIC) {
       if (tls.certificate !== null) return;

@@ -7,11 +7,10 @@ import { OWN_CONNECTION, type PresenceMessage } from "../presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
 import { requestUnauthenticated, type UnauthenticatedRequest } from "../unauthenticated-request.ts";
 import type { Announcer } from "./announcer.ts";
-import { BrokerLink, type BrokerLinkOwner } from "./broker-link.ts";
+import { BrokerLink, type BrokerLinkOwner, ECHO } from "./broker-link.ts";
 import type { Epoch } from "./epoch.ts";
 import { HeardPresence, type HeardPresenceOptions } from "./heard-presence.ts";
 import { OWN_BROKER, type PeerTable } from "./peer-table.ts";
-import { isEcho } from "./presence-probes.ts";
 
 const HOUSEKEEPING_MS = 5_000;
 
@@ -63,7 +62,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     // An echo comes from this node's own link, if that link leads back to this broker.
     broker?.subscribe(
       inboxTopic(cluster, nodeId),
-      (_topic, payload, tlsPeer) => isEcho(payload) || receive(payload, tlsPeer),
+      (_topic, payload, tlsPeer) => payload.equals(ECHO) || receive(payload, tlsPeer),
     );
     broker?.subscribe(presenceFilter(cluster), (topic, payload) => {
       this.heard.hear(OWN_BROKER, topic, payload, true);

@@ -11,7 +11,7 @@ import { isNewerSession, OWN_CONNECTION, type PresenceBody, type PresenceMessage
  * messages from an ended connection are ignored.
  *
  * After a power cut, a site broker resends the messages retained on its disk, including those of nodes that have not come back. A retained
- * message is therefore only a claim until the node republishes it or responds through that broker; see `PresenceProbes`.
+ * message is therefore only a claim until the node republishes it or sends a datagram; see `PresenceProbes`.
  *
  * Brokers report a node's death at different times, and one may be slow. So the table emits `suspect`, a hint that may be wrong, once both
  * direct connections are gone: ours to its broker, and its own to ours. Losing just one may only mean that a broker or port is down, which
@@ -108,16 +108,6 @@ export class PeerTable {
   *claims(): Generator<Claim> {
     for (const { nodeId, statements } of this.#records.values())
       for (const [broker, { isClaim }] of statements) if (isClaim) yield { nodeId, broker };
-  }
-
-  /** Confirms a claim, because the node has responded in this session to a probe through that broker. */
-  answered({ nodeId, broker }: Claim, session: number, nowMs: number): void {
-    const record = this.#records.get(nodeId);
-    const statement = record?.statements.get(broker);
-    if (record?.session !== session || statement?.isClaim !== true) return;
-    record.statements.set(broker, { ...statement, isClaim: false });
-    record.suspect = false;
-    this.#settle(record, nowMs, false);
   }
 
   /** Confirms all claims about a node, because a fresh datagram from this session proves that it is running. */
