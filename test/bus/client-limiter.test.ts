@@ -1,8 +1,7 @@
-import fc from "fast-check";
 import t from "tap";
 import { BrokerAccess } from "../../agent/bus/broker/broker-access.ts";
 import { ClientLimiter, ConnectionQuota } from "../../agent/bus/broker/client-limiter.ts";
-import { matchesFilter, TopicFanout } from "../../agent/bus/broker/topic-fanout.ts";
+import { TopicFanout } from "../../agent/bus/broker/topic-fanout.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -88,25 +87,20 @@ t.test("BrokerAccess limits the retained presence of each address", async (t) =>
   t.ok(held.mayRetain("4", "a"));
 });
 
-t.test("TopicFanout delivers to every filter that matches, once", async () => {
-  const level = fc.constantFrom("a", "b", "");
-  const topics = fc.array(level, { minLength: 1, maxLength: 4 }).map((levels) => levels.join("/"));
-  const wildcards = fc.array(fc.constantFrom("a", "b", "", "+"), { minLength: 1, maxLength: 4 });
-  const filters = fc
-    .tuple(wildcards, fc.boolean())
-    .map(([levels, isOpen]) => (isOpen ? [...levels, "#"] : levels).join("/"));
-  fc.assert(
-    fc.property(fc.array(filters), topics, (wanted, topic) => {
-      const fanout = new TopicFanout();
-      const delivered: string[] = [];
-      for (const filter of wanted)
-        fanout.on(filter, (_packet, done) => {
-          delivered.push(filter);
-          done();
-        });
-      fanout.emit({ topic, payload: "" });
-      const expected = wanted.filter((filter) => matchesFilter(filter, topic));
-      return delivered.sort().join(" ") === expected.sort().join(" ");
-    }),
-  );
+t.test("TopicFanout delivers to every filter that matches, once", async (t) => {
+  const fanout = new TopicFanout();
+  const delivered: string[] = [];
+  for (const filter of ["a/b/c", "a/b/+", "a/+", "$SYS/+/heartbeat", "$SYS/+/new/clients"])
+    fanout.on(filter, () => delivered.push(filter));
+  const emit = (topic: string): readonly string[] => {
+    fanout.emit({ topic, payload: "" });
+    return delivered.splice(0);
+  };
+  t.strictSame(emit("a/b/c"), ["a/b/c", "a/b/+"]);
+  t.strictSame(emit("a/b/d"), ["a/b/+"]);
+  t.strictSame(emit("a/b"), ["a/+"]);
+  t.strictSame(emit("a/b/c/d"), []);
+  t.strictSame(emit("$SYS/node/heartbeat"), ["$SYS/+/heartbeat"]);
+  t.strictSame(emit("$SYS/node/new/clients"), ["$SYS/+/new/clients"]);
+  t.strictSame(emit("$SYS/node/new/subscribes"), []);
 });

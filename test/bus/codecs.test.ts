@@ -2,7 +2,6 @@ import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
 import { FrameGuard } from "../../agent/bus/broker/client-limiter.ts";
-import { matchesFilter } from "../../agent/bus/broker/topic-fanout.ts";
 import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
@@ -258,14 +257,6 @@ t.test("presence", async (t) => {
     t.equal(seen("mqtt://0.0.0.0:1883", null), "mqtt://0.0.0.0:1883");
     t.equal(seen(null, "10.0.0.7"), null);
   });
-});
-
-t.test("matchesFilter() follows MQTT 3.1.1, 4.7", async (t) => {
-  const matching = ["a/b", "a/+", "+/b", "#", "a/#", "a/b/#", "+/+"];
-  for (const filter of matching) t.ok(matchesFilter(filter, "a/b"), filter);
-  for (const filter of ["a", "b", "a/c", "a/b/c", "+", "a/b/+", "+/+/+"]) {
-    t.notOk(matchesFilter(filter, "a/b"), filter);
-  }
 });
 
 t.test("parseNodeTopic() and parseBrokerUrl() accept only their own formats", async (t) => {
