@@ -187,7 +187,7 @@ export class Bus {
       ...shared,
       send,
       requester: Math.floor(random.float() * REQUESTERS),
-      sessionOf: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
+      newestSession: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
     });
     this.#server = new RequestServer({ ...shared, send });
     this.#datagrams.handle(REQUEST_KIND, (from, body) =>

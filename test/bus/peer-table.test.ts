@@ -428,7 +428,7 @@ t.test("HeardPresence lists each broker's key mismatches, however many another i
     onClaims: ignore,
     onPresence: ignore,
     onDecryptFailed: ignore,
-    ownerOf: ignore,
+    brokerOwner: ignore,
     onOwnPresence: ignore,
   });
   const packet = cipherOf("b", { ring: ringOf(Buffer.alloc(32, 2)) }).encryptPresence(presenceMessageOf("b"));

@@ -18,7 +18,7 @@ t.test("RequestClient accepts a refusal only from the process that it sent the r
     requester: OURS,
     limits: { requestsMax: 4 },
     clock,
-    sessionOf: () => known,
+    newestSession: () => known,
     send: (_to, _kind, body) => {
       ids.push(REQUEST.tryDecode(body)?.id ?? -1);
       return "sent";
@@ -61,7 +61,7 @@ t.test(
       requester: OURS,
       limits: { requestsMax: 4 },
       clock,
-      sessionOf: () => 7,
+      newestSession: () => 7,
       send: (_to, _kind, body) => {
         id = REQUEST.tryDecode(body)?.id ?? -1;
         return "sent";

@@ -1,3 +1,4 @@
+import { LruCache } from "../../platform/lru-cache.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { isNewerSession } from "../presence.ts";
 
@@ -41,40 +42,23 @@ export class ReplayWindow {
   }
 }
 
-type ReplayLimits = Pick<BusLimits, "replayWindow" | "sendersMax">;
-
-interface SenderWindow {
-  readonly session: number;
-  readonly window: ReplayWindow;
-  lastUse: number;
-}
-
 /** Keeps one window per sender, for its newest session. At the limit, the least recently active sender is evicted. */
 export class ReplayGuard {
-  readonly #limits: ReplayLimits;
-  readonly #senders = new Map<string, SenderWindow>();
-  #uses = 0;
+  readonly #windowSize: number;
+  readonly #senders: LruCache<{ readonly session: number; readonly window: ReplayWindow }>;
 
-  constructor(limits: ReplayLimits) {
-    this.#limits = limits;
+  constructor(limits: Pick<BusLimits, "replayWindow" | "sendersMax">) {
+    this.#windowSize = limits.replayWindow;
+    this.#senders = new LruCache({ countMax: limits.sendersMax, sizeMax: Number.POSITIVE_INFINITY });
   }
 
   check(from: string, session: number, seq: number): "fresh" | "duplicate" | "old-session" {
     let sender = this.#senders.get(from);
     if (sender === undefined || isNewerSession(session, sender.session)) {
-      if (sender === undefined && this.#senders.size >= this.#limits.sendersMax) this.#evict();
-      sender = { session, window: new ReplayWindow(this.#limits.replayWindow), lastUse: 0 };
-      this.#senders.set(from, sender);
+      sender = { session, window: new ReplayWindow(this.#windowSize) };
+      this.#senders.set(from, sender, 0);
     }
     if (session !== sender.session) return "old-session";
-    sender.lastUse = ++this.#uses;
     return sender.window.accept(seq) ? "fresh" : "duplicate";
-  }
-
-  #evict(): void {
-    const [from] = [...this.#senders].reduce((one, other) =>
-      other[1].lastUse < one[1].lastUse ? other : one,
-    );
-    this.#senders.delete(from);
   }
 }

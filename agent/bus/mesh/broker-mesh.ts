@@ -16,7 +16,7 @@ const HOUSEKEEPING_MS = 5_000;
 
 const CLIENT_SECRET_BYTES = 32;
 
-interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "ownerOf" | "onOwnPresence"> {
+interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "brokerOwner" | "onOwnPresence"> {
   readonly cluster: string;
   readonly session: Epoch;
   readonly seeds: readonly string[];
@@ -47,7 +47,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     this.#options = options;
     this.heard = new HeardPresence({
       ...options,
-      ownerOf: (name) => this.#links.get(name)?.nodeId,
+      brokerOwner: (name) => this.#links.get(name)?.nodeId,
       onOwnPresence: (message, isLive) => this.#checkOwnPresence(message, isLive),
     });
     this.#clientSecret = Buffer.from(options.random.bytes(CLIENT_SECRET_BYTES)).toString("hex");

@@ -24,7 +24,7 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly onPresence: () => void;
   readonly onDecryptFailed: (fault: DecryptFailure, nodeId: string) => void;
   /** Returns the node that runs the broker, null for a site broker, or undefined if there is no link to it. */
-  readonly ownerOf: (broker: string) => string | null | undefined;
+  readonly brokerOwner: (broker: string) => string | null | undefined;
   /** Called when a broker delivers a presence for this node itself. `message` is null if it was cleared or unreadable. */
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
@@ -121,9 +121,9 @@ export class HeardPresence {
   }
 
   #read(broker: string, { nodeId: subject, payload, isLive }: RawPresence): void {
-    const { peers, clock, nodeId, counters, limits, ownerOf, onOwnPresence } = this.#options;
+    const { peers, clock, nodeId, counters, limits, brokerOwner, onOwnPresence } = this.#options;
     const isSelf = subject === nodeId;
-    const owner = ownerOf(broker);
+    const owner = brokerOwner(broker);
     const isSiteBroker = owner === null;
     if (payload.length === 0) {
       if (isSelf) onOwnPresence(null, isLive);

@@ -34,7 +34,7 @@ interface RequestClientOptions extends Pick<Context, "scope" | "clock"> {
   readonly requester: number;
   readonly limits: { readonly requestsMax: number };
   /** Returns a node's newest known session. */
-  readonly sessionOf: (nodeId: string) => number | null;
+  readonly newestSession: (nodeId: string) => number | null;
   readonly send: Send;
 }
 
@@ -56,24 +56,16 @@ export class RequestClient {
       const refusal = this.#refusal(options.signal);
       if (refusal !== null) return reject(refusal);
       const id = this.#nextId++;
-      const { timeoutMs, signal, silenceMs } = options;
-      const { requester, clock, sessionOf, send } = this.#options;
-      const remainingMs = timeoutMs;
-      const message = REQUEST.encode({
-        requester,
-        id,
-        method,
-        remainingMs,
-        silenceMs: silenceMs ?? 0,
-        body,
-      });
+      const { timeoutMs, signal, silenceMs = 0 } = options;
+      const { requester, clock, newestSession, send } = this.#options;
+      const message = REQUEST.encode({ requester, id, method, remainingMs: timeoutMs, silenceMs, body });
       const sent = send(to, REQUEST_KIND, message);
       if (sent !== "sent") return reject(notSent(to, method, sent));
       const abort = () => this.#fail(id, aborted(method));
       signal?.addEventListener("abort", abort, { once: true });
       const timer = clock.setTimer(timeoutMs, () => this.#fail(id, timedOut(to, method, timeoutMs)));
       const watchSilence = () =>
-        silenceMs === undefined
+        silenceMs === 0
           ? null
           : clock.setTimer(silenceMs, () => this.#fail(id, timedOut(to, method, silenceMs)));
       let silence = watchSilence();
@@ -88,7 +80,7 @@ export class RequestClient {
         silence?.cancel();
         signal?.removeEventListener("abort", abort);
       };
-      this.#pending.set(id, { to, session: sessionOf(to), resolve, reject, onWorking, end });
+      this.#pending.set(id, { to, session: newestSession(to), resolve, reject, onWorking, end });
     });
   }
 
