@@ -107,7 +107,6 @@ const WITHOUT_SCOPE = {
   "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
   "bus/broker/client-limiter.ts": "its timer belongs to one connection",
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
-  "replica/member/proposer.ts": "not converted yet",
 };
 
 const faults = [];

@@ -28,22 +28,22 @@ function logOf(commands: readonly Uint8Array[], commitIndex: number) {
 }
 
 t.test("existUpTo() finds client writes, and nothing else", async (t) => {
-  let log = logOf([OWN, SESSION, OWN], 2);
-  const writes = new ClientWrites(() => log, isOwn);
+  const log = logOf([OWN, SESSION, OWN], 2);
+  const writes = new ClientWrites(log, isOwn);
   t.notOk(writes.existUpTo(3));
-  log = logOf([OWN, SESSION, CLIENTS, OWN], 2);
+  Object.assign(log, logOf([OWN, SESSION, CLIENTS, OWN], 2));
   t.notOk(writes.existUpTo(2), "there is none before the given index");
   t.ok(writes.existUpTo(3), "another leader's entry replaced one that was already scanned");
-  log = logOf([OWN, SESSION, OWN, OWN], 4);
+  Object.assign(log, logOf([OWN, SESSION, OWN, OWN], 4));
   t.notOk(writes.existUpTo(4), "that entry was truncated too");
-  log = logOf([OWN, SESSION, OWN, OWN, CLIENTS], 5);
+  Object.assign(log, logOf([OWN, SESSION, OWN, OWN, CLIENTS], 5));
   t.ok(writes.existUpTo(5));
   t.ok(writes.existUpTo(1), "a committed write counts permanently");
 });
 
 t.test("existUpTo() does not rule out writes in the compacted part of the log", async (t) => {
   const log = { ...logOf([OWN], 1), firstIndex: 2 };
-  t.ok(new ClientWrites(() => log, isOwn).existUpTo(2));
+  t.ok(new ClientWrites(log, isOwn).existUpTo(2));
 });
 
 t.test("existUpTo() ignores the automatic writes of the built-in Kubernetes", async (t) => {
@@ -54,7 +54,7 @@ t.test("existUpTo() ignores the automatic writes of the built-in Kubernetes", as
     return COMMAND.encode({ kind: "kv", timeMs: 1, session: null, method: "txn", request });
   };
   const counts = (first: Uint8Array, key: string): boolean =>
-    new ClientWrites(() => logOf([first, create(key)], 2), isOwn).existUpTo(2);
+    new ClientWrites(logOf([first, create(key)], 2), isOwn).existUpTo(2);
   for (const key of ["minions/shop-1", "clusterroles/admin", "configmaps/default/kube-root-ca.crt"]) {
     t.notOk(counts(put("kubernetes"), `/registry/${key}`), key);
     t.ok(counts(OWN, `/registry/${key}`), "an external Kubernetes counts");

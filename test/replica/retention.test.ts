@@ -71,7 +71,7 @@ function retentionOf(
   let checkpoints = 0;
   const retention = new LogRetention({
     retainBytes: 132 * 50,
-    log: () => log,
+    log,
     mayDrop: () => state.mayDrop ?? true,
     appliedIndex: () => state.applied ?? log.lastIndex,
     checkpoint: async () => {

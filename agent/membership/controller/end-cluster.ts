@@ -53,8 +53,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 export function isClusterEnd({ kind, namespace, name, revision, body }: StoredObject, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
-    Buffer.from(body).equals(bodyAt(revision)) &&
-    !new ClientWrites(() => log, isAutomaticWrite).existUpTo(revision)
+    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(log, isAutomaticWrite).existUpTo(revision)
   );
 }
 
@@ -84,7 +83,7 @@ export async function maybeFollowToken(options: FollowTokenOptions): Promise<voi
   const { recovered } = await storage.open({});
   await storage.close();
   const lastIndex = recovered.entries.at(-1)?.index ?? recovered.base.index;
-  if (new ClientWrites(() => logOf(recovered), isAutomaticWrite).existUpTo(lastIndex)) return;
+  if (new ClientWrites(logOf(recovered), isAutomaticWrite).existUpTo(lastIndex)) return;
   await data.beginIncarnation(random, { leavesCluster: true, isWorthless: true });
   const message = "Leaving an empty single-node cluster to join the cluster that issued the join token.";
   logger.log("info", message, { cluster: token.cluster, left: clusterName });

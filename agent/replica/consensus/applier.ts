@@ -3,7 +3,7 @@ import type { Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Entry } from "../../raft/types.ts";
-import type { CommandResult, LogPosition, StoreEntry } from "../../store/data/types.ts";
+import type { CommandResult, StoreEntry } from "../../store/data/types.ts";
 import type { ReplicatedState, Store } from "../../store/store.ts";
 import { DIGEST_STRIDE } from "./divergence.ts";
 import { MEMBERSHIP_RECORD, type MembershipRecord, nextRecord } from "./membership-record.ts";
@@ -43,7 +43,7 @@ export interface AppliedMembership extends MembershipRecord {
 export class Applier {
   readonly #options: ApplierOptions;
   readonly #gathering: Timeout;
-  #applied: LogPosition;
+  #appliedIndex: number;
   #membership: AppliedMembership | null;
   /** The highest index that may be applied. */
   #applicable = 0;
@@ -62,12 +62,12 @@ export class Applier {
   constructor(options: ApplierOptions) {
     this.#options = options;
     this.#gathering = options.scope.timeout();
-    this.#applied = options.store.applied;
+    this.#appliedIndex = options.store.applied.index;
     this.#membership = readMembership(options.store);
   }
 
   get appliedIndex(): number {
-    return this.#applied.index;
+    return this.#appliedIndex;
   }
 
   /** Null until the first configuration is applied. */
@@ -82,7 +82,7 @@ export class Applier {
 
   /** The applied index that this member will have after the current batch. */
   get batchEndIndex(): number {
-    return this.#batch?.lastIndex ?? this.#applied.index;
+    return this.#batch?.lastIndex ?? this.#appliedIndex;
   }
 
   /** Allows entries up to `index` to be applied. */
@@ -112,7 +112,7 @@ export class Applier {
     this.#holders.delete(holder);
     if (holder === "snapshot") {
       invariant(this.#running === null, "a batch is running while the applier is held");
-      this.#applied = this.#options.store.applied;
+      this.#appliedIndex = this.#options.store.applied.index;
       this.#membership = readMembership(this.#options.store);
     }
     this.#maybeRun();
@@ -126,7 +126,7 @@ export class Applier {
   }
 
   get #mayRun(): boolean {
-    return !this.#options.scope.isClosed && this.#holders.size === 0 && this.#applied.index < this.#target;
+    return !this.#options.scope.isClosed && this.#holders.size === 0 && this.#appliedIndex < this.#target;
   }
 
   #maybeRun(): void {
@@ -152,10 +152,10 @@ export class Applier {
 
   async #applyBatch(): Promise<void> {
     const { entries, store, onApplied, onBatch } = this.#options;
-    const from = this.#applied.index + 1;
+    const from = this.#appliedIndex + 1;
     // Every member ends a batch at this index, so that busy members have hashes at the same indexes to compare.
     const stride = Math.ceil(from / DIGEST_STRIDE) * DIGEST_STRIDE;
-    const to = Math.min(this.#target, stride, this.#applied.index + this.#batchEntriesMax);
+    const to = Math.min(this.#target, stride, this.#appliedIndex + this.#batchEntriesMax);
     const batch = entries(from, to, BATCH_BYTES_MAX);
     let membership = this.#membership;
     const storeEntries = batch.map((entry): StoreEntry => {
@@ -173,7 +173,7 @@ export class Applier {
     invariant(results.length === batch.length, "the store did not return one result per entry");
     this.#membership = membership;
     for (const [nth, entry] of batch.entries()) {
-      this.#applied = { index: entry.index, term: entry.term };
+      this.#appliedIndex = entry.index;
       onApplied(entry, results[nth] ?? []);
     }
     onBatch();

@@ -1,5 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
-import type { Entry } from "../../raft/types.ts";
+import type { Raft } from "../../raft/raft.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
 /**
@@ -16,15 +16,7 @@ export function logBoundBytes(retainBytes: number): number {
 /** After a run that freed nothing, the next one waits until the log has grown by `retainBytes` divided by this. */
 const RETRY_FRACTION = 8;
 
-interface RetainedLog {
-  readonly firstIndex: number;
-  readonly logBytes: number;
-  readonly lastIndex: number;
-  /** Entries up to this index are committed, and durable on this member. */
-  readonly applicableIndex: number;
-  /** Returns the entries `from` to `to` that fit in `bytesMax`, but at least one if there is one. */
-  entries(from: number, to: number, bytesMax: number): readonly Entry[];
-}
+type RetainedLog = Pick<Raft, "firstIndex" | "lastIndex" | "applicableIndex" | "logBytes" | "entries">;
 
 /** The last entry to drop so that about `keepBytes` remain, but no entry after `upTo`. Null if there is nothing to drop. */
 export function chooseBase(log: RetainedLog, keepBytes: number, upTo: number): LogPosition | null {
@@ -36,7 +28,7 @@ export function chooseBase(log: RetainedLog, keepBytes: number, upTo: number): L
 
 interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
   readonly retainBytes: number;
-  readonly log: () => RetainedLog;
+  readonly log: RetainedLog;
   readonly appliedIndex: () => number;
   /** False while the log is the only record of something, because the database lacks it or cannot be trusted. */
   readonly mayDrop: () => boolean;
@@ -88,20 +80,20 @@ export class LogRetention {
    * unapplied entries would leave them on fewer members than acknowledged them.
    */
   get isFull(): boolean {
-    return this.#options.log().logBytes > this.#boundBytes;
+    return this.#options.log.logBytes > this.#boundBytes;
   }
 
   #isDue(): boolean {
     const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
-    if (log().logBytes > this.#thresholdBytes) return true;
+    if (log.logBytes > this.#thresholdBytes) return true;
     // Writes may be waiting, so the log will not grow to the threshold.
     if (this.isFull && heldIndex() !== null) return true;
-    return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log().logBytes > retainBytes;
+    return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log.logBytes > retainBytes;
   }
 
   async #run(): Promise<void> {
     const { retainBytes, log, appliedIndex, heldIndex, checkpoint, compact } = this.#options;
-    const { logBytes, firstIndex, lastIndex } = log();
+    const { logBytes, firstIndex, lastIndex } = log;
     this.#maybeEndSnapshot();
     const held = heldIndex();
     // A transfer can end at any time, and must not leave a full log that waits for more writes.
@@ -112,9 +104,8 @@ export class LogRetention {
     const durable = await checkpoint();
     // The replica may have left service during the checkpoint.
     if (this.#options.scope.isClosed || !this.#options.mayDrop()) return;
-    const now = log();
-    const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(now));
-    const base = chooseBase(now, retainBytes / 2, Math.min(durable.index, now.applicableIndex, needed));
+    const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(log));
+    const base = chooseBase(log, retainBytes / 2, Math.min(durable.index, log.applicableIndex, needed));
     if (base === null) return;
     this.#thresholdBytes = retainBytes;
     await compact(base);
@@ -126,7 +117,7 @@ export class LogRetention {
     if (index === null || !this.isFull || waitsForReceiver()) return;
     // mark: replica: a full log ends a snapshot transfer
     const message = "Aborted an outgoing snapshot: the Raft log grew too large during the transfer.";
-    logger.log("warn", message, { index, logBytes: log().logBytes });
+    logger.log("warn", message, { index, logBytes: log.logBytes });
     endSnapshot();
   }
 

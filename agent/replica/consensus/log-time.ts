@@ -1,14 +1,9 @@
 import { type Clock, formatTimeStamp } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { Entry } from "../../raft/types.ts";
+import type { Raft } from "../../raft/raft.ts";
 import { COMMAND } from "../../store/command.ts";
 
-interface ReadableLog {
-  readonly term: number;
-  readonly firstIndex: number;
-  readonly lastIndex: number;
-  entries(from: number, to: number, bytesMax: number): readonly Entry[];
-}
+type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 
 /** Up to this much clock skew between leaders is absorbed without moving time backwards. */
 export const SLOWED_MS_MAX = 5_000;

@@ -1,3 +1,4 @@
+import type { Raft } from "../../raft/raft.ts";
 import type { Entry } from "../../raft/types.ts";
 import { COMMAND } from "../../store/command.ts";
 import { keyToString } from "../../store/data/kv.ts";
@@ -8,12 +9,7 @@ import { readSqlShape } from "../../store/sql/sql-shape.ts";
 
 const BYTES_MAX = 256 * 1024;
 
-/** The part of the Raft log that `ClientWrites` reads. */
-export interface ReadLog {
-  readonly firstIndex: number;
-  readonly commitIndex: number;
-  entries(from: number, to: number, bytesMax: number): readonly Entry[];
-}
+export type ReadLog = Pick<Raft, "firstIndex" | "commitIndex" | "entries">;
 
 /** Statements with these verbs change nothing unless an earlier statement created a table. */
 const ROW_VERBS = ["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"];
@@ -23,7 +19,7 @@ const ROW_VERBS = ["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"];
  * because they failed. A program that starts before its schema exists produces such writes.
  */
 export class ClientWrites {
-  readonly #log: () => ReadLog;
+  readonly #log: ReadLog;
   readonly #isOwn: (write: ObjectWrite) => boolean;
   /** The entries up to this index are committed and contain no client writes, so they need not be searched again. */
   #searchedIndex = 0;
@@ -32,25 +28,25 @@ export class ClientWrites {
   #hasKubernetes = false;
 
   /** `isOwn` returns true for an object that the cluster itself wrote. */
-  constructor(log: () => ReadLog, isOwn: (write: ObjectWrite) => boolean) {
+  constructor(log: ReadLog, isOwn: (write: ObjectWrite) => boolean) {
     this.#log = log;
     this.#isOwn = isOwn;
   }
 
   /** True if there is a client write at or before `index`, or if the log was compacted and such a write cannot be ruled out. */
   existUpTo(index: number): boolean {
-    const log = this.#log();
+    const log = this.#log;
     if (this.#hasFound || log.firstIndex !== 1) return true;
     const committed = Math.min(index, log.commitIndex);
-    if (this.#find(log, this.#searchedIndex + 1, committed)) this.#hasFound = true;
+    if (this.#find(this.#searchedIndex + 1, committed)) this.#hasFound = true;
     else this.#searchedIndex = Math.max(this.#searchedIndex, committed);
     // Uncommitted entries can still be replaced, so their result is not cached.
-    return this.#hasFound || this.#find(log, committed + 1, index);
+    return this.#hasFound || this.#find(committed + 1, index);
   }
 
-  #find(log: ReadLog, from: number, to: number): boolean {
+  #find(from: number, to: number): boolean {
     for (let next = from; next <= to; ) {
-      const entries = log.entries(next, to, BYTES_MAX);
+      const entries = this.#log.entries(next, to, BYTES_MAX);
       if (entries.some((entry) => this.#isClientWrite(entry))) return true;
       next += entries.length;
     }

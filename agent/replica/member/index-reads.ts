@@ -2,6 +2,7 @@ import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Waiters } from "../../platform/async/waiters.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Raft } from "../../raft/raft.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
@@ -41,11 +42,8 @@ export class IndexReads {
       this.#waiting.clear();
     });
     this.#options = options;
-    this.#replayTo = replay.last.index;
-    if (appliedIndex() >= replay.last.index) {
-      this.#replayTo = 0;
-      return;
-    }
+    this.#replayTo = appliedIndex() < replay.last.index ? replay.last.index : 0;
+    if (this.#replayTo === 0) return;
     this.#leaderTimeout.set(LEADER_TIMEOUT_MS, () => {
       this.#replayTo = Math.min(this.#replayTo, replay.committed);
       waiters.changed();
@@ -56,12 +54,12 @@ export class IndexReads {
   async readIndex(): Promise<LogPosition> {
     const { consensus, state } = this.#options;
     if (state.fault !== null) throw notLeader();
-    return committedPosition(consensus.raft, await this.#ask());
+    return committedPosition(consensus.raft, await this.#requestIndex());
   }
 
   /** Resolves when a quorum has responded to a heartbeat sent after this call. Rejects like `readIndex`. */
   async confirmLeadership(): Promise<void> {
-    await this.#ask();
+    await this.#requestIndex();
   }
 
   /** The last position that this member knows to be committed, without contacting other members. */
@@ -140,7 +138,7 @@ export class IndexReads {
     else read?.resolve(index);
   }
 
-  #ask(): Promise<number> {
+  #requestIndex(): Promise<number> {
     const { consensus, waiters } = this.#options;
     waiters.throwIfFailed();
     if (this.#waiting.size >= WAITING_MAX) throw overloaded();
@@ -150,16 +148,11 @@ export class IndexReads {
   }
 }
 
-interface CommittedLog {
-  readonly base: LogPosition;
-  termAt(index: number): number | undefined;
-}
-
 /**
  * Returns the position of the committed entry at `index`. If that entry was compacted, for example while a read was being confirmed,
  * returns the log's base. Applying the base implies applying all earlier entries.
  */
-export function committedPosition(log: CommittedLog, index: number): LogPosition {
+export function committedPosition(log: Pick<Raft, "base" | "termAt">, index: number): LogPosition {
   if (index < log.base.index) return log.base;
   const term = log.termAt(index);
   invariant(term !== undefined, `no term at ${index}, which is committed here`);

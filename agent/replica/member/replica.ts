@@ -52,6 +52,8 @@ export interface ReplicaOptions
  * snapshot is installed.
  */
 export class Replica {
+  /** A read-only view of the consensus state. */
+  readonly raft: Consensus["raft"];
   readonly leadership: Leadership;
   readonly proposer: Proposer;
   readonly reads: IndexReads;
@@ -102,11 +104,12 @@ export class Replica {
       onFailed,
     });
     this.#consensus = consensus;
-    const raft = (): Consensus["raft"] => consensus.raft;
+    const { raft } = consensus;
+    this.raft = raft;
     const applier = new Applier({
       ...storeContext,
       onFailed,
-      entries: (from, to, bytesMax) => raft().entries(from, to, bytesMax),
+      entries: (from, to, bytesMax) => raft.entries(from, to, bytesMax),
       onApplied: (entry, result) => this.proposer.applied(entry, result),
       onBatch: () => this.#onBatch(),
     });
@@ -136,15 +139,14 @@ export class Replica {
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
       waitsForReceiver: () => this.#waitsForReceiver,
-      neededFrom: () => slowestFollowerIndex(raft().peers),
+      neededFrom: () => slowestFollowerIndex(raft.peers),
       endSnapshot: () => snapshots.server.end("the Raft log grew too large"),
       compact: (base) => consensus.compact(base),
     });
     const parts = { ...options, scope, consensus, state, waiters, appliedIndex };
     const brake = (): Brake | null => this.#backpressure();
     this.logTime = new LogTime(clock, options.logger);
-    this.proposer = new Proposer({ ...parts, brake, logTime: this.logTime });
-    this.#storeScope.defer(() => this.proposer.stop());
+    this.proposer = new Proposer({ ...parts, scope: this.#storeScope, brake, logTime: this.logTime });
     this.reads = new IndexReads({
       ...parts,
       hurry: (index) => applier.hurry(index),
@@ -191,18 +193,13 @@ export class Replica {
     return this.#applier.batchEndIndex;
   }
 
-  /** A read-only view of the consensus state. */
-  get raft(): Consensus["raft"] {
-    return this.#consensus.raft;
-  }
-
   /**
    * True if this member has an intact replica with everything committed before the current term. Applying an entry of the current term
    * proves that.
    */
   get hasIntactReplica(): boolean {
-    const { leader, term } = this.#consensus.raft;
-    const appliedTerm = this.#consensus.raft.termAt(this.#applier.appliedIndex);
+    const { leader, term } = this.raft;
+    const appliedTerm = this.raft.termAt(this.#applier.appliedIndex);
     return this.state.isIntact && leader !== null && appliedTerm === term;
   }
 
@@ -214,7 +211,7 @@ export class Replica {
     const { applied, terms } = this.#options.store;
     // The store may still know the terms of entries that the log has dropped.
     if (contradicts({ position: applied, terms }, position)) return false;
-    return this.state.isIntact && this.#consensus.raft.holds(position);
+    return this.state.isIntact && this.raft.holds(position);
   }
 
   /** Calls `listener` after each applied batch. Returns a function that unsubscribes. */
@@ -256,7 +253,7 @@ export class Replica {
   }
 
   #onProgress({ committed, role }: StepChanges): void {
-    const { raft } = this.#consensus;
+    const { raft } = this;
     this.snapshots.setForked(raft.isForked);
     if (role) this.leadership.roleChanged();
     // A leader without a usable replica searches for a successor on every step, because any response may reveal one.
@@ -276,45 +273,41 @@ export class Replica {
 
   #entryRefusal(): string | null {
     if (!this.#retention.isFull) return null;
-    if (this.state.fault === null) return this.#lagRefusal();
-    // mark: replica: entries wait for a snapshot
-    return "The replica is out of service and the Raft log is full. New entries are blocked until a snapshot arrives.";
+    if (this.state.fault !== null) {
+      // mark: replica: entries wait for a snapshot
+      return "The replica is out of service and the Raft log is full. New entries are blocked until a snapshot arrives.";
+    }
+    // The leader never refuses entries for lag, because `#backpressure` already limits its proposals.
+    if (this.leadership.isLeader || this.#applier.appliedIndex >= this.raft.applicableIndex) return null;
+    // mark: replica: entries wait for a slow database
+    return "The database lags behind the Raft log. New entries are blocked until it catches up.";
   }
 
   #backpressure(): Brake | null {
+    const boundBytes = logBoundBytes(this.#options.logRetainBytes);
     // Leave log space for the entries after a snapshot. A quorum may depend on a member that can only catch up from a snapshot.
-    if (this.#consensus.raft.uncommittedBytes > logBoundBytes(this.#options.logRetainBytes) / 2) {
+    if (this.raft.uncommittedBytes > boundBytes / 2) {
       // mark: replica: writes wait for a majority
       return "majority";
     }
-    if (this.#retention.isFull && this.#applier.appliedIndex < this.#consensus.raft.commitIndex) {
+    if (this.#retention.isFull && this.#applier.appliedIndex < this.raft.commitIndex) {
       // mark: replica: writes wait for the leader's slow database
       return "database";
     }
     if (!this.#waitsForReceiver) return null;
     // The second half of the log is released as the transfer advances. Otherwise a full log would stop all writes until the transfer ends.
-    const allowedBytes =
-      (logBoundBytes(this.#options.logRetainBytes) * (1 + this.snapshots.server.sentShare)) / 2;
-    if (this.#consensus.raft.logBytes <= allowedBytes) return null;
+    if (this.raft.logBytes <= (boundBytes * (1 + this.snapshots.server.sentShare)) / 2) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
   }
 
   /** Only the leader can hold writes back. On any other member, a full log ends the transfer. */
   get #waitsForReceiver(): boolean {
-    return this.#consensus.raft.role === "leader" && this.snapshots.server.isActive;
-  }
-
-  /** The leader never refuses entries for lag, because `#backpressure` already limits its proposals. */
-  #lagRefusal(): string | null {
-    const { applicableIndex } = this.#consensus.raft;
-    if (this.leadership.isLeader || this.#applier.appliedIndex >= applicableIndex) return null;
-    // mark: replica: entries wait for a slow database
-    return "The database lags behind the Raft log. New entries are blocked until it catches up.";
+    return this.raft.role === "leader" && this.snapshots.server.isActive;
   }
 
   #noteLag(): void {
-    const { knownCommitIndex, leader } = this.#consensus.raft;
+    const { knownCommitIndex, leader } = this.raft;
     const { appliedIndex } = this.#applier;
     this.#lag.note({ appliedIndex, knownCommitIndex, hasLeader: leader !== null });
   }

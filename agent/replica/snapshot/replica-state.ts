@@ -19,7 +19,7 @@ const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
 
 export interface ReplicaStateOptions extends Context {
   readonly store: Store;
-  readonly raft: () => Consensus["raft"];
+  readonly raft: Consensus["raft"];
   readonly applier: Applier;
   /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, which ends with `logRestored`. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
@@ -119,7 +119,7 @@ export class ReplicaState {
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
       // The applier's last batch may have passed the snapshot. Later changes, such as a growing log, do not harm the installation.
-      const member = { baseIndex: raft().base.index, appliedIndex: applier.appliedIndex };
+      const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(
           "snapshot-too-old",

@@ -53,7 +53,7 @@ export interface SnapshotProgress {
 interface SnapshotDownloadOptions extends Context {
   readonly clusterId: string;
   readonly transport: Transport;
-  readonly raft: () => Pick<Raft, "timing">;
+  readonly raft: Pick<Raft, "timing">;
 }
 
 interface Chunk {
@@ -97,7 +97,7 @@ export class SnapshotDownload {
     const { clusterId, raft } = this.#options;
     const response = await this.#request(SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), {
       timeoutMs: OPEN_TIMEOUT_MS,
-      silenceMs: OPEN_SILENT_TIMEOUTS * requestTimeoutMs(raft().timing),
+      silenceMs: OPEN_SILENT_TIMEOUTS * requestTimeoutMs(raft.timing),
       onWorking: () => this.#heard(),
     });
     this.#opened = OPEN_RESPONSE.decode(response);
@@ -157,7 +157,7 @@ export class SnapshotDownload {
     const giveUpMs = clock.nowMs() + retryMs;
     return retry({ clock, signal: this.#aborted.signal }, backoff, async () => {
       try {
-        const timeoutMs = requestTimeoutMs(raft().timing);
+        const timeoutMs = requestTimeoutMs(raft.timing);
         return decodeChunk(await this.#request(SNAPSHOT_READ, body, { timeoutMs }), chunk.length);
       } catch (error) {
         if (!isTransient(error) || clock.nowMs() >= giveUpMs) throw error;

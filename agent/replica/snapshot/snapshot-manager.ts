@@ -92,7 +92,7 @@ export class SnapshotManager {
   /** Call this when the leader reports that its log starts after this member's last entry. It repeats that with every heartbeat. */
   needed(leader: MemberId): void {
     if (this.state.fault !== null) return;
-    this.#setRequest({ reason: "behind", leader, commitIndex: this.#options.raft().commitIndex });
+    this.#setRequest({ reason: "behind", leader, commitIndex: this.#options.raft.commitIndex });
   }
 
   /** Call this after each step of consensus. */
@@ -218,7 +218,7 @@ export class SnapshotManager {
       const lack = describeShortfall(this.#lackBytes);
       throw new TrivetError("no-space", `The snapshot needs ${lack} in the data directory.`);
     }
-    const { leader, committed } = raft();
+    const { leader, committed } = raft;
     if (!contradicts(opened.manifest, committed)) return opened;
     // This replica may be the only one with those committed entries.
     if (leader !== null && nodeIdOf(leader) === download.source) onForked();
@@ -236,7 +236,7 @@ export class SnapshotManager {
     const { disk, raft, logBytesMax } = this.#options;
     const freeBytes = (await disk.poll()) ?? Number.POSITIVE_INFINITY;
     const leftBytes = Math.max(disk.watermarkBytes, reserveBytes(disk.watermarkBytes) + logBytesMax);
-    this.#lackBytes = Math.max(0, bytes + leftBytes - freeBytes - Math.min(raft().logBytes, logBytesMax));
+    this.#lackBytes = Math.max(0, bytes + leftBytes - freeBytes - Math.min(raft.logBytes, logBytesMax));
     return this.#lackBytes === 0;
   }
 
@@ -283,7 +283,7 @@ export class SnapshotManager {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.
     if (this.state.fault === "diverged") await applier.hold("snapshot");
-    if (this.state.fault !== "diverged" || scope.isClosed || raft().base.index > applier.appliedIndex) return;
+    if (this.state.fault !== "diverged" || scope.isClosed || raft.base.index > applier.appliedIndex) return;
     // mark: replica: a diverged replica returns to service, because the other one is corrupt
     logger.log(
       "warn",
@@ -301,7 +301,7 @@ export class SnapshotManager {
       "warn",
       "The leader now has all of this node's committed entries. The replica is back in service.",
     );
-    if (raft().base.index <= applier.appliedIndex) this.state.returnToService();
+    if (raft.base.index <= applier.appliedIndex) this.state.returnToService();
     else this.#replace({ reason: "empty" });
   }
 
@@ -320,7 +320,7 @@ export class SnapshotManager {
 
   #member(): RequestingMember {
     const { raft, applier, store } = this.#options;
-    const { id, leader, configuration, base, commitIndex } = raft();
+    const { id, leader, configuration, base, commitIndex } = raft;
     const { appliedIndex } = applier;
     const { fault } = this.state;
     const hasDamage = store.toleratedDamage !== null;

@@ -19,15 +19,13 @@ import { Deadline } from "../deadline.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 
-/** The requests of a member that needs a snapshot, and their responses. `installing` and `close` carry only the snapshot's ID, as `text`. */
-
 /** Opens a snapshot for the requesting member. */
 export const SNAPSHOT_OPEN = "snapshot/open";
 /** Reads a chunk of a file. */
 export const SNAPSHOT_READ = "snapshot/read";
-/** The receiver repeats this while it installs the snapshot. */
+/** The receiver repeats this while it installs the snapshot. The body is the transfer's ID, as `text`. */
 export const SNAPSHOT_INSTALLING = "snapshot/installing";
-/** The receiver no longer needs the snapshot. */
+/** The receiver no longer needs the snapshot. The body is the same. */
 export const SNAPSHOT_CLOSE = "snapshot/close";
 
 /** A chunk and its envelope fit in one datagram, so a chunk is never fragmented. */
@@ -109,7 +107,7 @@ export interface SnapshotServerOptions extends Context {
   readonly clusterId: string;
   readonly store: Pick<Store, "openSnapshot" | "applied">;
   readonly transport: Transport;
-  readonly raft: () => Pick<Raft, "base" | "commitIndex" | "peers" | "timing">;
+  readonly raft: Pick<Raft, "base" | "commitIndex" | "peers" | "timing">;
   /** Throws if this member's replica must not be sent to others. */
   readonly assertIntact: () => void;
 }
@@ -170,7 +168,7 @@ export class SnapshotServer {
     if (transfer === null) return false;
     if (transfer.phase === "opening") return true;
     const { raft, clock } = this.#options;
-    const { timing, peers, commitIndex } = raft();
+    const { timing, peers, commitIndex } = raft;
     if (clock.nowMs() - transfer.progressMs >= STALL_TIMEOUTS * requestTimeoutMs(timing)) return false;
     return transfer.phase === "sending" || (peers !== null && this.#reachedIndex(transfer) < commitIndex);
   }
@@ -222,7 +220,7 @@ export class SnapshotServer {
       );
       assertIntact();
       // The receiver could not continue from a snapshot that ends before this member's log starts.
-      const usefulIndex = Math.max(minIndex, raft().base.index);
+      const usefulIndex = Math.max(minIndex, raft.base.index);
       if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
       throw new TrivetError(
         "snapshot-too-old",
@@ -321,7 +319,7 @@ export class SnapshotServer {
 
   /** The last entry that the receiver has, from the snapshot or from this leader's log. */
   #reachedIndex({ receiver, index }: Transfer): number {
-    const peers = (this.#options.raft().peers ?? []).filter(({ member }) => nodeIdOf(member) === receiver);
+    const peers = (this.#options.raft.peers ?? []).filter(({ member }) => nodeIdOf(member) === receiver);
     return Math.max(index, ...peers.map(({ match }) => match));
   }
 

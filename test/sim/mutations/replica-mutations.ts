@@ -33,8 +33,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "drop entries that are not durable in the database",
     file: "replica/consensus/log-retention.ts",
-    find: "Math.min(durable.index, now.applicableIndex, needed)",
-    replace: "Math.min(now.applicableIndex, needed)",
+    find: "Math.min(durable.index, log.applicableIndex, needed)",
+    replace: "Math.min(log.applicableIndex, needed)",
     seeds: 500,
   },
   {
