@@ -1,4 +1,5 @@
 import type { SendOptions } from "../bus/datagrams/datagrams.ts";
+import type { RequestOptions } from "../bus/requests/request-client.ts";
 import type { Entry, HardState } from "../raft/types.ts";
 import type { LogPosition } from "../store/data/types.ts";
 
@@ -22,15 +23,6 @@ export interface ReplicaLog {
 interface RequestContext {
   /** The monotonic time at which the sender gives up. A duplicate that arrives late by another path gets as much time as the original. */
   readonly deadlineMs: number;
-}
-
-export interface RequestOptions {
-  readonly timeoutMs: number;
-  readonly signal: AbortSignal;
-  /** Rejects early with `request-timeout` after this long without a response or a progress notice. */
-  readonly silenceMs?: number;
-  /** Called for each progress notice. */
-  readonly onWorking?: () => void;
 }
 
 /** The interface that the replica needs from the bus. */

@@ -22,7 +22,7 @@ function forward(respond: (signal: AbortSignal) => Promise<Uint8Array>) {
       },
     },
     proposer: null,
-    transport: { request: (_node, _method, _body, { signal }) => respond(signal) },
+    transport: { request: (_node, _method, _body, { signal }) => respond(signal as AbortSignal) },
     scope: testScope(clock),
     clock,
   });

@@ -1,9 +1,9 @@
 import { REQUEST } from "../../agent/bus/requests/messages.ts";
-import { RemoteError } from "../../agent/bus/requests/request-client.ts";
+import { RemoteError, type RequestOptions } from "../../agent/bus/requests/request-client.ts";
 import { KEEPALIVES_PER_SILENCE } from "../../agent/bus/requests/request-server.ts";
 import type { Clock, Timer } from "../../agent/platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { RequestOptions, Transport } from "../../agent/replica/ports.ts";
+import type { Transport } from "../../agent/replica/ports.ts";
 
 type RequestHandler = Parameters<Transport["handle"]>[1];
 
@@ -122,11 +122,11 @@ export class MemoryNetwork {
         isOver = true;
         timer.cancel();
         silence?.cancel();
-        signal.removeEventListener("abort", abort);
+        signal?.removeEventListener("abort", abort);
         settle();
       };
-      if (signal.aborted) return abort();
-      signal.addEventListener("abort", abort, { once: true });
+      if (signal?.aborted) return abort();
+      signal?.addEventListener("abort", abort, { once: true });
       this.#carry(fromNode, toNode, 1, () => {
         void this.#answer(fromNode, toNode, { method, body, timeoutMs, word }).then((outcome) => {
           if (this.answersToDrop.delete(method)) return;

@@ -141,12 +141,12 @@ export class ChangeFeed {
     const place = JSON.stringify([from, intervalOf(range)]);
     const reading =
       this.#reading.get(place) ??
-      this.#semaphore.run(() => this.#askStore(range, from)).finally(() => this.#reading.delete(place));
+      this.#semaphore.run(() => this.#queryStore(range, from)).finally(() => this.#reading.delete(place));
     this.#reading.set(place, reading);
     return reading;
   }
 
-  async #askStore(range: KeyRange, from: number): Promise<KvChanges | null> {
+  async #queryStore(range: KeyRange, from: number): Promise<KvChanges | null> {
     const { space, store } = this.#options;
     const request = { kind: "history", space, range, revision: from, limits: this.#limits.page } as const;
     try {

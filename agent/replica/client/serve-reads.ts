@@ -1,3 +1,4 @@
+import { Budget } from "../../platform/budget.ts";
 import type { Clock } from "../../platform/clock.ts";
 import {
   bytes,
@@ -19,7 +20,6 @@ import type { Datastore, DatastoreRequest, DatastoreResponse, WatchFilter } from
 import { Deadline } from "../deadline.ts";
 import type { KvChanges } from "../kv-service.ts";
 import type { Transport } from "../ports.ts";
-import { overloaded } from "../sql-errors.ts";
 import { READ_LEVELS } from "../sql-service.ts";
 
 /** The bus method by which a node without a replica reads from a node that has one. */
@@ -83,7 +83,7 @@ interface ServeReadsOptions {
 
 /** Serves reads from the local replica to nodes that have no replica. Returns a function that unregisters the handler. */
 export function serveReads({ transport, datastore, isMember, clock }: ServeReadsOptions): () => void {
-  let waiting = 0;
+  const watches = new Budget({ requestsMax: WAITING_MAX, bytesMax: 0 });
   return transport.handle(READ, async (_from, body, { deadlineMs }) => {
     if (!isMember()) throw new TrivetError("not-serving", "This node has no replica. Try another node.");
     const leftMs = Math.max(0, deadlineMs - clock.nowMs());
@@ -94,16 +94,12 @@ export function serveReads({ transport, datastore, isMember, clock }: ServeReads
       return response.encode(
         await datastore.read(request, { level, deadline: new Deadline(clock, timeoutMs) }),
       );
-    if (waiting >= WAITING_MAX) throw overloaded();
-    waiting += 1;
-    try {
+    return watches.run(async () => {
       const deadline = new Deadline(clock, Math.min(request.waitMs, timeoutMs, WAIT_MS_MAX));
       const { signal } = new AbortController();
       const page = await datastore.watch(request, request.from, { deadline, signal });
       return response.encode({ kind: "watch", ...fitForBus(page) });
-    } finally {
-      waiting -= 1;
-    }
+    });
   });
 }
 

@@ -107,7 +107,6 @@ export class MemberReports {
   /** When the current undecided divergence was first seen, or null if there is none. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
-  #isReporting = false;
   /** See `MemberReport`. A verdict applies to one replica only, not to its replacement. */
   #replicaSinceMs: number;
   /** Identifies the last report that the leader confirmed. Other reports are resent, because the replica may still be in use. */
@@ -150,30 +149,25 @@ export class MemberReports {
     if (digest.index > 0) this.#ring.record(digest);
   }
 
-  #tick(): void {
+  async #tick(): Promise<void> {
     const { replica, logger } = this.#options;
     const { current } = replica.leadership;
-    if (current === null || replica.leadership.isLeader || this.#isReporting) return;
+    if (current === null || replica.leadership.isLeader) return;
     const { member } = current;
     const report = this.#ownReport(current.term);
     const { term, replicaSinceMs, disk, isStuck, isBehind, isIntact } = report;
     const state = [disk, isStuck, isBehind, isIntact, report.digests.at(-1)?.index];
     const key = `${member} ${term} ${replicaSinceMs} ${state}`;
     if (key === this.#settled) return;
-    this.#isReporting = true;
-    this.#report(member, report)
-      .then((verdict) => {
-        if (verdict === "same") this.#settled = key;
-        if (verdict === "differs") this.#diverged(member);
-      })
-      .catch((error: unknown) => {
-        // The leader may have changed or be busy. The next tick retries.
-        if (!isTrivetError(error)) throw error;
-        logger.log("debug", "Failed to send a health report to the leader.", { reason: error.message });
-      })
-      .finally(() => {
-        this.#isReporting = false;
-      });
+    try {
+      const verdict = await this.#report(member, report);
+      if (verdict === "same") this.#settled = key;
+      if (verdict === "differs") this.#diverged(member);
+    } catch (error) {
+      // The leader may have changed or be busy. The next tick retries.
+      if (!isTrivetError(error)) throw error;
+      logger.log("debug", "Failed to send a health report to the leader.", { reason: error.message });
+    }
   }
 
   async #report(leader: MemberId, report: MemberReport): Promise<Verdict> {

@@ -1,3 +1,4 @@
+import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { bool, struct, text } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -6,7 +7,7 @@ import type { Configuration, MemberId } from "../../raft/types.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { RequestOptions, Transport } from "../ports.ts";
+import type { Transport } from "../ports.ts";
 
 /** Asks a member whether it has all data up to a given entry. */
 const HOLDS = "replica/holds";

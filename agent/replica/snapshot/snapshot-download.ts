@@ -1,3 +1,4 @@
+import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
 import type { Timer } from "../../platform/clock.ts";
@@ -12,7 +13,7 @@ import {
 } from "../../store/data/snapshot.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import { isStoreEnded } from "../../store/store.ts";
-import type { RequestOptions, Transport } from "../ports.ts";
+import type { Transport } from "../ports.ts";
 import { isOverloaded, isResponseLost } from "../sql-errors.ts";
 import {
   CHUNK_BYTES_MAX,
@@ -192,8 +193,8 @@ export class SnapshotDownload {
   async #notify(method: string): Promise<void> {
     if (this.#opened === null) return;
     const { transport, logger } = this.#options;
-    // An aborted download must still be closed, so this request has its own signal.
-    const options = { timeoutMs: NOTICE_TIMEOUT_MS, signal: new AbortController().signal };
+    // An aborted download must still be closed, so this request takes no signal.
+    const options = { timeoutMs: NOTICE_TIMEOUT_MS };
     const from = this.source;
     await transport.request(from, method, text.encode(this.#opened.id), options).catch((reason: unknown) => {
       logger.log("debug", "Failed to notify the node sending the snapshot.", { from, method, reason });

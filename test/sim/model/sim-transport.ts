@@ -1,12 +1,12 @@
 import { DEFAULT_BUS_LIMITS } from "../../../agent/bus/bus-limits.ts";
 import { ReplayGuard } from "../../../agent/bus/datagrams/replay-window.ts";
 import type { Peer, PeerEvent } from "../../../agent/bus/mesh/peer-table.ts";
+import type { RequestOptions } from "../../../agent/bus/requests/request-client.ts";
 import { KEEPALIVES_PER_SILENCE } from "../../../agent/bus/requests/request-server.ts";
 import type { MemberBus } from "../../../agent/membership/lifecycle/member.ts";
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { RequestOptions } from "../../../agent/replica/ports.ts";
 import type { BusRefusals } from "../faults/bus-refusals.ts";
 import type { Message, Packet } from "./sim-network.ts";
 
@@ -84,7 +84,7 @@ export class SimTransport implements MemberBus {
     body: Uint8Array,
     { timeoutMs, signal, silenceMs, onWorking }: RequestOptions,
   ): Promise<Uint8Array> {
-    if (signal.aborted) return Promise.reject(lost("request-aborted", method));
+    if (signal?.aborted) return Promise.reject(lost("request-aborted", method));
     const refusal = this.#options.refusals.ofRequest;
     if (refusal !== null) return Promise.reject(new TrivetError(refusal, `${method} was not sent.`));
     const to = this.#options.nodeIds.indexOf(toNode);
@@ -100,7 +100,7 @@ export class SimTransport implements MemberBus {
       const ended = () => {
         timer.cancel();
         silence?.cancel();
-        signal.removeEventListener("abort", abort);
+        signal?.removeEventListener("abort", abort);
       };
       this.#pending.set(id, {
         to,
@@ -119,7 +119,7 @@ export class SimTransport implements MemberBus {
           reject(error);
         },
       });
-      signal.addEventListener("abort", abort, { once: true });
+      signal?.addEventListener("abort", abort, { once: true });
       this.#send(to, { kind: "request", id, method, timeoutMs, silenceMs: silenceMs ?? 0, body });
     });
   }
