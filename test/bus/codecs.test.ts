@@ -2,7 +2,6 @@ import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
 import { FrameGuard } from "../../agent/bus/broker/client-limiter.ts";
-import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
@@ -63,25 +62,6 @@ t.test("ENVELOPE", async (t) => {
       { numRuns: 2_000 },
     );
   });
-});
-
-t.test("CborReader accepts only the shortest form of a number, up to 2^53 - 1", async (t) => {
-  const read = (...raw: number[]) => {
-    const reader = new CborReader(Uint8Array.from(raw));
-    const value = reader.uint();
-    return reader.done ? value : null;
-  };
-  t.equal(read(0x17), 23);
-  t.equal(read(0x18, 24), 24);
-  t.equal(read(0x18, 23), null);
-  t.equal(read(0x19, 0, 255), null);
-  t.equal(read(0x1a, 0, 0, 255, 255), null);
-  t.equal(read(0x1b, 0, 0, 0, 0, 255, 255, 255, 255), null);
-  t.equal(read(0x1b, 0, 0x1f, 255, 255, 255, 255, 255, 255), Number.MAX_SAFE_INTEGER);
-  t.equal(read(0x1b, 0, 0x20, 0, 0, 0, 0, 0, 0), null);
-  t.equal(read(0x1f), null, "indefinite length");
-  t.equal(read(0x20), null, "a negative number");
-  fc.assert(fc.property(count, (value) => read(...new CborWriter(9).uint(value).finish()) === value));
 });
 
 t.test("a request rounds its times up, and a reply clips a long error message", async (t) => {

@@ -1,7 +1,17 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
-import { CborReader, CborWriter } from "../../bus/cbor-fields.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { float, json, list, nullable, object, text, uint } from "../../platform/codec.ts";
+import {
+  bytes,
+  float,
+  json,
+  list,
+  nullable,
+  object,
+  strict,
+  struct,
+  text,
+  uint,
+} from "../../platform/codec.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectFound, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
@@ -23,43 +33,33 @@ const VERSION = 1;
 const SEED_BYTES = 32;
 const PKCS8_HEAD = Buffer.from("302e020100300506032b657004220420", "hex");
 const LIST_MAX = 16;
-const TEXT_BYTES_MAX = 256;
+
+const TOKEN = strict(
+  struct({ version: uint, cluster: text, seed: bytes, ids: list(bytes), brokers: list(text) }),
+);
 
 export function newTokenKey(): KeyObject {
   return generateKeyPairSync("ed25519").privateKey;
 }
 
-/** Encodes the token as a prefix followed by the base64url of the CBOR array `[version, cluster, key seed, [node id...], [URL...]]`. */
+/** Encodes the token as a prefix followed by the base64url of `TOKEN`. */
 export function formatJoinToken({ cluster, key, members, brokers }: JoinToken): string {
-  const [ids, urls] = [members.slice(0, LIST_MAX), brokers.slice(0, LIST_MAX)];
+  const ids = members.slice(0, LIST_MAX).map((id) => Buffer.from(id, "hex"));
   const seed = key.export({ type: "pkcs8", format: "der" }).subarray(PKCS8_HEAD.length);
-  const writer = new CborWriter(1024 + urls.join("").length * 4 + ids.length * SEED_BYTES)
-    .uint(VERSION)
-    .text(cluster)
-    .bytes(seed)
-    .array(ids.length);
-  for (const id of ids) writer.bytes(Buffer.from(id, "hex"));
-  writer.array(urls.length);
-  for (const url of urls) writer.text(url);
-  return PREFIX + writer.finish().toString("base64url");
+  const token = { version: VERSION, cluster, seed, ids, brokers: brokers.slice(0, LIST_MAX) };
+  return PREFIX + TOKEN.encode(token).toString("base64url");
 }
 
 /** Returns undefined if the text is not a join token. */
 export function parseJoinToken(text: string): JoinToken | undefined {
   const trimmed = text.trim();
   if (!trimmed.startsWith(PREFIX)) return undefined;
-  const reader = new CborReader(Buffer.from(trimmed.slice(PREFIX.length), "base64url"));
-  const isOurs = reader.uint() === VERSION;
-  const cluster = reader.text(TEXT_BYTES_MAX);
-  const seed = reader.bytes();
-  const bounded = (count: number): number => Math.min(count, LIST_MAX);
-  const members = Array.from({ length: bounded(reader.array()) }, () =>
-    Buffer.from(reader.bytes()).toString("hex"),
-  );
-  const brokers = Array.from({ length: bounded(reader.array()) }, () => reader.text(TEXT_BYTES_MAX));
-  if (!isOurs || !reader.done || seed.length !== SEED_BYTES) return undefined;
+  const token = TOKEN.tryDecode(Buffer.from(trimmed.slice(PREFIX.length), "base64url"));
+  if (token?.version !== VERSION || token.seed.length !== SEED_BYTES) return undefined;
+  const { cluster, seed, ids, brokers } = token;
+  if (Math.max(ids.length, brokers.length) > LIST_MAX) return undefined;
   const key = createPrivateKey({ key: Buffer.concat([PKCS8_HEAD, seed]), type: "pkcs8", format: "der" });
-  return { cluster, key, members, brokers };
+  return { cluster, key, members: ids.map((id) => Buffer.from(id).toString("hex")), brokers };
 }
 
 /** Each valid join token is stored as an object `token//ID` with a JSON body. */

@@ -1,5 +1,5 @@
 import { type KeyObject, randomBytes } from "node:crypto";
-import { CborReader, CborWriter } from "../../bus/cbor-fields.ts";
+import { bytes, list, nullable, strict, struct, text, uint } from "../../platform/codec.ts";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, signAs } from "../../platform/identity-key.ts";
 import type { Grant } from "./cluster-keys.ts";
 import { unwrapKey, wrapKey } from "./wrapped-key.ts";
@@ -7,9 +7,9 @@ import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 /**
  * The protocol by which a node fetches the cluster keys from a node that has them:
  *
- * - The request is `[cluster, to, public key, nonce, token]`, signed with the node's identity and with the join token, if any.
+ * - The request is signed with the node's identity and with the join token, if any.
  * - The receiver checks that the sender is a member or has a valid token.
- * - The grant is `[nonce, public key, cluster id, revision, in use, [[number, wrapped key]...]]`, signed with the receiver's identity.
+ * - The grant has the wrapped keys, and is signed with the receiver's identity.
  *
  * Eavesdropping gains nothing: only the requester can unwrap the keys, and the nonce prevents replays. The requester accepts grants only
  * from nodes that it knows to be members.
@@ -33,11 +33,23 @@ export interface ReceivedKeyRequest {
 const SIGNED = "key request";
 const SIGNED_BY_TOKEN = "key request by token";
 const NONCE_BYTES = 16;
-const TEXT_BYTES_MAX = 64;
 const KEYS_MAX = 4;
-/** The buffer size for encoding a message. */
-const CAPACITY = 1024;
 const NOTHING = new Uint8Array();
+
+const REQUEST = strict(
+  struct({ cluster: text, to: text, publicKey: bytes, nonce: bytes, token: nullable(bytes) }),
+);
+const SIGNED_REQUEST = strict(struct({ body: bytes, signature: bytes, proof: bytes }));
+const GRANT = strict(
+  struct({
+    nonce: bytes,
+    publicKey: bytes,
+    version: struct({ clusterId: text, revision: uint }),
+    inUse: uint,
+    keys: list(struct({ number: uint, wrapped: bytes })),
+  }),
+);
+const SIGNED_GRANT = strict(struct({ body: bytes, signature: bytes }));
 
 /** A request with one nonce, which can be sent to several nodes. */
 export class KeyRequest {
@@ -50,33 +62,28 @@ export class KeyRequest {
 
   encode(to: string): Uint8Array {
     const { cluster, identity, token } = this.#options;
-    const body = new CborWriter(CAPACITY)
-      .text(cluster)
-      .text(to)
-      .bytes(publicKeyOf(identity))
-      .bytes(this.#nonce)
-      .bytes(token === null ? NOTHING : publicKeyOf(token))
-      .finish();
+    const publicKey = publicKeyOf(identity);
+    const body = REQUEST.encode({
+      cluster,
+      to,
+      publicKey,
+      nonce: this.#nonce,
+      token: token && publicKeyOf(token),
+    });
     const proof = token === null ? NOTHING : signAs(token, SIGNED_BY_TOKEN, [body]);
-    const signature = signAs(identity, SIGNED, [body]);
-    return new CborWriter(CAPACITY).bytes(body).bytes(signature).bytes(proof).finish();
+    return SIGNED_REQUEST.encode({ body, signature: signAs(identity, SIGNED, [body]), proof });
   }
 
   /** Returns null unless `response` is a grant for this request, signed by a node in `trusted`. Never throws. */
   read(response: Uint8Array, trusted: readonly string[]): Grant | null {
-    const outer = new CborReader(response);
-    const [body, signature] = [outer.bytes(), outer.bytes()];
-    const reader = new CborReader(body);
-    const [nonce, publicKey] = [reader.bytes(), reader.bytes()];
-    const version = { clusterId: reader.text(TEXT_BYTES_MAX), revision: reader.uint() };
-    const inUse = reader.uint();
-    const count = Math.min(reader.array(), KEYS_MAX);
-    const wrapped = Array.from({ length: count }, () => [reader.uint(), reader.bytes()] as const);
-    if (!outer.done || !reader.done || !this.#nonce.equals(nonce)) return null;
+    const { body = NOTHING, signature = NOTHING } = SIGNED_GRANT.tryDecode(response) ?? {};
+    const grant = GRANT.tryDecode(body);
+    if (grant === null || grant.keys.length > KEYS_MAX || !this.#nonce.equals(grant.nonce)) return null;
+    const { publicKey, version, inUse } = grant;
     if (!trusted.includes(nodeIdOfKey(publicKey)) || !isSignedBy(publicKey, signature, "grant", [body]))
       return null;
-    const keys = wrapped.flatMap(([number, bytes]) => {
-      return unwrapKey(bytes, { clusterId: version.clusterId, number }, this.#options.identity) ?? [];
+    const keys = grant.keys.flatMap(({ number, wrapped }) => {
+      return unwrapKey(wrapped, { clusterId: version.clusterId, number }, this.#options.identity) ?? [];
     });
     return keys.some(({ number }) => number === inUse)
       ? { ring: { keys, inUse, revoked: [] }, version }
@@ -93,14 +100,13 @@ export function readKeyRequest(
   to: { readonly cluster: string; readonly nodeId: string },
   isWithinRate: (nodeId: string) => boolean = () => true,
 ): ReceivedKeyRequest | null {
-  const outer = new CborReader(request);
-  const [body, signature, proof] = [outer.bytes(), outer.bytes(), outer.bytes()];
-  const reader = new CborReader(body);
-  const isForUs = reader.text(TEXT_BYTES_MAX) === to.cluster && reader.text(TEXT_BYTES_MAX) === to.nodeId;
-  const [publicKey, nonce, token] = [reader.bytes(), reader.bytes(), reader.bytes()];
-  if (!outer.done || !reader.done || !isForUs || !isWithinRate(nodeIdOfKey(publicKey))) return null;
+  const { body = NOTHING, signature = NOTHING, proof = NOTHING } = SIGNED_REQUEST.tryDecode(request) ?? {};
+  const fields = REQUEST.tryDecode(body);
+  if (fields?.cluster !== to.cluster || fields.to !== to.nodeId) return null;
+  const { publicKey, nonce, token } = fields;
+  if (!isWithinRate(nodeIdOfKey(publicKey))) return null;
   if (!isSignedBy(publicKey, signature, SIGNED, [body])) return null;
-  if (token.length === 0) return { publicKey, nonce, token: null };
+  if (token === null) return { publicKey, nonce, token };
   return isSignedBy(token, proof, SIGNED_BY_TOKEN, [body]) ? { publicKey, nonce, token } : null;
 }
 
@@ -110,18 +116,10 @@ export function encodeGrant(
   { ring, version }: Grant,
   identity: KeyObject,
 ): Uint8Array {
-  const body = new CborWriter(CAPACITY)
-    .bytes(nonce)
-    .bytes(publicKeyOf(identity))
-    .text(version.clusterId)
-    .uint(version.revision)
-    .uint(ring.inUse)
-    .array(ring.keys.length);
-  for (const key of ring.keys)
-    body.uint(key.number).bytes(wrapKey(key, version.clusterId, publicKey) ?? NOTHING);
-  const signed = body.finish();
-  return new CborWriter(2 * CAPACITY)
-    .bytes(signed)
-    .bytes(signAs(identity, "grant", [signed]))
-    .finish();
+  const keys = ring.keys.map((key) => ({
+    number: key.number,
+    wrapped: wrapKey(key, version.clusterId, publicKey) ?? NOTHING,
+  }));
+  const body = GRANT.encode({ nonce, publicKey: publicKeyOf(identity), version, inUse: ring.inUse, keys });
+  return SIGNED_GRANT.encode({ body, signature: signAs(identity, "grant", [body]) });
 }
