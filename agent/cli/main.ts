@@ -36,6 +36,12 @@ async function run(invocation: Invocation): Promise<number> {
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;
 }
 
+/** `process.exit` alone would drop the output that a full pipe has not accepted yet. A write error is left to the handler below. */
+function exitWhenFlushed(code: number): void {
+  if (process.stdout.writableLength === 0) process.exit(code);
+  process.stdout.write("", (error) => error || process.exit(code));
+}
+
 /** `trivet ... | head` closes the pipe early. That is not a failure, so exit quietly. */
 process.stdout.on("error", (error: NodeJS.ErrnoException) => {
   process.exit(error.code === "EPIPE" ? EXIT_CODE.done : EXIT_CODE.failed);
@@ -48,13 +54,10 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 setInterval(() => undefined, TIMER_MS_MAX);
 
 const invocation = resolveInvocation(process.argv.slice(2));
-invocation.then(run).then(
-  (code) => process.exit(code),
-  async (error: unknown) => {
-    // The text may come from an agent, so escape any terminal control characters.
-    const lines = messageOf(error).split("\n");
-    process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
-    if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
-    process.exit(exitCodeOf(error));
-  },
-);
+invocation.then(run).then(exitWhenFlushed, async (error: unknown) => {
+  // The text may come from an agent, so escape any terminal control characters.
+  const lines = messageOf(error).split("\n");
+  process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
+  if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
+  exitWhenFlushed(exitCodeOf(error));
+});

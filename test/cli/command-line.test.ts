@@ -3,6 +3,8 @@ import { writeFile } from "node:fs/promises";
 import { createServer as createHttpServer } from "node:http";
 import { type AddressInfo, createServer } from "node:net";
 import { join } from "node:path";
+import { text } from "node:stream/consumers";
+import { setTimeout as delay } from "node:timers/promises";
 import t, { type Test } from "tap";
 import { startApiServer } from "../../agent/api/start-api-server.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -16,7 +18,7 @@ import { noObjects } from "../api/no-objects.ts";
 import { sampleScore } from "../api/sample-score.ts";
 import { sampleStatus } from "../api/sample-status.ts";
 import { testScope } from "../platform/test-scope.ts";
-import { runTrivet } from "./run-trivet.ts";
+import { runTrivet, startTrivet } from "./run-trivet.ts";
 
 /** An API over a database in memory, or over `sql`. */
 async function startApi(t: Test, sql?: SqlService): Promise<string> {
@@ -412,6 +414,15 @@ t.test("trivet prints no error when its output is closed", async (t) => {
     stdout: "",
     stderr: "",
   });
+});
+
+t.test("trivet writes all of its output, even if the reader is slow", async (t) => {
+  const sql =
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) SELECT printf('%900d', i) FROM n";
+  const { stdout } = startTrivet(["sql", "--api", await startApi(t), sql]);
+  await once(stdout, "readable");
+  await delay(500);
+  t.equal((await text(stdout)).split("\n").at(-2), "1000 rows");
 });
 
 t.test("trivet dev refuses data that it cannot resume", async (t) => {
