@@ -118,16 +118,14 @@ export class Observer {
   }
 
   async #metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
-    const { requests: requestsRunning, bytes: bodyBytes } = budget;
     const { status, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
     return formatMetrics({
       requests: [...this.#requests].flatMap(([route, counts]) =>
         [...counts].map(([status, count]): Sample => [{ route, status: String(status) }, count]),
       ),
-      requestsRunning,
-      bodyBytes,
-      unsentBytes: unsent.bytes,
+      budget,
+      unsent,
       status: status(),
       score: score(),
       leaderChanges: journal.leaderChanges,
@@ -157,7 +155,7 @@ function routeLabel(url: string, routes: ReadonlySet<string>): string {
   return OTHER;
 }
 
-const HEADERS = {
+const PAGE_HEADERS = {
   ...JSON_HEADERS,
   "content-type": "text/html; charset=utf-8",
   // The rest of the policy is in the page itself, but `frame-ancestors` works only in a header.
@@ -169,8 +167,8 @@ const HEADERS = {
 /** Serves `GET /`. The page is stored gzipped, and is decompressed for clients that do not accept gzip. */
 function dashboardPage({ incoming }: ApiRequest, gzipped: Uint8Array): ApiResponse {
   const acceptsGzip = /\bgzip\b/.test(String(incoming.headers["accept-encoding"] ?? ""));
-  if (!acceptsGzip) return { status: 200, headers: HEADERS, body: gunzipSync(gzipped) };
-  return { status: 200, headers: { ...HEADERS, "content-encoding": "gzip" }, body: gzipped };
+  if (!acceptsGzip) return { status: 200, headers: PAGE_HEADERS, body: gunzipSync(gzipped) };
+  return { status: 200, headers: { ...PAGE_HEADERS, "content-encoding": "gzip" }, body: gzipped };
 }
 
 /** The response of `/overview`, to which each service adds its status. It has all that the dashboard shows, and no secrets. */

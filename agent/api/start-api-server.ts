@@ -1,9 +1,8 @@
 import type { KeyObject } from "node:crypto";
 import { createServer, ServerResponse } from "node:http";
-import { isIPv6 } from "node:net";
 import type { Scope } from "../platform/async/scope.ts";
 import { Budget } from "../platform/budget.ts";
-import { type ListenAddress, listenOn } from "../platform/listen.ts";
+import { formatUrl, type ListenAddress, listenOn } from "../platform/listen.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
@@ -20,7 +19,7 @@ import {
 import { ExtraListeners } from "./http/extra-listeners.ts";
 import { HttpFastPath } from "./http/fast-path.ts";
 import { handleRequest } from "./http/handle-request.ts";
-import { type Router, refuseExpectation } from "./http/router.ts";
+import { type Handler, refuseExpectation } from "./http/router.ts";
 import { READING_PACE, type ReadingPace, UnsentResponses } from "./http/unsent-responses.ts";
 import type { Observer } from "./observer.ts";
 import { takesLongBody } from "./routes/load-handler.ts";
@@ -117,18 +116,14 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const authorizer = new Authorizer({ loopbackRole, access, identity, clock, logger });
   const clusterId = (): string | null => status().cluster.id;
   const shared = { listeners, guard, origins, authorizer, clusterId, logger, unsent, clock, pace };
-  const handle = (
-    incoming: Incoming,
-    outgoing: Outgoing,
-    to: Pick<Router, "dispatch"> = router,
-    onAdmitted?: () => void,
-  ): void => {
+  const route: Handler = (request) => router.dispatch(request);
+  const handle = (incoming: Incoming, outgoing: Outgoing, dispatch = route): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
     outgoing.on("close", () => limiters[listeners.kindOf(socket)].markUsed(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
-    void handleRequest(incoming, outgoing, shared, to, onAdmitted);
+    void handleRequest(incoming, outgoing, shared, dispatch);
   };
   server.on("request", (incoming, outgoing) => {
     runInOrder(incoming, outgoing, () => handle(incoming, outgoing));
@@ -138,11 +133,13 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     runInOrder(incoming, outgoing, () => {
       const length = Number(incoming.headers["content-length"] ?? 0);
       const isAccepted = length <= limits.bodyBytesMax || takesLongBody(incoming);
-      handle(incoming, outgoing, router, () => isAccepted && outgoing.writeContinue());
+      handle(incoming, outgoing, (request) =>
+        router.dispatch(request, () => isAccepted && outgoing.writeContinue()),
+      );
     });
   });
   server.on("checkExpectation", (incoming, outgoing) => {
-    runInOrder(incoming, outgoing, () => handle(incoming, outgoing, { dispatch: refuseExpectation }));
+    runInOrder(incoming, outgoing, () => handle(incoming, outgoing, refuseExpectation));
   });
   server.on("clientError", (error: NodeJS.ErrnoException, socket) => {
     const running = unsent.responseOn(socket);
@@ -171,13 +168,8 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   if (socketPath) await listeners.openSocket(socketPath);
   const networkPort = network && (await listeners.openNetwork(network.listen, network.certificate));
   return {
-    url: `http://${formatAuthority(listen.host, port)}`,
-    networkUrl:
-      network && networkPort ? `https://${formatAuthority(network.listen.host, networkPort)}` : null,
+    url: formatUrl("http", listen.host, port),
+    networkUrl: network && networkPort ? formatUrl("https", network.listen.host, networkPort) : null,
     openNetwork: (...args) => listeners.openNetwork(...args),
   };
-}
-
-function formatAuthority(host: string, port: number): string {
-  return `${isIPv6(host) ? `[${host}]` : host}:${port}`;
 }

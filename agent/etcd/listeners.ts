@@ -4,7 +4,7 @@ import { createServer as createTlsServer } from "node:tls";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Context } from "../platform/async/context.ts";
 import { invariant } from "../platform/invariant.ts";
-import { type ListenAddress, listenOn, listenOnPath } from "../platform/listen.ts";
+import { formatUrl, type ListenAddress, listenOn, listenOnPath } from "../platform/listen.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 
@@ -147,8 +147,4 @@ export class Listeners {
 function socketOrigin(scheme: string, { localAddress = "", localPort = 0 }: Socket): string {
   // A listener on [::] shows IPv4 addresses with this prefix. A URL has no place for the zone of an IPv6 address.
   return formatUrl(scheme, localAddress.replace(/^::ffff:|%.*/g, ""), localPort);
-}
-
-function formatUrl(scheme: string, host: string, port: number): string {
-  return `${scheme}://${host.includes(":") ? `[${host}]` : host}:${port}`;
 }

@@ -10,6 +10,11 @@ export interface ListenAddress {
   readonly port: number;
 }
 
+/** Formats the base URL of a listener. An IPv6 address gets brackets. */
+export function formatUrl(scheme: string, host: string, port: number): string {
+  return `${scheme}://${host.includes(":") ? `[${host}]` : host}:${port}`;
+}
+
 const NO_ADDRESS = ["address-unavailable", "the address does not belong to this machine"] as const;
 const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
   EADDRINUSE: ["port-in-use", "the port is already in use"],

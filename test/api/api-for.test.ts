@@ -2,6 +2,7 @@ import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
 import t from "tap";
 import { type ListenerKind, parseRequestTarget } from "../../agent/api/http/api-request.ts";
+import { QueryString } from "../../agent/api/http/query-string.ts";
 import { apiFor } from "../../agent/api/routes/rqlite-discovery.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agent-status.ts";
@@ -30,7 +31,12 @@ function addressFor(
   const incoming = new IncomingMessage(new Socket());
   Object.assign(incoming, { httpVersion: "1.1", headers: { host }, headersDistinct: { host: [host] } });
   const outgoing = new ServerResponse(incoming);
-  return apiFor(asked, { incoming, outgoing, target: parseRequestTarget("/nodes"), listener: from }, status);
+  const [target, parameters] = [parseRequestTarget("/nodes"), new QueryString("")];
+  return apiFor(
+    asked,
+    { incoming, outgoing, target, parameters, listener: from, admit: () => undefined },
+    status,
+  );
 }
 
 t.test("apiFor() gives a local client the addresses of other agents on this machine", async (t) => {

@@ -258,9 +258,9 @@ t.test("QueryString guesses nothing", async (t) => {
   t.equal(query.text("q"), "a b=é");
   t.equal(query.durationMs("timeout", 1, 5000), 2000);
   const refused: readonly (() => unknown)[] = [
-    () => new QueryString("a=%zz"),
-    () => new QueryString("a=%ff"),
-    () => new QueryString("a=1&a=2"),
+    () => new QueryString("a=%zz").text("b"),
+    () => new QueryString("a=%ff").text("b"),
+    () => new QueryString("a=1&a=2").text("b"),
     () => new QueryString("pretty=maybe").flag("pretty"),
     () => new QueryString("level=best").choice("level", ["none"], "none"),
     () => new QueryString("timeout=6s").durationMs("timeout", 1, 5000),

@@ -2,6 +2,7 @@ import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
 import { t } from "tap";
 import { parseRequestTarget } from "../../agent/api/http/api-request.ts";
+import { QueryString } from "../../agent/api/http/query-string.ts";
 import { Router } from "../../agent/api/http/router.ts";
 import { FleetService } from "../../agent/fleet/site/fleet-service.ts";
 import { Services } from "../../agent/membership/view/service.ts";
@@ -133,6 +134,13 @@ t.test("Router denies a method that has no role", async (t) => {
   });
   const incoming = Object.assign(new IncomingMessage(new Socket()), { method: "GET" });
   const target = parseRequestTarget("/new");
-  const request = { incoming, outgoing: new ServerResponse(incoming), target, listener: "loopback" } as const;
-  t.match(await router.dispatch(request, () => undefined), { status: 405 });
+  const request = {
+    incoming,
+    outgoing: new ServerResponse(incoming),
+    target,
+    parameters: new QueryString(""),
+    listener: "loopback",
+    admit: () => undefined,
+  } as const;
+  t.match(await router.dispatch(request), { status: 405 });
 });

@@ -1,12 +1,17 @@
 import type { IncomingHttpHeaders, IncomingMessage, OutgoingHttpHeaders } from "node:http";
 import type { Socket } from "node:net";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Role } from "../../security/access-tokens.ts";
+import type { QueryString } from "./query-string.ts";
 
 export interface ApiRequest {
   readonly incoming: Incoming;
   readonly outgoing: Outgoing;
-  readonly target: LeaderRole;
+  readonly target: RequestTarget;
+  readonly parameters: QueryString;
   readonly listener: ListenerKind;
+  /** Throws unless the caller has the `needed` role. The router checks the route's role, and a handler may require a higher one. */
+  readonly admit: (needed: Role) => void;
 }
 
 export type Incoming = IncomingMessage | FastRequest;
@@ -65,7 +70,7 @@ export function parseHost({ incoming, target }: ApiRequest): string | undefined 
 }
 
 /** The target of a request (RFC 9112 3.2). It is parsed once, so that the router, the host check and the handlers all see the same path. */
-export interface LeaderRole {
+export interface RequestTarget {
   /** The host and port of an absolute-form target, which override the Host header (RFC 9112 3.2.2). Null for other targets. */
   readonly authority: string | null;
   /** The decoded path segments. */
@@ -82,7 +87,7 @@ const SHAPE = /^(?:https?:\/\/(?<authority>[^/?#@]+))?(?<path>\/[^?#]*)?(?:\?(?<
 const PLAIN_TARGET = /^((?:\/[\w-][\w.-]*)+)(?:\?([!"$-~]*))?$/;
 
 /** Parses the target from the request line. Throws `bad-request`, or `bad-parameter` for an invalid path segment. */
-export function parseRequestTarget(text: string): LeaderRole {
+export function parseRequestTarget(text: string): RequestTarget {
   const [, plain, plainQuery = ""] = PLAIN_TARGET.exec(text) ?? [];
   if (plain !== undefined)
     return { authority: null, segments: plain.slice(1).split("/"), path: plain, query: plainQuery };
@@ -132,7 +137,7 @@ function badTarget(reason: string): TrivetError {
 export async function readBody(
   incoming: Incoming,
   bytesMax: number,
-  claim: (bytes: number) => void,
+  claim: (bytes: number) => void = () => undefined,
 ): Promise<Uint8Array> {
   const encoding = incoming.headers["content-encoding"] ?? "identity";
   if (encoding.toLowerCase() !== "identity") {
@@ -149,7 +154,7 @@ export async function readBody(
     const chunks: Uint8Array[] = [];
     let length = 0;
     const finish = (settle: () => void): void => {
-      incoming.off("data", onData).off("end", onEnd).off("close", onClose).off("error", onError);
+      incoming.off("data", onData).off("end", onEnd).off("close", onGone).off("error", onGone);
       settle();
     };
     const onData = (chunk: Uint8Array): void => {
@@ -164,16 +169,11 @@ export async function readBody(
       }
     };
     const onEnd = (): void => finish(() => resolve(Buffer.concat(chunks)));
-    const onError = (cause: unknown): void =>
-      finish(() =>
-        reject(
-          new TrivetError("client-gone", "The client disconnected before the request body was read.", {
-            cause,
-          }),
-        ),
-      );
-    const onClose = (): void => onError(undefined);
-    incoming.on("data", onData).on("end", onEnd).on("close", onClose).on("error", onError);
+    const onGone = (cause?: unknown): void => {
+      const message = "The client disconnected before the request body was read.";
+      finish(() => reject(new TrivetError("client-gone", message, { cause })));
+    };
+    incoming.on("data", onData).on("end", onEnd).on("close", onGone).on("error", onGone);
   });
 }
 

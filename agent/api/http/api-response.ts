@@ -1,16 +1,27 @@
 import { type ErrorCode, errorTraits } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
-import { type TextPieces, writeJson } from "./write-json.ts";
+import type { TextPieces } from "./write-json.ts";
 
 /** An election takes about a second, which is less than a client's own backoff. */
 const RETRY_AFTER_SECONDS = 1;
 
-export interface ErrorResponse {
+export const JSON_HEADERS = {
+  "content-type": "application/json; charset=utf-8",
+  "cache-control": "no-store",
+  "x-content-type-options": "nosniff",
+} as const;
+
+export interface ApiResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
-  readonly body: string;
+  /** The whole body, its finished chunks, or chunks that are generated while they are sent. */
+  readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
+  /** The approximate size of a generated body. It is set if the client has a time limit for reading it. */
+  readonly generatedBytes?: number;
 }
+
+export type ErrorResponse = Omit<ApiResponse, "body"> & { readonly body: string };
 
 /** The response for `error`: `{"code", "error"}`. Errors with status 500 are logged. The client never sees the message of a bug. */
 export function errorResponse(error: unknown, logger: Logger): ErrorResponse {
@@ -33,7 +44,7 @@ export function describeError(code: ErrorCode, message: string): ErrorResponse {
       // This header makes a browser ask for the token. The user name is ignored.
       ...(status === 401 ? { "www-authenticate": 'Basic realm="Trivet", charset="UTF-8"' } : {}),
     },
-    body: `${writeJson({ code, error: message })}\n`,
+    body: `${JSON.stringify({ code, error: message })}\n`,
   };
 }
 
@@ -46,19 +57,6 @@ export function json(value: unknown, indent = 0): ApiResponse {
   return jsonText(`${JSON.stringify(value, null, indent)}\n`);
 }
 
-export const JSON_HEADERS = {
-  "content-type": "application/json; charset=utf-8",
-  "cache-control": "no-store",
-  "x-content-type-options": "nosniff",
-} as const;
-
 function formatStack(error: unknown): string {
   return error instanceof Error ? (error.stack ?? error.message) : String(error);
-}
-
-export interface ApiResponse extends Omit<ErrorResponse, "body"> {
-  /** The whole body, its finished chunks, or chunks that are generated while they are sent. */
-  readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
-  /** The approximate size of a generated body. It is set if the client has a time limit for reading it. */
-  readonly generatedBytes?: number;
 }

@@ -1,8 +1,9 @@
 import type { IncomingMessage } from "node:http";
+import type { Context } from "../../platform/async/context.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
+  type ApiRequest,
   CLUSTER_HEADER,
   type Incoming,
   type Outgoing,
@@ -12,38 +13,34 @@ import {
 import { type ApiResponse, errorResponse } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import type { ExtraListeners } from "./extra-listeners.ts";
-import type { Router } from "./router.ts";
+import { QueryString } from "./query-string.ts";
+import type { Handler } from "./router.ts";
 import { limitReading, type ReadingPace, type UnsentResponses } from "./unsent-responses.ts";
 import { TextPieces } from "./write-json.ts";
 
-interface Parts extends SendingParts {
-  readonly listeners: Pick<ExtraListeners, "kindOf">;
-  readonly authorizer: Pick<Authorizer, "admit">;
+interface Parts extends Pick<Context, "clock" | "logger"> {
+  readonly listeners: ExtraListeners;
+  readonly authorizer: Authorizer;
   readonly guard: ReturnType<typeof createRequestGuard>;
   /** The origins of web pages that may read the responses. */
   readonly origins: ReadonlySet<string>;
   readonly clusterId: () => string | null;
-  readonly logger: Logger;
+  readonly unsent: UnsentResponses;
+  readonly pace: ReadingPace;
 }
 
-/**
- * Handles one request and sends the response. Never rejects: an error becomes an error response. `onAdmitted` is called once the request
- * is authorized, before its body is read.
- */
+/** Handles one request and sends the response. Never rejects: an error becomes an error response. */
 export async function handleRequest(
   incoming: Incoming,
   outgoing: Outgoing,
   parts: Parts,
-  router: Pick<Router, "dispatch">,
-  onAdmitted?: () => void,
+  dispatch: Handler,
 ): Promise<void> {
   if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
   const isShared = parts.origins.has(origin);
   const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
-  const response = isPreflight
-    ? PREFLIGHT
-    : await findResponse(incoming, outgoing, parts, router, onAdmitted);
+  const response = isPreflight ? PREFLIGHT : await findResponse(incoming, outgoing, parts, dispatch);
   await sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }
 
@@ -51,13 +48,14 @@ async function findResponse(
   incoming: Incoming,
   outgoing: Outgoing,
   { listeners, guard, authorizer, clusterId, logger }: Parts,
-  router: Pick<Router, "dispatch">,
-  onAdmitted?: () => void,
+  dispatch: Handler,
 ): Promise<ApiResponse> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
     const listener = listeners.kindOf(incoming.socket);
-    const request = { incoming, outgoing, target, listener };
+    const parameters = new QueryString(target.query);
+    const admit: ApiRequest["admit"] = (needed) => authorizer.admit(request, needed);
+    const request = { incoming, outgoing, target, parameters, listener, admit };
     guard({ listener, host: parseHost(request), path: target.path, headers: incoming.headers });
     const expected = incoming.headers[CLUSTER_HEADER];
     if (expected !== undefined && expected !== clusterId())
@@ -65,10 +63,7 @@ async function findResponse(
         "other-cluster",
         "This address now belongs to a different cluster. Nothing was changed.",
       );
-    return await router.dispatch(request, (needed) => {
-      authorizer.admit(request, needed);
-      onAdmitted?.();
-    });
+    return await dispatch(request);
   } catch (error) {
     return errorResponse(error, logger);
   }
@@ -85,17 +80,11 @@ function discardRest(incoming: IncomingMessage, clock: Clock): void {
   incoming.resume();
 }
 
-interface SendingParts {
-  readonly unsent: UnsentResponses;
-  readonly clock: Clock;
-  readonly pace: ReadingPace;
-}
-
 /** Sends a response, respecting backpressure. Resolves when the socket has accepted all of it or the client has disconnected. */
 async function sendResponse(
   outgoing: Outgoing,
   { status, headers, body, generatedBytes }: ApiResponse,
-  parts: SendingParts,
+  parts: Parts,
 ): Promise<void> {
   // If the client has already disconnected, no "close" event would clean up what the code below sets up.
   if (outgoing.destroyed) return;

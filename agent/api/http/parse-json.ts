@@ -10,12 +10,12 @@ import { TrivetError } from "../../platform/trivet-error.ts";
  * With `keepsReals`, a number such as `5.0` becomes a `JsonReal`. Throws `malformed-json` with the position of the error.
  */
 export function parseJson(json: string, keepsReals = false): unknown {
-  const text = SURROGATE.test(json) ? json.replace(ESCAPES, wholeEscape) : json;
+  const text = SURROGATE.test(json) ? json.replace(ESCAPES, replaceLoneSurrogate) : json;
   if (!/\d{16}/.test(text) && !(keepsReals && INTEGRAL_REAL.test(text))) {
     try {
       return JSON.parse(text);
     } catch {
-      return new JsonParser(text, keepsReals).parse();
+      // The slow parser locates the error.
     }
   }
   return new JsonParser(text, keepsReals).parse();
@@ -39,8 +39,8 @@ const ESCAPES =
   /\\(?:u[dD][89abAB][\da-fA-F]{2}\\u[dD][c-fC-F][\da-fA-F]{2}|u[dD][89a-fA-F][\da-fA-F]{2}|.)/gs;
 const HALF_LENGTH = 6;
 
-/** Replaces a lone surrogate. The length is unchanged, so error positions stay correct. */
-function wholeEscape(found: string): string {
+/** The length is unchanged, so error positions stay correct. */
+function replaceLoneSurrogate(found: string): string {
   return found.length === HALF_LENGTH ? "\\ufffd" : found;
 }
 

@@ -2,30 +2,27 @@ import { parseDuration } from "../../config/duration.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SessionGuard } from "../../store/data/types.ts";
 
-/** A strictly parsed query string. A parameter that is undecodable, repeated or has an invalid value throws `bad-parameter`. */
+/**
+ * A strictly parsed query string. A parameter that is undecodable, repeated or has an invalid value throws `bad-parameter`. Parsing starts
+ * with the first use, so a route without parameters ignores its query string.
+ */
 export class QueryString {
-  readonly #values: ReadonlyMap<string, string>;
+  readonly #query: string;
+  #values: ReadonlyMap<string, string> | undefined;
 
   /** `query` is the raw query string, without the question mark. */
   constructor(query: string) {
-    const values = new Map<string, string>();
-    for (const part of query.split("&")) {
-      if (part === "") continue;
-      const equals = part.indexOf("=");
-      const name = decode(equals < 0 ? part : part.slice(0, equals));
-      if (values.has(name)) throw badParameter(`${JSON.stringify(name)} appears more than once`);
-      values.set(name, equals < 0 ? "" : decode(part.slice(equals + 1)));
-    }
-    this.#values = values;
+    this.#query = query;
   }
 
   text(name: string): string | undefined {
+    this.#values ??= parse(this.#query);
     return this.#values.get(name);
   }
 
   /** As in rqlite, a flag is true if it is present. An explicit false value turns it off. */
   flag(name: string): boolean {
-    const value = this.#values.get(name)?.toLowerCase();
+    const value = this.text(name)?.toLowerCase();
     if (value === undefined) return false;
     if (["", "1", "t", "true", "yes"].includes(value)) return true;
     if (["0", "f", "false", "no"].includes(value)) return false;
@@ -33,7 +30,7 @@ export class QueryString {
   }
 
   choice<const T extends string>(name: string, words: readonly T[], otherwise: T): T {
-    const value = this.#values.get(name);
+    const value = this.text(name);
     if (value === undefined) return otherwise;
     const word = words.find((candidate) => candidate === value.toLowerCase());
     if (word === undefined) throw badParameter(`${name} must be one of ${words.join(", ")}`);
@@ -42,7 +39,7 @@ export class QueryString {
 
   /** Parses a Go duration between 1 ms and `maxMs`, and returns milliseconds. */
   durationMs(name: string, otherwiseMs: number, maxMs: number): number {
-    const value = this.#values.get(name);
+    const value = this.text(name);
     if (value === undefined) return otherwiseMs;
     const durationMs = parseDuration(value);
     if (durationMs === undefined || durationMs < 1 || durationMs > maxMs) {
@@ -53,7 +50,7 @@ export class QueryString {
 
   /** Parses an integer of at least `min`. Returns undefined if the parameter is absent. */
   integer(name: string, min: number): number | undefined {
-    const value = this.#values.get(name);
+    const value = this.text(name);
     if (value === undefined) return undefined;
     const number = /^\d{1,16}$/.test(value) ? Number(value) : Number.NaN;
     if (Number.isSafeInteger(number) && number >= min) return number;
@@ -71,8 +68,20 @@ export class QueryString {
 
   /** Throws if the parameter is present. Use it for unsupported parameters that would change the response. */
   refuse(name: string, why: string): void {
-    if (this.#values.has(name)) throw badParameter(`${name} is not supported: ${why}`);
+    if (this.text(name) !== undefined) throw badParameter(`${name} is not supported: ${why}`);
   }
+}
+
+function parse(query: string): ReadonlyMap<string, string> {
+  const values = new Map<string, string>();
+  for (const part of query.split("&")) {
+    if (part === "") continue;
+    const equals = part.indexOf("=");
+    const name = decode(equals < 0 ? part : part.slice(0, equals));
+    if (values.has(name)) throw badParameter(`${JSON.stringify(name)} appears more than once`);
+    values.set(name, equals < 0 ? "" : decode(part.slice(equals + 1)));
+  }
+  return values;
 }
 
 function decode(text: string): string {

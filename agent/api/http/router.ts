@@ -2,9 +2,7 @@ import type { Role } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "./api-request.ts";
 import { type ApiResponse, describeError } from "./api-response.ts";
 
-/** Throws unless the caller has the `needed` role. */
-export type Admit = (needed: Role) => void;
-export type Handler = (request: ApiRequest, admit: Admit) => ApiResponse | Promise<ApiResponse>;
+export type Handler = (request: ApiRequest) => ApiResponse | Promise<ApiResponse>;
 
 /** The role that each HTTP method requires. Methods that are not listed are not allowed. */
 type MethodRoles = Readonly<Partial<Record<string, Role>>>;
@@ -27,21 +25,22 @@ export class Router {
     this.paths.add(path.replace(/\/:.*/, ""));
   }
 
-  dispatch(request: ApiRequest, admit: Admit): ApiResponse | Promise<ApiResponse> {
+  /** Calls `onAdmitted` once the request is authorized, before its body is read. */
+  dispatch(request: ApiRequest, onAdmitted?: () => void): ApiResponse | Promise<ApiResponse> {
     const { segments, path } = request.target;
     const { method = "" } = request.incoming;
     const route = this.#routes.find((candidate) => matches(candidate.segments, segments));
     // HEAD is allowed wherever GET is (RFC 9110 9.3.2). Node omits the body.
     const needed = route?.roles[method === "HEAD" ? "GET" : method];
     // The errors below list the routes and methods, so they require authorization too.
-    admit(needed ?? "monitor");
-    if (route === undefined) {
+    request.admit(needed ?? "monitor");
+    onAdmitted?.();
+    if (route === undefined)
       return describeError(
         "not-found",
         `Not found: ${path}. Available paths: ${[...this.paths].join(", ")}.`,
       );
-    }
-    if (needed !== undefined) return route.handle(request, admit);
+    if (needed !== undefined) return route.handle(request);
     const methods = Object.keys(route.roles);
     const message = `Method ${method} is not allowed for ${route.path}. Use ${methods.join(" or ")}.`;
     const refusal = describeError("method-not-allowed", message);

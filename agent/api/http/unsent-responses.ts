@@ -49,7 +49,7 @@ export class UnsentResponses {
     return sum;
   }
 
-  /** Throws `overloaded` if too much is unsent. Call it before a read and again before building the response, as other reads may finish. */
+  /** Throws `overloaded` if too much is unsent. */
   assertCapacityForRead(): void {
     if (this.bytes < READ_BYTES_MAX) return;
     throw new TrivetError(

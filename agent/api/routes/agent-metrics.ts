@@ -2,6 +2,7 @@ import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/
 import type { Services } from "../../membership/view/service.ts";
 import type { ProcessUsage } from "../../platform/files/system-files.ts";
 import { type DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
+import type { RouteContext } from "./route-context.ts";
 
 export interface SqlTimes {
   readonly latency: DurationHistogram;
@@ -9,7 +10,7 @@ export interface SqlTimes {
 }
 
 /** A snapshot of all the data that `/metrics` reports. */
-export interface AgentFigures {
+export interface AgentFigures extends Pick<RouteContext, "budget" | "unsent"> {
   readonly status: AgentStatus;
   readonly score: AgentScore;
   /** The number of leader changes that this node has seen. */
@@ -18,9 +19,6 @@ export interface AgentFigures {
   readonly sql: Readonly<Record<"writes" | "reads", SqlTimes>>;
   /** The counts of API requests, by route and status. */
   readonly requests: readonly Sample[];
-  readonly requestsRunning: number;
-  readonly bodyBytes: number;
-  readonly unsentBytes: number;
   /** The counts of messages between agents. See `BusCounters`. */
   readonly bus: Readonly<Record<string, number>>;
   readonly disk: {
@@ -137,19 +135,18 @@ function describeSql(text: MetricsText, { sql }: AgentFigures): void {
   ]);
 }
 
-function describeHttp(text: MetricsText, figures: AgentFigures): void {
-  const { requests, requestsRunning, bodyBytes, unsentBytes } = figures;
+function describeHttp(text: MetricsText, { requests, budget, unsent }: AgentFigures): void {
   text.counter(
     "trivet_http_requests_total",
     "Number of HTTP requests handled. Status 499 means the client disconnected.",
     requests,
   );
-  text.gauge("trivet_http_requests_running", "Number of HTTP requests in progress.", requestsRunning);
-  text.gauge("trivet_http_bodies_bytes", "Size of the request bodies held in memory.", bodyBytes);
+  text.gauge("trivet_http_requests_running", "Number of HTTP requests in progress.", budget.requests);
+  text.gauge("trivet_http_bodies_bytes", "Size of the request bodies held in memory.", budget.bytes);
   text.gauge(
     "trivet_http_unsent_bytes",
     "Size of the responses that clients have not read yet.",
-    unsentBytes,
+    unsent.bytes,
   );
 }
 
@@ -215,12 +212,6 @@ function kebabCase(name: string): string {
   return name.replace(/(?!^)[A-Z]/g, "-$&").toLowerCase();
 }
 
-/** Whether this node can serve the database, with one line of text per check. */
-interface Readiness {
-  readonly isReady: boolean;
-  readonly lines: readonly string[];
-}
-
 /**
  * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
  * `behind` is the reason why the node could not catch up, null if it did, or undefined if the client did not ask for that check.
@@ -228,7 +219,7 @@ interface Readiness {
 export function checkReadiness(
   { unready: { leader, store } }: Pick<AgentStatus, "unready">,
   behind?: string | null,
-): Readiness {
+): { readonly isReady: boolean; readonly lines: readonly string[] } {
   const lines = ["[+]node ok", formatCheck("leader", leader), formatCheck("store", store)];
   if (behind !== undefined) lines.push(formatCheck("sync", behind));
   return { isReady: leader === null && store === null && !behind, lines };

@@ -4,8 +4,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { BackupRequest } from "../../replica/sql-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
-import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
+import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 /** The maximum number of concurrent downloads. Each uses disk space until the client has read it or is disconnected for being slow. */
 const DOWNLOADS_MAX = 4;
@@ -18,13 +17,6 @@ interface Download {
 }
 
 const TYPES = { database: "application/vnd.sqlite3", sql: "text/plain; charset=utf-8" } as const;
-
-/** One request's access to etcd's key space. */
-export interface KeySpaceAccess {
-  /** Throws a `TrivetError` unless the caller may read and replace the key space. */
-  readonly admit: () => void;
-  readonly isInUse: () => boolean;
-}
 
 /** Serves backups of the user's data. Only one backup is created at a time. */
 export class BackupHandler {
@@ -46,15 +38,15 @@ export class BackupHandler {
    * `fmt=raw` streams `app.db` unchanged, which needs no free space on this node: `trivet backup` turns it into a backup on its own disk.
    * It is restricted to administrators because the file contains deleted rows and the stored responses of sessions.
    */
-  async download({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<ApiResponse> {
-    const parameters = new QueryString(target.query);
+  async download(request: ApiRequest): Promise<ApiResponse> {
+    const { incoming, outgoing, parameters } = request;
     parameters.refuse("tables", "a backup always includes all tables");
     // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
     const fmt = parameters.choice("fmt", ["binary", "delete", "sql", "raw"], "binary");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
-    if (fmt === "raw" || part === "etcd") keySpace.admit();
-    const hasKeys = part !== "sql" && fmt !== "sql" && fmt !== "raw" && isAdmitted(keySpace);
-    const request = {
+    if (fmt === "raw" || part === "etcd") admitToKeySpace(this.#api, request);
+    const hasKeys = part !== "sql" && fmt !== "sql" && fmt !== "raw" && mayReadKeySpace(this.#api, request);
+    const backup = {
       format: fmt === "sql" ? "sql" : "database",
       only: !hasKeys ? "sql" : part === "all" ? undefined : part,
       level: parameters.flag("noleader") ? "none" : "linearizable",
@@ -66,19 +58,23 @@ export class BackupHandler {
     try {
       // The socket is idle while the backup is created, which can take long and has its own deadline.
       incoming.socket.setTimeout(0);
-      const { content, size } = await (fmt === "raw" ? this.#openRaw(request) : this.#createFile(request));
+      const { content, size } = await (fmt === "raw" ? this.#openRaw(backup) : this.#createFile(backup));
       const headers = {
         ...JSON_HEADERS,
-        "content-type": isGzipped ? "application/gzip" : TYPES[request.format],
+        "content-type": isGzipped ? "application/gzip" : TYPES[backup.format],
         ...(isGzipped ? {} : { "content-length": String(size) }),
-        ...(!hasKeys && keySpace.isInUse() && { "trivet-left-out": "etcd" }),
+        ...(!hasKeys && this.#api.status().etcd.bytes > 0 && { "trivet-left-out": "etcd" }),
       };
       this.#downloads += 1;
       content.once("close", () => {
         this.#downloads -= 1;
       });
-      const body = this.#send(isGzipped ? gzip(content) : content, outgoing);
-      return { status: 200, headers, body, generatedBytes: size };
+      // An error destroys both streams and is thrown to the reader of the result.
+      const body = isGzipped ? pipeline(content, createGzip(), () => undefined) : content;
+      // Close the file when the response ends, even if nothing was read.
+      if (outgoing.destroyed) body.destroy();
+      outgoing.on("close", () => body.destroy());
+      return { status: 200, headers, body: this.#stream(body, outgoing), generatedBytes: size };
     } finally {
       this.#isCreating = false;
     }
@@ -102,14 +98,7 @@ export class BackupHandler {
     return { content, size };
   }
 
-  /** Streams the file, and closes it when the response ends, even if nothing was read. */
-  #send(content: Readable, outgoing: Outgoing): AsyncIterable<Uint8Array> {
-    if (outgoing.destroyed) content.destroy();
-    outgoing.on("close", () => content.destroy());
-    return this.#read(content, outgoing);
-  }
-
-  async *#read(content: Readable, outgoing: Outgoing): AsyncGenerator<Uint8Array, void, undefined> {
+  async *#stream(content: Readable, outgoing: Outgoing): AsyncGenerator<Uint8Array, void, undefined> {
     try {
       yield* content;
     } catch (error) {
@@ -121,19 +110,14 @@ export class BackupHandler {
   }
 }
 
-function isAdmitted({ admit }: KeySpaceAccess): boolean {
+function mayReadKeySpace(api: RouteContext, request: ApiRequest): boolean {
   try {
-    admit();
+    admitToKeySpace(api, request);
     return true;
   } catch (error) {
     if (error instanceof TrivetError) return false;
     throw error;
   }
-}
-
-function gzip(content: Readable): Readable {
-  // An error destroys both streams and is thrown to the reader of the result.
-  return pipeline(content, createGzip(), () => undefined);
 }
 
 function busy(): TrivetError {

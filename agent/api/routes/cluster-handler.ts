@@ -1,10 +1,13 @@
 import { HISTORIES, type History, type Recovered } from "../../membership/lifecycle/recovery.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
-import type { ApiRequest } from "../http/api-request.ts";
-import { type ApiResponse, json } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
-import { type ApiLimits, parseTimeoutMs } from "./route-context.ts";
+import { json } from "../http/api-response.ts";
+import type { Router } from "../http/router.ts";
+import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
+
+const HOUR_MS = 3_600_000;
+const TTL_MS_MAX = 30 * 24 * HOUR_MS;
+const USES_MAX = 1_000;
 
 /** The administrative operations on the cluster. */
 export interface ClusterControl {
@@ -31,105 +34,89 @@ interface KeyControl {
     readonly uses: number;
     readonly ttlMs: number;
   }): Promise<{ readonly id: string; readonly token: string }>;
-  listTokens(): Promise<
-    readonly {
-      readonly id: string;
-      readonly uses: number;
-      readonly usedBy: readonly string[];
-      readonly expiresMs: number | null;
-    }[]
-  >;
-  /** Takes an id or a prefix of one, and resolves with the full id. */
-  revokeToken(id: string): Promise<string>;
+  readonly tokens: {
+    list(): Promise<readonly Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>>[]>;
+    /** Takes an id or a prefix of one, and resolves with the full id. */
+    revoke(id: string): Promise<string>;
+  };
 }
 
-/** `POST /cluster/leave` */
-export async function leave(
-  control: ClusterControl,
-  limits: ApiLimits,
-  { target }: ApiRequest,
-): Promise<ApiResponse> {
-  await control.leave(parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMsMax"));
-  return json({ left: true });
+export interface ClusterRoutesOptions {
+  readonly control: ClusterControl;
+  /** If omitted, access tokens are disabled. */
+  readonly access?: AccessTokens;
 }
 
-/** `POST /cluster/recover`. If the history has forked, `?keep=own` or `?keep=others` selects the side to keep. */
-export async function recover(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
-  const parameters = new QueryString(target.query);
-  const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
-  const { clusterId, backup } = await control.recover(kept);
-  return json({ recovered: { cluster: clusterId, backup } });
+/** Adds the routes under `/cluster`. */
+export function addClusterRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
+  addMembershipRoutes(router, api);
+  addKeyRoutes(router, api.control);
+  if (api.access !== undefined) addAccessRoutes(router, api.access);
 }
 
-/** `POST /cluster/lead` */
-export async function lead(control: ClusterControl): Promise<ApiResponse> {
-  await control.lead();
-  return json({ leads: true });
+/** Changing the membership requires more than the writer role. */
+function addMembershipRoutes(router: Router, { control, limits }: RouteContext & ClusterRoutesOptions): void {
+  const local = { POST: "local" } as const;
+  router.route("/cluster/leave", local, async ({ parameters }) => {
+    await control.leave(parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"));
+    return json({ left: true });
+  });
+  router.route("/cluster/lead", local, async () => {
+    await control.lead();
+    return json({ leads: true });
+  });
+  router.route("/cluster/remove", local, async ({ parameters }) => {
+    const node = parameters.text("node");
+    if (!node)
+      throw new TrivetError(
+        "bad-parameter",
+        "Specify the node by name or id, for example /cluster/remove?node=shop-3",
+      );
+    const { nodeId: id, name } = await control.remove(node, { isForced: parameters.flag("force") });
+    return json({ removed: { id, name } });
+  });
+  router.route("/cluster/recover", local, async ({ parameters }) => {
+    const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
+    const { clusterId, backup } = await control.recover(kept);
+    return json({ recovered: { cluster: clusterId, backup } });
+  });
 }
 
-/** `POST /cluster/remove?node=`. Add `&force` to remove a node that is still reachable. */
-export async function remove(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
-  const parameters = new QueryString(target.query);
-  const wanted = parameters.text("node");
-  if (!wanted)
-    throw new TrivetError(
-      "bad-parameter",
-      "Specify the node by name or id, for example /cluster/remove?node=shop-3",
-    );
-  const { nodeId: id, name } = await control.remove(wanted, { isForced: parameters.flag("force") });
-  return json({ removed: { id, name } });
+/** Keys and tokens grant access to the cluster, so they require the admin role. */
+function addKeyRoutes(router: Router, control: ClusterControl): void {
+  router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
+    json({ replacing: await requireKeys(control).rotate() }),
+  );
+  router.route("/cluster/tokens", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
+    const keys = requireKeys(control);
+    if (incoming.method !== "POST") {
+      const tokens = await keys.tokens.list();
+      return json({
+        tokens: tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs })),
+      });
+    }
+    const uses = parameters.integer("uses", 1) ?? 1;
+    if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
+    return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
+  });
+  router.route("/cluster/tokens/:id", { DELETE: "admin" }, async ({ target }) =>
+    json({ revoked: await requireKeys(control).tokens.revoke(target.segments.at(-1) ?? "") }),
+  );
 }
 
-/** `GET /cluster/access`, `POST /cluster/access?name=&role=` */
-export async function accessTokens(
-  access: AccessTokens,
-  { incoming, target }: ApiRequest,
-): Promise<ApiResponse> {
-  if (incoming.method !== "POST")
-    return json({ tokens: (await access.list()).map(({ name, role }) => ({ name, role })) });
-  const parameters = new QueryString(target.query);
-  const name = parameters.text("name") ?? "";
-  const role = parameters.choice("role", ROLES, "reader");
-  return json({ name, role, token: await access.create(name, role) });
-}
-
-/** `DELETE /cluster/access/NAME` */
-export async function revokeAccessToken(access: AccessTokens, { target }: ApiRequest): Promise<ApiResponse> {
-  const name = target.segments.at(-1) ?? "";
-  await access.revoke(name);
-  return json({ revoked: name });
-}
-
-const HOUR_MS = 3_600_000;
-const TTL_MS_MAX = 30 * 24 * HOUR_MS;
-const USES_MAX = 1_000;
-
-/** `POST /cluster/key/rotate` */
-export async function rotateKey(control: ClusterControl): Promise<ApiResponse> {
-  return json({ replacing: await requireKeys(control).rotate() });
-}
-
-/** `GET /cluster/tokens`, `POST /cluster/tokens?uses=&ttl=` */
-export async function joinTokens(
-  control: ClusterControl,
-  { incoming, target }: ApiRequest,
-): Promise<ApiResponse> {
-  const keys = requireKeys(control);
-  if (incoming.method !== "POST") {
-    const tokens = await keys.listTokens();
-    return json({
-      tokens: tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs })),
-    });
-  }
-  const parameters = new QueryString(target.query);
-  const uses = parameters.integer("uses", 1) ?? 1;
-  if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
-  return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
-}
-
-/** `DELETE /cluster/tokens/ID` */
-export async function revokeJoinToken(control: ClusterControl, { target }: ApiRequest): Promise<ApiResponse> {
-  return json({ revoked: await requireKeys(control).revokeToken(target.segments.at(-1) ?? "") });
+function addAccessRoutes(router: Router, access: AccessTokens): void {
+  router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
+    if (incoming.method !== "POST")
+      return json({ tokens: (await access.list()).map(({ name, role }) => ({ name, role })) });
+    const name = parameters.text("name") ?? "";
+    const role = parameters.choice("role", ROLES, "reader");
+    return json({ name, role, token: await access.create(name, role) });
+  });
+  router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
+    const name = target.segments.at(-1) ?? "";
+    await access.revoke(name);
+    return json({ revoked: name });
+  });
 }
 
 function requireKeys({ keys }: ClusterControl): KeyControl {

@@ -7,10 +7,8 @@ import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split
 import type { CommandResult } from "../../store/data/types.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
-import type { KeySpaceAccess } from "./backup-handler.ts";
 import { encodeResults } from "./encode-results.ts";
-import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
+import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 const DATABASE_HEAD = "SQLite format 3\0";
 const GZIP_HEAD = [0x1f, 0x8b];
@@ -26,7 +24,7 @@ export function takesLongBody({ url = "" }: IncomingMessage): boolean {
  * - `database`: only a database (`POST /boot`);
  * - `addition`: a database whose tables are added to the current one (`POST /db/add`).
  */
-export type LoadKind = "any" | "database" | "addition";
+type LoadKind = "any" | "database" | "addition";
 
 /** Loads an uploaded file atomically. Only one load runs at a time. */
 export class LoadHandler {
@@ -37,20 +35,15 @@ export class LoadHandler {
     this.#api = api;
   }
 
-  /**
-   * `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response includes a `Loaded` as `loaded`.
-   */
-  async load(
-    { incoming, target }: ApiRequest,
-    kind: LoadKind,
-    keySpace: KeySpaceAccess,
-  ): Promise<ApiResponse> {
-    const parameters = new QueryString(target.query);
-    const { database, scratch, limits, clock } = this.#api;
+  /** `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response has a field `loaded`. */
+  async load(request: ApiRequest, kind: LoadKind): Promise<ApiResponse> {
+    const { incoming, parameters } = request;
+    const { database, scratch, limits, clock, status } = this.#api;
     const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMsMax");
     const pretty = parameters.flag("pretty");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
-    if (this.#isLoading) throw busy();
+    if (this.#isLoading)
+      throw new TrivetError("busy", "Another load is in progress on this node. Try again later.");
     this.#isLoading = true;
     let path: string | null = null;
     try {
@@ -68,13 +61,10 @@ export class LoadHandler {
       const encode = async (results: CommandResult) => jsonText(await encodeResults(results, format, clock));
       if (!isDatabase) return await encode(await this.#runScript(path, size, timeoutMs));
       const only = part === "all" ? undefined : part;
-      const loaded = await database.load(path, {
-        isAdded: kind === "addition",
-        only,
-        admitKeys: keySpace.admit,
-      });
+      const admitKeys = (): void => admitToKeySpace(this.#api, request);
+      const loaded = await database.load(path, { isAdded: kind === "addition", only, admitKeys });
       const rowsAffected = loaded.rows ?? 0;
-      if (loaded.keys === null && !keySpace.isInUse())
+      if (loaded.keys === null && status().etcd.bytes === 0)
         return await encode([{ kind: "changed", lastInsertId: 0, rowsAffected }]);
       return json({ results: [{ rows_affected: rowsAffected }], loaded }, pretty ? 4 : 0);
     } finally {
@@ -90,8 +80,9 @@ export class LoadHandler {
     const bytesBefore = socket.bytesRead;
     try {
       for await (const piece of await gunzip(incoming)) {
-        const mustHaveMs = pace.graceMs + ((socket.bytesRead - bytesBefore) * 1_000) / pace.bytesPerSecondMin;
-        if (clock.nowMs() - startMs > mustHaveMs) throw tooSlow();
+        const allowedMs = pace.graceMs + ((socket.bytesRead - bytesBefore) * 1_000) / pace.bytesPerSecondMin;
+        if (clock.nowMs() - startMs > allowedMs)
+          throw new TrivetError("slow-request", "Timed out: the upload was too slow. Nothing was changed.");
         yield piece;
       }
     } catch (cause) {
@@ -118,14 +109,6 @@ async function gunzip(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Arr
     return pipeline(Readable.from(sent(), { objectMode: false }), createGunzip(), () => undefined);
   }
   return sent();
-}
-
-function busy(): TrivetError {
-  return new TrivetError("busy", "Another load is in progress on this node. Try again later.");
-}
-
-function tooSlow(): TrivetError {
-  return new TrivetError("slow-request", "Timed out: the upload was too slow. Nothing was changed.");
 }
 
 function notLoadable(bytesMax: number): TrivetError {

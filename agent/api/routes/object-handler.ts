@@ -10,21 +10,17 @@ import type {
   ObjectWrite,
   StoredObject,
 } from "../../store/data/objects.ts";
-import { type ApiRequest, decodePathPart, type LeaderRole, readBody } from "../http/api-request.ts";
+import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
+import type { QueryString } from "../http/query-string.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
-import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
+import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
 
 const LIST_LIMIT = 500;
 const BYTES_HEADERS = { ...JSON_HEADERS, "content-type": "application/octet-stream" } as const;
 
 /** `GET /objects/KIND/NAMESPACE/NAME` */
-export async function getObject(
-  api: RouteContext,
-  { target }: ApiRequest,
-  parameters: QueryString,
-): Promise<ApiResponse> {
+export async function getObject(api: RouteContext, { target, parameters }: ApiRequest) {
   const key = parseObjectKey(target);
   const { object } = await read(api, parameters, (options) => api.objects.get(key, options));
   if (object === null) {
@@ -40,14 +36,13 @@ export async function getObject(
     "trivet-created-revision": String(createdRevision),
     ...BYTES_HEADERS,
   };
-  return { status: 200, headers, body };
+  return { status: 200, headers, body } satisfies ApiResponse;
 }
 
 /** `GET /objects/KIND[/NAMESPACE]` returns `{"revision", "objects", "after"}`. `after` is the cursor for the next page, if there may be one. */
 export async function listObjects(
   api: RouteContext,
-  { target }: ApiRequest,
-  parameters: QueryString,
+  { target, parameters }: ApiRequest,
 ): Promise<ApiResponse> {
   const { kind, namespace } = parseObjectPath(target);
   if (kind === undefined)
@@ -78,9 +73,8 @@ export async function listObjects(
 /** `PUT` or `DELETE /objects/KIND/NAMESPACE/NAME` */
 export function writeObject(
   { objects, limits, budget, clock }: RouteContext,
-  { incoming, target }: ApiRequest,
+  { incoming, target, parameters }: ApiRequest,
 ): Promise<ApiResponse> {
-  const parameters = new QueryString(target.query);
   const key = parseObjectKey(target);
   if (isInternalKind(key.kind)) throw ownKind(key.kind);
   const session = parameters.session();
@@ -100,18 +94,13 @@ export function writeObject(
 }
 
 function read<T>(
-  { limits, budget, unsent, clock }: RouteContext,
+  api: RouteContext,
   parameters: QueryString,
   run: (options: ObjectReadOptions) => Promise<T>,
 ): Promise<T> {
   const level = parameters.choice("level", READ_LEVELS, "linearizable");
-  const timeoutMs = parseTimeoutMs(parameters, limits, "queryTimeoutMs");
-  return budget.run(async () => {
-    unsent.assertCapacityForRead();
-    const found = await withDeadline(clock, timeoutMs, run({ level, timeoutMs }));
-    unsent.assertCapacityForRead();
-    return found;
-  });
+  const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
+  return api.budget.run(() => runRead(api, timeoutMs, () => run({ level, timeoutMs })));
 }
 
 function ownKind(kind: string): TrivetError {
@@ -132,17 +121,17 @@ function parsePrecondition(headers: IncomingHttpHeaders, parameters: QueryString
   const { "if-match": match, "if-none-match": noneMatch } = headers;
   const revision = parameters.integer("revision", 0);
   const given = [match, noneMatch, revision].filter((value) => value !== undefined);
-  if (given.length > 1) throw refuse("use only one of If-Match, If-None-Match and revision");
+  if (given.length > 1) throw badPrecondition("use only one of If-Match, If-None-Match and revision");
   if (revision !== undefined) return revision;
   if (match === "*") return "any";
   if (match !== undefined) {
     const found = /^"([1-9]\d{0,15})"$/.exec(match)?.[1];
     if (found === undefined || !Number.isSafeInteger(Number(found)))
-      throw refuse('If-Match must be * or the ETag of one revision, such as "12"');
+      throw badPrecondition('If-Match must be * or the ETag of one revision, such as "12"');
     return Number(found);
   }
   if (noneMatch === undefined) return null;
-  if (noneMatch !== "*") throw refuse("If-None-Match must be * for a write");
+  if (noneMatch !== "*") throw badPrecondition("If-None-Match must be * for a write");
   return 0;
 }
 
@@ -151,7 +140,7 @@ function formatEtag(revision: number): string {
   return `"${revision}"`;
 }
 
-function refuse(reason: string): TrivetError {
+function badPrecondition(reason: string): TrivetError {
   return new TrivetError("bad-parameter", `Invalid precondition: ${reason}.`);
 }
 
@@ -159,7 +148,7 @@ function refuse(reason: string): TrivetError {
 const NO_NAMESPACE = "-";
 
 /** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */
-export function parseObjectPath({ segments }: LeaderRole): ObjectFilter {
+export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
   const [kind, namespace, name] = segments.slice(1);
   return {
     ...(kind === undefined ? {} : { kind }),
@@ -168,11 +157,9 @@ export function parseObjectPath({ segments }: LeaderRole): ObjectFilter {
   };
 }
 
-/** Parses a path that includes the name. Throws `bad-parameter` for a shorter one. */
-function parseObjectKey(target: LeaderRole): ObjectKey {
-  const { kind, namespace, name } = parseObjectPath(target);
-  if (kind !== undefined && namespace !== undefined && name !== undefined) return { kind, namespace, name };
-  throw new TrivetError("bad-parameter", "The object path must be /objects/KIND/NAMESPACE/NAME.");
+/** Parses `/objects/KIND/NAMESPACE/NAME`. The router has checked that all segments are present. */
+function parseObjectKey(target: RequestTarget): ObjectKey {
+  return { kind: "", namespace: "", name: "", ...parseObjectPath(target) };
 }
 
 /** Parses a pagination cursor: `NAMESPACE/NAME`, percent-encoded as in a path. */
@@ -188,7 +175,7 @@ function parseAfter(text: string): { readonly namespace: string; readonly name: 
 }
 
 /** The inverse of `parseAfter`. */
-function formatAfter({ namespace, name }: { readonly namespace: string; readonly name: string }): string {
+function formatAfter({ namespace, name }: ObjectKey): string {
   const first = namespace === "" ? NO_NAMESPACE : encodeURIComponent(namespace);
   return `${first}/${encodeURIComponent(name)}`;
 }

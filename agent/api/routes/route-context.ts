@@ -1,15 +1,18 @@
+import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Budget } from "../../platform/budget.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { Deadline } from "../../replica/deadline.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
+import type { ApiRequest } from "../http/api-request.ts";
 import type { QueryString } from "../http/query-string.ts";
 import type { ReadingPace, UnsentResponses } from "../http/unsent-responses.ts";
 import type { QueuedWrites } from "./queued-writes.ts";
 
-/** The services and the shared limits that the handlers of the data routes use. */
+/** The services and the shared limits that the handlers use. */
 export interface RouteContext extends Pick<Context, "clock" | "logger"> {
   readonly sql: SqlService;
   readonly objects: ObjectsService;
@@ -21,6 +24,9 @@ export interface RouteContext extends Pick<Context, "clock" | "logger"> {
   readonly unsent: UnsentResponses;
   /** The minimum rate of both downloads and uploads. */
   readonly pace: ReadingPace;
+  readonly status: () => AgentStatus;
+  /** True if any local user can use the etcd API. */
+  readonly isEtcdOpen?: boolean;
 }
 
 /** The limits on a single request, taken from the settings. */
@@ -43,18 +49,26 @@ export function parseTimeoutMs(
   return parameters.durationMs("timeout", limits[otherwise], limits.requestTimeoutMsMax);
 }
 
+/** Throws unless the caller may read and replace etcd's key space, which holds Kubernetes' Secrets. */
+export function admitToKeySpace({ isEtcdOpen }: RouteContext, { admit }: ApiRequest): void {
+  admit(isEtcdOpen ? "local" : "admin");
+}
+
 /** How long after a request's deadline the API gives up on a service that has not responded. */
 const GRACE_MS = 1_000;
 
 /** Settles like `response`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
 export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promise<T>): Promise<T> {
-  return new Promise((resolve, reject) => {
-    const timer = clock.setTimer(timeoutMs + GRACE_MS, () => {
-      const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
-      reject(new TrivetError("timeout", message));
-    });
-    response.then(resolve, reject);
-    const end = (): void => timer.cancel();
-    response.then(end, end);
+  return new Deadline(clock, timeoutMs + GRACE_MS).race(response, () => {
+    const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
+    return new TrivetError("timeout", message);
   });
+}
+
+/** Runs a read within `withDeadline`, if there is memory for its response. Other reads may finish meanwhile, so this is checked twice. */
+export async function runRead<T>(api: RouteContext, timeoutMs: number, read: () => Promise<T>): Promise<T> {
+  api.unsent.assertCapacityForRead();
+  const found = await withDeadline(api.clock, timeoutMs, read());
+  api.unsent.assertCapacityForRead();
+  return found;
 }

@@ -3,7 +3,6 @@ import { describeHealth } from "../../membership/view/health.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiRequest, parseHost } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
 
 /** A node as rqlite's clients expect it for discovery. It is built from local knowledge, without contacting other nodes. */
 interface RqliteNode {
@@ -22,7 +21,7 @@ interface RqliteNode {
 
 /** Serves `/nodes`: the voters by id, or as a list with `ver=2`. `nonvoters` adds the learners. */
 export function listNodes(status: AgentStatus, request: ApiRequest): object {
-  const parameters = new QueryString(request.target.query);
+  const { parameters } = request;
   const hasAll = parameters.flag("nonvoters");
   const members = status.members.filter(({ role }) => hasAll || role !== "learner");
   const nodes = members.map((member) => toNode(member, request, status));
@@ -78,11 +77,10 @@ function toNode(member: MemberStatus, request: ApiRequest, status: AgentStatus):
  * the leader or knows no leader address that the client can reach.
  */
 export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): ApiResponse | null {
-  const { target, listener } = request;
+  const { target, parameters, listener } = request;
   // A client on the Unix socket needs no token here, but might need one at the leader.
-  if (listener === "socket" || !target.query.includes("redirect")) return null;
-  const parameters = new QueryString(target.query);
-  if (!parameters.flag("redirect") || parameters.text("level") === "none") return null;
+  if (listener === "socket" || !parameters.flag("redirect") || parameters.text("level") === "none")
+    return null;
   const now = status();
   const leader = now.members.find(({ nodeId }) => nodeId === now.raft.leader?.nodeId);
   if (leader === undefined || leader.nodeId === now.node.id) return null;
@@ -94,9 +92,6 @@ export function redirectToLeader(request: ApiRequest, status: () => AgentStatus)
 
 /** Returns the API URL at which the sender of `request` can reach `member`. See `apiUrlFor`. */
 export function apiFor(member: MemberStatus, request: ApiRequest, status: AgentStatus): string | null {
-  return apiUrlFor(
-    member,
-    { isNetwork: request.listener === "network", host: parseHost(request) ?? "" },
-    status,
-  );
+  const client = { isNetwork: request.listener === "network", host: parseHost(request) ?? "" };
+  return apiUrlFor(member, client, status);
 }

@@ -5,21 +5,21 @@ import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
 import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
-import { QueryString } from "../http/query-string.ts";
+import type { QueryString } from "../http/query-string.ts";
 import { type TextPieces, writeJson } from "../http/write-json.ts";
 import { encodeResults } from "./encode-results.ts";
 import { parseStatements } from "./parse-statements.ts";
-import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
+import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
 
 /** The SQL routes, which are compatible with rqlite. */
 
 /** `POST /db/execute`, or `POST /db/request` with `mayRead`. The latter runs a read-only request as a query. */
 export async function execute(
   api: RouteContext,
-  { incoming, target }: ApiRequest,
+  { incoming, parameters }: ApiRequest,
   mayRead = false,
 ): Promise<ApiResponse> {
-  const parameters = sqlParameters(target.query);
+  refuseUnsupported(parameters);
   if (parameters.flag("queue") && !mayRead) return enqueue(api, incoming, parameters);
   const transaction = isTransaction(parameters);
   const session = parameters.session();
@@ -37,17 +37,17 @@ export async function execute(
 /** `POST /db/session` */
 export function openSession(
   { sql, limits, budget, clock }: RouteContext,
-  { target }: ApiRequest,
+  { parameters }: ApiRequest,
 ): Promise<ApiResponse> {
-  const timeoutMs = parseTimeoutMs(new QueryString(target.query), limits, "requestTimeoutMs");
+  const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
   return budget.run(async () =>
     json({ session: await withDeadline(clock, timeoutMs, sql.openSession({ timeoutMs })) }),
   );
 }
 
 /** `POST /db/query`, `GET /db/query?q=` */
-export async function query(api: RouteContext, { incoming, target }: ApiRequest): Promise<ApiResponse> {
-  const parameters = sqlParameters(target.query);
+export async function query(api: RouteContext, { incoming, parameters }: ApiRequest): Promise<ApiResponse> {
+  refuseUnsupported(parameters);
   const level = parseLevel(parameters);
   const text = await runAndEncode(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
     // Check before reading the body too, so that a rejected request uses no memory.
@@ -77,18 +77,15 @@ export function catchUp(api: RouteContext, parameters: QueryString): Promise<str
   return read(api, statements, "linearizable", timeoutMs).then(() => null, messageOf);
 }
 
-async function read(
-  { sql, unsent, clock }: RouteContext,
+function read(
+  api: RouteContext,
   statements: readonly SqlStatement[],
   level: ReadLevel,
   timeoutMs: number,
   client?: Socket,
 ): Promise<CommandResult> {
-  unsent.assertCapacityForRead();
   const unwanted = client && disconnectSignal(client);
-  const results = await withDeadline(clock, timeoutMs, sql.query(statements, { level, timeoutMs, unwanted }));
-  unsent.assertCapacityForRead();
-  return results;
+  return runRead(api, timeoutMs, () => api.sql.query(statements, { level, timeoutMs, unwanted }));
 }
 
 /** One signal is kept per connection, since creating one costs more than a small query. */
@@ -151,13 +148,11 @@ function runAndEncode(
  * Rejects the unimplemented rqlite parameters that would change the response. The remaining ones have no effect here and are ignored:
  * `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
  */
-function sqlParameters(query: string): QueryString {
-  const parameters = new QueryString(query);
+function refuseUnsupported(parameters: QueryString): void {
   parameters.refuse("qualify_columns", "name the columns with AS");
   parameters.refuse("raft_index", "use a session, or the default read level, to see your own writes");
   parameters.refuse("vtypes", "use typeof(column) to get the type of each value");
   parameters.choice("errors", ["v1"], "v1");
-  return parameters;
 }
 
 /** Parses `db_timeout`, where zero means no limit. rqlite applies it to the time in the database; here it bounds the whole request. */

@@ -4,7 +4,6 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
-import type { QueryString } from "../http/query-string.ts";
 import { writeJson } from "../http/write-json.ts";
 import { objectToJson, parseObjectPath } from "./object-handler.ts";
 import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
@@ -37,7 +36,7 @@ export class WatchHandler {
     this.#api = api;
   }
 
-  async watch({ incoming, outgoing, target }: ApiRequest, parameters: QueryString): Promise<ApiResponse> {
+  async watch({ incoming, outgoing, target, parameters }: ApiRequest): Promise<ApiResponse> {
     if (incoming.method === "HEAD")
       throw new TrivetError("bad-parameter", "A watch requires the GET method.");
     const filter = parseObjectPath(target);

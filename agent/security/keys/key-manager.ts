@@ -38,7 +38,7 @@ export interface KeyStatus {
 
 /** Manages the cluster keys at run time: follows the key record, fetches missed keys, grants keys to other nodes and requests rotations. */
 export class KeyManager {
-  readonly #tokens: JoinTokens;
+  readonly tokens: JoinTokens;
   readonly #options: KeyManagerOptions;
   /** Since when this node has had no leader while it sees members whose messages it cannot decrypt. */
   #outdatedSinceMs: number | null = null;
@@ -47,9 +47,9 @@ export class KeyManager {
 
   constructor(options: KeyManagerOptions) {
     this.#options = options;
-    this.#tokens = new JoinTokens(options.objects);
+    this.tokens = new JoinTokens(options.objects);
     followKeyRecord({ ...options, onRing: () => this.#ringChanged() });
-    new KeyGranter({ ...options, tokens: this.#tokens });
+    new KeyGranter({ ...options, tokens: this.tokens });
   }
 
   get status(): KeyStatus {
@@ -94,19 +94,11 @@ export class KeyManager {
   ): Promise<{ readonly id: string; readonly token: string }> {
     const { cluster, keys, bus, brokers: own } = this.#options;
     const key = newTokenKey();
-    const id = await this.#tokens.add(key, limits);
+    const id = await this.tokens.add(key, limits);
     const members = [keys.nodeId, ...keys.trusted.filter((nodeId) => nodeId !== keys.nodeId)];
     const links = bus.links().filter(({ up }) => up);
     const brokers = [...new Set([...own(), ...links.map(({ url }) => url)])];
     return { id, token: formatJoinToken({ cluster, key, members, brokers }) };
-  }
-
-  listTokens(): Promise<readonly RecordedToken[]> {
-    return this.#tokens.list();
-  }
-
-  revokeToken(id: string): Promise<string> {
-    return this.#tokens.revoke(id);
   }
 
   async #fetch(trusted: readonly string[]): Promise<void> {
