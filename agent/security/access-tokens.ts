@@ -1,9 +1,6 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import { type Codec, json, object, text } from "../platform/codec.ts";
-import type { Logger } from "../platform/logger.ts";
-import { LruCache } from "../platform/lru-cache.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -31,12 +28,10 @@ const ACCESS_BODY = json(object({ role: text as Codec<TokenRole>, hash: text }))
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
 
-interface AccessTokensOptions {
+interface AccessTokensOptions extends Pick<Context, "scope" | "logger"> {
   readonly objects: Pick<ObjectsService, "list" | "write" | "changes">;
   /** Returns the id of this node's current cluster. */
   readonly clusterId: () => string | null;
-  readonly scope: Scope;
-  readonly logger: Logger;
 }
 
 /** The cluster's access tokens. They are mirrored in memory, so authorizing a request needs no other node. */
@@ -162,18 +157,11 @@ type TokenRole = (typeof ROLES)[number];
  */
 export type Role = "anyone" | TokenRole | "local";
 
-const LEVELS: Readonly<Record<Role, number>> = {
-  anyone: 0,
-  monitor: 1,
-  reader: 2,
-  writer: 3,
-  local: 4,
-  admin: 5,
-};
+const ROLE_ORDER: readonly Role[] = ["anyone", "monitor", "reader", "writer", "local", "admin"];
 
 /** Also returns false for an unknown role, which a later version may have created. */
 export function isEnough(has: Role, needed: Role): boolean {
-  return LEVELS[has] >= LEVELS[needed];
+  return ROLE_ORDER.indexOf(has) >= ROLE_ORDER.indexOf(needed);
 }
 
 const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
@@ -191,32 +179,4 @@ export function tokenIn(authorization: string | undefined): string | null {
   const login = basic === undefined ? "" : Buffer.from(basic, "base64").toString("utf8");
   const colon = login.indexOf(":");
   return colon < 0 ? null : login.slice(colon + 1);
-}
-
-/** An address may have a burst of `FAILURES_MAX` failures, and then one every `FORGIVEN_MS`. */
-const FAILURES_MAX = 20;
-const FORGIVEN_MS = 3_000;
-const ADDRESSES_MAX = 1_000;
-
-/**
- * Rate-limits invalid tokens per address. Over the limit, the client gets `too-many-failures` and a warning is logged. Valid tokens are
- * still accepted: tokens cannot be guessed (see `newAccessToken`), and one client must not lock out others that share its address.
- */
-export class FailureLimiter {
-  readonly #clock: Clock;
-  /** When all failures of an address will be forgiven. */
-  readonly #forgivenMs = new LruCache<number>({ countMax: ADDRESSES_MAX, sizeMax: ADDRESSES_MAX });
-
-  constructor(clock: Clock) {
-    this.#clock = clock;
-  }
-
-  /** Counts a failure. Returns false if the address is over the limit. */
-  allows(address: string): boolean {
-    const nowMs = this.#clock.nowMs();
-    const forgivenMs = Math.max(this.#forgivenMs.get(address) ?? 0, nowMs) + FORGIVEN_MS;
-    if (forgivenMs - nowMs > FAILURES_MAX * FORGIVEN_MS) return false;
-    this.#forgivenMs.set(address, forgivenMs, 1);
-    return true;
-  }
 }

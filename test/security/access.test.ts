@@ -1,6 +1,7 @@
 import { t } from "tap";
+import { FAILURE_RATE } from "../../agent/api/http/authorizer.ts";
+import { RateLimiter } from "../../agent/platform/rate-limiter.ts";
 import {
-  FailureLimiter,
   hashAccessToken,
   isEnough,
   isSameSecret,
@@ -41,9 +42,9 @@ t.test("tokenIn() reads Bearer and Basic", (t) => {
   t.end();
 });
 
-t.test("FailureLimiter allows a burst of failures, and then one per interval", (t) => {
+t.test("an address may send a burst of invalid tokens, and then one per interval", (t) => {
   const clock = new ManualClock();
-  const limit = new FailureLimiter(clock);
+  const limit = new RateLimiter(clock, FAILURE_RATE);
   const count = (address: string): number => {
     for (let allowed = 0; ; allowed++) if (!limit.allows(address)) return allowed;
   };

@@ -4,7 +4,7 @@ import { inboxTopic } from "../../agent/bus/topics.ts";
 import { UNAUTHENTICATED_REQUEST } from "../../agent/bus/unauthenticated-request.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
-import { KeyGranter } from "../../agent/security/keys/key-manager.ts";
+import { grantKeys } from "../../agent/security/keys/key-manager.ts";
 import { KeyRequest } from "../../agent/security/keys/key-request.ts";
 import { nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
 import { CLUSTER, identityOf, openBusWithKey, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
@@ -28,7 +28,7 @@ t.test("a cluster node gets the keys, whatever others request in the same second
   if (keys === null || first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
   const bus = await openBusWithKey("b", SECRET);
-  new KeyGranter({
+  grantKeys({
     ...{ cluster: CLUSTER, bus, keys, clock: new ManualClock(), logger: quietLogger },
     tokens: { redeem: async () => false },
     scope: scopeFor(t),

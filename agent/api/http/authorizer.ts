@@ -2,10 +2,10 @@ import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders } from "node:http";
 import type { Context } from "../../platform/async/context.ts";
 import { claimedUser } from "../../platform/logger.ts";
+import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type AccessTokens,
-  FailureLimiter,
   isEnough,
   nameOfAccessToken,
   type Role,
@@ -29,6 +29,11 @@ interface Caller {
   readonly role: Role;
 }
 
+/**
+ * The rate of invalid tokens that an address may send. Above it, the client gets `too-many-failures` and a warning is logged. Valid tokens
+ * are still accepted: tokens cannot be guessed (see `newAccessToken`), and one client must not lock out others that share its address.
+ */
+export const FAILURE_RATE = { burst: 20, intervalMs: 3_000 };
 /** The minimum interval between warnings about invalid tokens. */
 const WARN_MS = 60_000;
 
@@ -36,7 +41,7 @@ const WARN_MS = 60_000;
 export class Authorizer {
   readonly #options: AuthorizerOptions;
   readonly #openTo: Readonly<Record<ListenerKind, Role>>;
-  readonly #failures: FailureLimiter;
+  readonly #failures: RateLimiter;
   readonly #startedMs: number;
   /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
@@ -53,7 +58,7 @@ export class Authorizer {
       socket: "admin",
     };
     this.#startedMs = options.clock.nowMs();
-    this.#failures = new FailureLimiter(options.clock);
+    this.#failures = new RateLimiter(options.clock, FAILURE_RATE);
     options.access?.onChanged(() => this.#disconnectRevoked());
   }
 

@@ -1,6 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey } from "../../platform/identity-key.ts";
+import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { peerKeyReport } from "./cluster-keys.ts";
@@ -49,7 +50,7 @@ export class KeyManager {
     this.#options = options;
     this.tokens = new JoinTokens(options.objects);
     followKeyRecord({ ...options, onRing: () => this.#ringChanged() });
-    new KeyGranter({ ...options, tokens: this.tokens });
+    grantKeys({ ...options, tokens: this.tokens });
   }
 
   get status(): KeyStatus {
@@ -173,66 +174,42 @@ async function applyKeyRecord(options: KeyFollowOptions): Promise<number> {
 /**
  * The rate limit for each member, and for all non-members combined. Anyone can send a request, and each costs up to two signature checks.
  */
-const REQUESTS_PER_SECOND_MAX = 20;
+const REQUEST_RATE = { burst: 20, intervalMs: 50 };
 
-interface KeyGranterOptions
-  extends Pick<KeyManagerOptions, "scope" | "clock" | "logger" | "cluster" | "keys"> {
+interface KeyGrantOptions extends Pick<KeyManagerOptions, "scope" | "clock" | "logger" | "cluster" | "keys"> {
   readonly bus: Pick<Bus, "onUnauthenticatedRequest" | "respondUnauthenticated">;
   readonly tokens: Pick<JoinTokens, "redeem">;
 }
 
 /** Grants the cluster keys to members that missed a key rotation and to nodes with a join token. */
-export class KeyGranter {
-  readonly #options: KeyGranterOptions;
-  #second = 0;
-  readonly #counts = new Map<string, number>();
-
-  constructor(options: KeyGranterOptions) {
-    this.#options = options;
-    const { bus, scope, logger } = options;
-    const refuse = (error: unknown): void => {
-      // This is expected when there is no leader to record the use of a token.
-      if (!isTrivetError(error)) throw error;
-      logger.log("debug", "Did not send the cluster key to a node that requested it.", {
-        reason: error.message,
-      });
-    };
-    scope.defer(
-      bus.onUnauthenticatedRequest((payload) =>
-        scope.spawn(this.#respond(Buffer.from(payload)).catch(refuse)),
-      ),
-    );
-  }
-
-  async #respond(payload: Buffer): Promise<void> {
-    const { bus, keys, cluster, logger } = this.#options;
-    const to = { cluster, nodeId: keys.nodeId };
-    const request = readKeyRequest(payload, to, (nodeId) => this.#isWithinRate(nodeId));
-    if (request === null || !(await this.#isEntitled(request))) return;
+export function grantKeys(options: KeyGrantOptions): void {
+  const { bus, keys, cluster, scope, clock, logger } = options;
+  const limiter = new RateLimiter(clock, REQUEST_RATE);
+  const isWithinRate = (nodeId: string): boolean =>
+    limiter.allows(keys.trusted.includes(nodeId) ? nodeId : "others");
+  const respond = async (payload: Buffer): Promise<void> => {
+    const request = readKeyRequest(payload, { cluster, nodeId: keys.nodeId }, isWithinRate);
+    if (request === null || !(await isEntitled(request, options))) return;
     const { ring, record: version, origin } = keys;
     // Pass on only keys from the record. Granted keys may be newer than this node's list of removed nodes.
     if (version === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });
     bus.respondUnauthenticated(nodeId, encodeGrant(request, { ring, version }, keys.identity));
-  }
+  };
+  const refuse = (reason: unknown): void => {
+    // This is expected when there is no leader to record the use of a token.
+    if (!isTrivetError(reason)) throw reason;
+    logger.log("debug", "Did not send the cluster key to a node that requested it.", { reason });
+  };
+  scope.defer(
+    bus.onUnauthenticatedRequest((payload) => scope.spawn(respond(Buffer.from(payload)).catch(refuse))),
+  );
+}
 
-  async #isEntitled({ publicKey, token }: ReceivedKeyRequest): Promise<boolean> {
-    const { keys, tokens } = this.#options;
-    const nodeId = nodeIdOfKey(publicKey);
-    // A member does not use up a token that it may still present.
-    if (keys.trusted.includes(nodeId) && !keys.ring.revoked.includes(nodeId)) return true;
-    return token !== null && tokens.redeem(token, nodeId);
-  }
-
-  #isWithinRate(nodeId: string): boolean {
-    const { clock, keys } = this.#options;
-    const second = Math.floor(clock.nowMs() / 1_000);
-    if (second !== this.#second) this.#counts.clear();
-    this.#second = second;
-    const requester = keys.trusted.includes(nodeId) ? nodeId : "others";
-    const count = (this.#counts.get(requester) ?? 0) + 1;
-    this.#counts.set(requester, count);
-    return count <= REQUESTS_PER_SECOND_MAX;
-  }
+async function isEntitled({ publicKey, token }: ReceivedKeyRequest, { keys, tokens }: KeyGrantOptions) {
+  const nodeId = nodeIdOfKey(publicKey);
+  // A member does not use up a token that it may still present.
+  if (keys.trusted.includes(nodeId) && !keys.ring.revoked.includes(nodeId)) return true;
+  return token !== null && tokens.redeem(token, nodeId);
 }

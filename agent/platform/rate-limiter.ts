@@ -1,0 +1,27 @@
+import type { Clock } from "./clock.ts";
+import { LruCache } from "./lru-cache.ts";
+
+const KEYS_MAX = 1_000;
+
+/** A token bucket for each key, such as an address. It allows `burst` events at once, and then one every `intervalMs`. */
+export class RateLimiter {
+  readonly #clock: Clock;
+  readonly #rate: { readonly burst: number; readonly intervalMs: number };
+  /** When each key's bucket will be full again. */
+  readonly #fullMs = new LruCache<number>({ countMax: KEYS_MAX, sizeMax: KEYS_MAX });
+
+  constructor(clock: Clock, rate: { readonly burst: number; readonly intervalMs: number }) {
+    this.#clock = clock;
+    this.#rate = rate;
+  }
+
+  /** Counts an event. Returns false if the key is over its limit. */
+  allows(key: string): boolean {
+    const { burst, intervalMs } = this.#rate;
+    const nowMs = this.#clock.nowMs();
+    const fullMs = Math.max(this.#fullMs.get(key) ?? 0, nowMs) + intervalMs;
+    if (fullMs - nowMs > burst * intervalMs) return false;
+    this.#fullMs.set(key, fullMs, 1);
+    return true;
+  }
+}
