@@ -32,6 +32,44 @@ interface Failure {
   readonly reason: string;
 }
 
+/**
+ * The steps of a successful installation, in order, and then those that handle a failure. `next` follows unless a hook has requested a
+ * reboot. `onFailure` says whether to abort because nothing has changed yet, to roll back the changes, or to ignore the failure.
+ */
+const STEPS = {
+  "download-enter": { next: "download", onFailure: "abort" },
+  download: { next: "download-leave", onFailure: "abort" },
+  "download-leave": { next: "check", onFailure: "abort" },
+  check: { next: "install-enter", onFailure: "abort" },
+  "install-enter": { next: "install", onFailure: "abort" },
+  install: { next: "install-leave", onFailure: "roll back" },
+  "install-leave": { next: "verify", onFailure: "roll back" },
+  "reboot-enter": { next: "reboot", onFailure: "roll back" },
+  reboot: { next: "verify", onFailure: "roll back" },
+  verify: { next: "commit", onFailure: "roll back" },
+  commit: { next: "commit-leave", onFailure: "roll back" },
+  "commit-leave": { next: "cleanup", onFailure: "go on" },
+  rollback: { next: "failure", onFailure: "go on" },
+  "rollback-reboot": { next: "reboot-back", onFailure: "go on" },
+  // This step reboots into the previous version.
+  "reboot-back": { next: "failure", onFailure: "go on" },
+  failure: { next: "cleanup", onFailure: "go on" },
+  cleanup: { next: "end", onFailure: "go on" },
+  end: { next: "end", onFailure: "go on" },
+} as const;
+export type Step = keyof typeof STEPS;
+
+const WITHOUT_HOOKS = ["download", "reboot", "reboot-back", "end"] as const;
+/** A phase is a step that runs hooks. */
+export type Phase = Exclude<Step, (typeof WITHOUT_HOOKS)[number]>;
+export const PHASES = Object.keys(STEPS).filter(isPhase);
+/** The phases in which a hook may request a reboot. */
+export const REBOOT_PHASES: readonly Phase[] = ["install", "rollback"];
+
+export function isPhase(name: string): name is Phase {
+  return Object.hasOwn(STEPS, name) && WITHOUT_HOOKS.every((step) => step !== name);
+}
+
 /** The result of a step. `isIdle` is true if the phase has no hooks. */
 export type Outcome =
   | { readonly kind: "done"; readonly needsReboot: boolean; readonly isIdle?: boolean }
@@ -48,7 +86,11 @@ const BOOTS_MAX = 3;
 export function isTransaction(value: unknown): value is Transaction {
   if (typeof value !== "object" || value === null) return false;
   const { id, step, manifest } = value as Partial<Transaction>;
-  return typeof id === "string" && STEPS.some((each) => each === step) && Array.isArray(manifest?.files);
+  return (
+    typeof id === "string" &&
+    Object.keys(STEPS).some((each) => each === step) &&
+    Array.isArray(manifest?.files)
+  );
 }
 
 export function newTransaction(id: string, manifest: Manifest, bootId: string): Transaction {
@@ -69,10 +111,10 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
   if (outcome.kind !== "done") return fail(transaction, outcome.reason, outcome.kind === "rejected");
   const needsReboot = transaction.needsReboot || outcome.needsReboot;
-  const isLeft = step === "rollback" && outcome.isIdle === true;
+  const hasNoRollback = step === "rollback" && outcome.isIdle === true;
   const failure = transaction.failure && {
     ...transaction.failure,
-    ...(isLeft && { result: "not rolled back" as const }),
+    ...(hasNoRollback && { result: "not rolled back" as const }),
   };
   return goTo({ ...transaction, needsReboot, failure }, stepAfter(step, needsReboot));
 }
@@ -86,7 +128,7 @@ export function resume(transaction: Transaction, bootId: string): Transaction {
     return fail(transaction, `the installer stopped during this step, after ${attempt} attempts`);
   if (bootId === transaction.bootId) return transaction;
   const started = { ...transaction, bootId, boots: transaction.boots + 1 };
-  const isUndoable = FAILURE_POLICIES[step] === "roll back";
+  const isUndoable = STEPS[step].onFailure === "roll back";
   if (isUndoable && started.boots > BOOTS_MAX)
     return fail(started, `the box rebooted ${started.boots} times during the installation`);
   if (step === "reboot" || step === "reboot-back") return goTo(started, stepAfter(step, false));
@@ -101,7 +143,7 @@ function fail(transaction: Transaction, reason: string, isRejected = false): Tra
   });
   if (step === "rollback" || step === "reboot-back")
     return goTo(failed("broken", `${reason}; original failure: ${failure?.reason}`), "failure");
-  switch (FAILURE_POLICIES[step]) {
+  switch (STEPS[step].onFailure) {
     case "abort":
       return goTo(failed(isRejected ? "rejected" : "aborted"), "failure");
     case "roll back":
@@ -116,84 +158,11 @@ function goTo(transaction: Transaction, step: Step): Transaction {
   return { ...transaction, step, attempt: 0 };
 }
 
-const NEXT: Readonly<Record<Exclude<Step, "install-leave" | "rollback">, Step>> = {
-  "download-enter": "download",
-  download: "download-leave",
-  "download-leave": "check",
-  check: "install-enter",
-  "install-enter": "install",
-  install: "install-leave",
-  "reboot-enter": "reboot",
-  reboot: "verify",
-  verify: "commit",
-  commit: "commit-leave",
-  "commit-leave": "cleanup",
-  "rollback-reboot": "reboot-back",
-  "reboot-back": "failure",
-  failure: "cleanup",
-  cleanup: "end",
-  end: "end",
-};
-
 function stepAfter(step: Step, needsReboot: boolean): Step {
-  if (step === "install-leave") return needsReboot ? "reboot-enter" : "verify";
-  if (step === "rollback") return needsReboot ? "rollback-reboot" : "failure";
-  return NEXT[step];
+  if (needsReboot && step === "install-leave") return "reboot-enter";
+  if (needsReboot && step === "rollback") return "rollback-reboot";
+  return STEPS[step].next;
 }
-
-/** The phases in which a hook may request a reboot. */
-export const REBOOT_PHASES: readonly Phase[] = ["install", "rollback"];
-
-/** The steps that run hooks: first those of a successful installation, in order, then those that handle a failure. */
-export const PHASES = [
-  "download-enter",
-  "download-leave",
-  "check",
-  "install-enter",
-  "install",
-  "install-leave",
-  "reboot-enter",
-  "verify",
-  "commit",
-  "commit-leave",
-  "rollback",
-  "rollback-reboot",
-  "failure",
-  "cleanup",
-] as const;
-export type Phase = (typeof PHASES)[number];
-
-/** All steps: the phases, and the steps without hooks. `reboot-back` reboots into the previous version after a rollback. */
-const STEPS = [...PHASES, "download", "reboot", "reboot-back", "end"] as const;
-export type Step = (typeof STEPS)[number];
-
-export function isPhase(step: string): step is Phase {
-  return (PHASES as readonly string[]).includes(step);
-}
-
-/** How a step's failure is handled: abort because nothing has changed yet, roll back the changes, or ignore the failure. */
-type FailurePolicy = "abort" | "roll back" | "go on";
-
-const FAILURE_POLICIES: Readonly<Record<Step, FailurePolicy>> = {
-  "download-enter": "abort",
-  download: "abort",
-  "download-leave": "abort",
-  check: "abort",
-  "install-enter": "abort",
-  install: "roll back",
-  "install-leave": "roll back",
-  "reboot-enter": "roll back",
-  reboot: "roll back",
-  verify: "roll back",
-  commit: "roll back",
-  "commit-leave": "go on",
-  rollback: "go on",
-  "rollback-reboot": "go on",
-  "reboot-back": "go on",
-  failure: "go on",
-  cleanup: "go on",
-  end: "go on",
-};
 
 /** Maps each phase to the name prefixes of its Mender state scripts, as in `ArtifactInstall_Enter_10_stop-till`. */
 export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> = {
@@ -219,12 +188,12 @@ export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
 
 /** The error state whose scripts are due now, or null. As in Mender, they run first in the phase that follows the failure. */
 export function dueErrorState({ step, failure }: Transaction): string | null {
-  if (failure === null || step !== (FAILURE_POLICIES[failure.step] === "abort" ? "failure" : "rollback"))
+  if (failure === null || step !== (STEPS[failure.step].onFailure === "abort" ? "failure" : "rollback"))
     return null;
   return Object.entries(MENDER_ERROR_STATES).find(([, steps]) => steps.includes(failure.step))?.[0] ?? null;
 }
 
 /** True if a hook's failure in this phase does not affect the installation. */
 export function mayFail(phase: Phase): boolean {
-  return phase !== "rollback" && FAILURE_POLICIES[phase] === "go on";
+  return phase !== "rollback" && STEPS[phase].onFailure === "go on";
 }
