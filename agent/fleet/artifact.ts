@@ -1,3 +1,4 @@
+import { isUtf8 } from "node:buffer";
 import { createHash } from "node:crypto";
 import { createReadStream, createWriteStream } from "node:fs";
 import { rename, rm, stat } from "node:fs/promises";
@@ -6,6 +7,7 @@ import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
+import { parseJsonObject } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
 
@@ -45,7 +47,9 @@ function isPlainName(value: unknown): value is string {
 
 /** Throws `artifact-unusable`. */
 function parseManifest(bytes: Uint8Array): Manifest {
-  const { format, name, version, compatible, files } = fieldsOf(parseJson(bytes));
+  const manifest = isUtf8(bytes) ? parseJsonObject(bytes) : null;
+  if (manifest === null) throw unusable("the manifest is not a valid JSON object");
+  const { format, name, version, compatible, files } = manifest;
   if (format !== FORMAT)
     throw unusable(
       `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
@@ -66,28 +70,14 @@ function unusable(reason: string, cause?: unknown): TrivetError {
   return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
 }
 
-function parseJson(bytes: Uint8Array): unknown {
-  try {
-    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(bytes));
-  } catch (error) {
-    throw unusable("the manifest is not valid JSON", error);
-  }
-}
-
 function parseFile(value: unknown): ArtifactFile {
-  const { name, bytes, sha256 } = fieldsOf(value);
+  const { name, bytes, sha256 } = Object(value);
   if (!isPlainName(name)) throw unusable("the manifest contains an invalid file name");
   if (!Number.isSafeInteger(bytes) || Number(bytes) < 0)
     throw unusable(`the manifest has no valid size for ${name}`);
   if (typeof sha256 !== "string" || !SHA256.test(sha256))
     throw unusable(`the manifest has no valid SHA-256 for ${name}`);
   return { name, bytes: Number(bytes), sha256 };
-}
-
-function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
-  if (typeof value !== "object" || value === null || Array.isArray(value))
-    throw unusable("expected a JSON object in the manifest");
-  return value as Readonly<Record<string, unknown>>;
 }
 
 /** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */

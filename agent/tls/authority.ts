@@ -44,8 +44,8 @@ export class Authority {
   constructor(clusterKey: Uint8Array, cluster: string, purpose: Purpose = "authority") {
     this.#privateKey = derivePrivateKey(clusterKey, [purpose, cluster]);
     this.#publicKey = createPublicKey(this.#privateKey);
-    const mark = keyIdOf(this.#publicKey).toString("hex", 0, 4);
-    this.#name = { organization: cluster, commonName: `Trivet ${purpose} ${mark}` };
+    const keyId = keyIdOf(this.#publicKey).toString("hex", 0, 4);
+    this.#name = { organization: cluster, commonName: `Trivet ${purpose} ${keyId}` };
     this.certificate = this.#sign(this.#name.commonName, {
       publicKey: this.#publicKey,
       use: "authority",

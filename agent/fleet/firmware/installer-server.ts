@@ -3,11 +3,11 @@ import { readdir, readFile } from "node:fs/promises";
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { join } from "node:path";
 import { PassThrough, type Readable } from "node:stream";
+import type { Context } from "../../platform/async/context.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type Manifest, type OpenArtifact, openArtifact } from "../artifact.ts";
 import { parseTrustedKey, verifySigned } from "../signature.ts";
@@ -18,19 +18,19 @@ const CONNECTIONS_MAX = 16;
 /** The idle timeout of a connection, so that a stalled upload cannot block the installer. */
 const QUIET_MS_MAX = 60_000;
 
+interface InstallerServerOptions extends Pick<Context, "random" | "logger"> {
+  readonly installer: Installer;
+  /** The directory with the public keys (`*.pem`) of the trusted artifact signers. */
+  readonly trustedKeys: string;
+  readonly systemFiles: SystemFiles;
+}
+
 /**
  * Creates the installer's HTTP server for its Unix socket. Errors have the agent's format, `{"code", "error"}`.
  * - `POST /artifact` uploads an artifact, and responds once its files are stored.
  * - `GET /transaction` returns the current installation, or else the last one.
  */
-export function createInstallerServer(options: {
-  readonly installer: Installer;
-  /** The directory with the public keys (`*.pem`) of the trusted artifact signers. */
-  readonly trustedKeys: string;
-  readonly systemFiles: SystemFiles;
-  readonly random: Random;
-  readonly logger: Logger;
-}): Server {
+export function createInstallerServer(options: InstallerServerOptions): Server {
   const { installer, trustedKeys, systemFiles, random, logger } = options;
 
   const install = async (request: IncomingMessage): Promise<unknown> => {
@@ -62,7 +62,7 @@ export function createInstallerServer(options: {
   const server = createServer((request, response) => {
     handle(request)
       .then(
-        (answer) => send(response, 200, answer),
+        (body) => send(response, 200, body),
         (error: unknown) => {
           const status = isTrivetError(error) ? errorTraits(error.code).http : 500;
           if (status === 500) logger.log("error", "Internal error in the installer.", { error });
@@ -90,8 +90,8 @@ function detachBody(request: IncomingMessage): Readable {
   return body;
 }
 
-function send(response: ServerResponse, status: number, answer: unknown): void {
-  response.writeHead(status, { "content-type": "application/json" }).end(`${JSON.stringify(answer)}\n`);
+function send(response: ServerResponse, status: number, body: unknown): void {
+  response.writeHead(status, { "content-type": "application/json" }).end(`${JSON.stringify(body)}\n`);
 }
 
 /** Lists this box's board names, one per line. It overrides the device tree, and serves boxes that have none. */

@@ -5,6 +5,7 @@ import { pipeline } from "node:stream/promises";
 import { pauseAtMost } from "../../platform/clock.ts";
 import { type Directory, syncDirectory } from "../../platform/files/directory.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
+import { invariant } from "../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest, OpenArtifact } from "../artifact.ts";
 import { checkHooks, findHooks, type HookOptions, runPhase } from "./hooks.ts";
@@ -169,15 +170,8 @@ export class Installer {
       if (signal.aborted && outcome.kind !== "done") break;
       const next = advance(this.#current(), outcome);
       if (outcome.kind !== "done") {
-        const { name, version } = manifest;
-        const fields = {
-          name,
-          version,
-          step,
-          outcome: outcome.kind,
-          reason: outcome.reason,
-          next: next.step,
-        };
+        const [{ name, version }, { kind, reason }] = [manifest, outcome];
+        const fields = { name, version, step, outcome: kind, reason, next: next.step };
         logger.log("warn", "An installation step did not succeed.", fields);
       }
       if (next.step === "end") await rm(places.files, { recursive: true, force: true });
@@ -204,7 +198,7 @@ export class Installer {
   }
 
   #current(): Transaction {
-    if (this.#transaction === null) throw new Error("no installation is in progress");
+    invariant(this.#transaction !== null, "an installation is in progress");
     return this.#transaction;
   }
 }

@@ -1,6 +1,5 @@
-/** The kind of `fleet//enrolment`, and of the documents `fleet//fleet` and `fleet//site`, which are stored as the operator signed them. */
-export const FLEET_KIND = "fleet";
-export const FLEET_OBJECTS_MAX = 10;
+/** `fleet//enrolment`, and the documents `fleet//fleet` and `fleet//site`, which are stored as the operator signed them. */
+export const FLEET_OBJECTS = { kind: "fleet", limit: 10 } as const;
 
 export const ENROLMENT = "enrolment";
 export const ENROLMENT_BYTES_MAX = 64 * 1024;

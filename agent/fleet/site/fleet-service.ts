@@ -6,7 +6,7 @@ import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { stopping } from "../../replica/sql-errors.ts";
-import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
+import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";
 import type { FleetReport, NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 
@@ -39,9 +39,8 @@ export class FleetService implements Service {
     this.#watching = scope.child();
     const mirror = new ObjectMirror({
       ...options,
+      ...FLEET_OBJECTS,
       scope: this.#watching,
-      kind: FLEET_KIND,
-      limit: FLEET_OBJECTS_MAX,
       read: () => true,
     });
     mirror.onChanged(() => {

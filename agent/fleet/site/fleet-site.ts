@@ -27,7 +27,7 @@ import {
   writeAppFiles,
 } from "./apps.ts";
 import { parseEnrolment } from "./enrolment.ts";
-import { ENROLMENT, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
+import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 import {
   assessSiteHealth,
   buildReport,
@@ -87,12 +87,7 @@ export class FleetSite {
   constructor(options: FleetSiteOptions) {
     this.#options = options;
     this.#link = new SiteLink(options, this);
-    this.#mirror = new ObjectMirror({
-      ...options,
-      kind: FLEET_KIND,
-      limit: FLEET_OBJECTS_MAX,
-      read: (object) => object,
-    });
+    this.#mirror = new ObjectMirror({ ...options, ...FLEET_OBJECTS, read: (object) => object });
     this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
     this.#storingApps = options.scope.every(IDLE_MS, () => this.#storeApps());
   }
@@ -292,7 +287,7 @@ export class FleetSite {
     revisionOf = (name: string): number | null => this.#mirror.all?.get(name)?.revision ?? 0,
   ): Promise<void> {
     const writes = Object.entries(bodies).map(([name, body]) => {
-      const key = { kind: FLEET_KIND, namespace: "", name };
+      const key = { kind: FLEET_OBJECTS.kind, namespace: "", name };
       return { kind: "put", key, body, revision: revisionOf(name) } as const;
     });
     if (writes.length > 0) await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });

@@ -49,10 +49,8 @@ export async function fetchMissedKeys(
     return false;
   }
   await keys.accept(grant.ring, grant.version);
-  const { inUse } = grant.ring;
-  logger.log("info", "Fetched the new cluster key, which was rotated while this node was offline.", {
-    inUse,
-  });
+  const fields = { inUse: grant.ring.inUse };
+  logger.log("info", "Fetched the new cluster key, which was rotated while this node was offline.", fields);
   return true;
 }
 

@@ -46,8 +46,8 @@ export class KeyRotation {
    * members. Rejects as `ObjectsService` does.
    */
   async step(nodeIds: readonly string[], appliedIndex: number): Promise<void> {
-    // Check the tokens if a new log entry may have added one, or if any exist that could expire.
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
+    // Check the tokens if a new log entry may have added one, or if any exist that could expire.
     if (this.#tokensSeen.appliedIndex !== appliedIndex || this.#tokensSeen.count > 0)
       this.#tokensSeen = { appliedIndex, count: await this.#tokens.expire(clock) };
     const { record, revision } = await this.#find(appliedIndex);
