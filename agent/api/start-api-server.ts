@@ -2,7 +2,7 @@ import type { KeyObject } from "node:crypto";
 import { createServer, ServerResponse } from "node:http";
 import type { Scope } from "../platform/async/scope.ts";
 import { Budget } from "../platform/budget.ts";
-import { formatUrl, type ListenAddress, listenOn } from "../platform/listen.ts";
+import { formatUrl, type ListenAddress, ListenerGroup, listenOn } from "../platform/listen.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
@@ -16,7 +16,7 @@ import {
   refuseTunnel,
   runInOrder,
 } from "./http/connection-limiter.ts";
-import { ExtraListeners } from "./http/extra-listeners.ts";
+import { listenerKind, openNetwork, openSocket } from "./http/extra-listeners.ts";
 import { HttpFastPath } from "./http/fast-path.ts";
 import { handleRequest } from "./http/handle-request.ts";
 import { type Handler, refuseExpectation } from "./http/router.ts";
@@ -32,8 +32,8 @@ export interface ApiServer {
   readonly url: string;
   /** The base URL of the HTTPS listener, or null if there is none. */
   readonly networkUrl: string | null;
-  /** Adds another HTTPS listener. Rejects as `ExtraListeners.openNetwork` does. */
-  openNetwork: ExtraListeners["openNetwork"];
+  /** Adds another HTTPS listener. See `openNetwork`. */
+  openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number>;
 }
 
 /** The limit applies to each kind of listener separately, so that flooding one leaves the others usable. */
@@ -88,7 +88,7 @@ interface ApiServerOptions extends Omit<RouteContext, "queue" | "budget" | "unse
 
 /**
  * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with `port-in-use`, `address-unavailable`,
- * `port-not-permitted` or `listen-failed`, and as `ExtraListeners` does.
+ * `port-not-permitted` or `listen-failed`, and as `listenOnPath` does.
  */
 export async function startApiServer(options: ApiServerOptions): Promise<ApiServer> {
   const { listen, status, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
@@ -99,12 +99,12 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 
-  const listeners = new ExtraListeners(server, options);
+  const listeners = { scope, logger, server, group: new ListenerGroup() };
   const newLimiter = (): ConnectionLimiter =>
     new ConnectionLimiter(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
   const limiters = { loopback: newLimiter(), socket: newLimiter(), network: newLimiter() };
   const fastPath = new HttpFastPath({ server, isHot, onRequest: (...request) => handle(...request), clock });
-  server.on("connection", (socket) => limiters[listeners.kindOf(socket)].accept(socket));
+  server.on("connection", (socket) => limiters[listenerKind(socket)].accept(socket));
   const port = await listenOn(server, listen, "--http");
   const queue = new QueuedWrites(options);
   const api = { ...options, queue, budget, unsent, pace };
@@ -115,12 +115,12 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const guard = createRequestGuard(listen.host, origins);
   const authorizer = new Authorizer({ loopbackRole, access, identity, clock, logger });
   const clusterId = (): string | null => status().cluster.id;
-  const shared = { listeners, guard, origins, authorizer, clusterId, logger, unsent, clock, pace };
+  const shared = { guard, origins, authorizer, clusterId, logger, unsent, clock, pace };
   const route: Handler = (request) => router.dispatch(request);
   const handle = (incoming: Incoming, outgoing: Outgoing, dispatch = route): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
-    outgoing.on("close", () => limiters[listeners.kindOf(socket)].markUsed(socket));
+    outgoing.on("close", () => limiters[listenerKind(socket)].markUsed(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
     void handleRequest(incoming, outgoing, shared, dispatch);
@@ -157,19 +157,21 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
       server.closeAllConnections();
       fastPath.close("all");
-      listeners.closeConnections();
     });
     fastPath.close("idle");
-    await Promise.all([new Promise((resolve) => server.close(resolve)), listeners.close()]);
+    await Promise.all([
+      new Promise((resolve) => server.close(resolve)),
+      listeners.group.close(clock, CLOSE_DEADLINE_MS),
+    ]);
     timer.cancel();
     await queue.close(CLOSE_DEADLINE_MS);
   });
   const { socketPath, network } = options;
-  if (socketPath) await listeners.openSocket(socketPath);
-  const networkPort = network && (await listeners.openNetwork(network.listen, network.certificate));
+  if (socketPath) await openSocket(listeners, socketPath);
+  const networkPort = network && (await openNetwork(listeners, network.listen, network.certificate));
   return {
     url: formatUrl("http", listen.host, port),
     networkUrl: network && networkPort ? formatUrl("https", network.listen.host, networkPort) : null,
-    openNetwork: (...args) => listeners.openNetwork(...args),
+    openNetwork: (...args) => openNetwork(listeners, ...args),
   };
 }

@@ -1,11 +1,10 @@
 import { createServer, type Server } from "node:http";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import type { ListenAddress } from "../platform/listen.ts";
 import type { KvService } from "../replica/kv-service.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";
 import { GrpcServer } from "./grpc-server.ts";
-import { type EtcdTls, Listeners, SILENCE_MS } from "./listeners.ts";
+import { type EtcdAddresses, openListeners, SILENCE_MS } from "./listeners.ts";
 import { ETCD_VERSION } from "./maintenance.ts";
 
 interface EtcdServer extends Service {
@@ -13,35 +12,30 @@ interface EtcdServer extends Service {
   readonly urls: { readonly etcd: string | null };
 }
 
-interface EtcdServerOptions extends Omit<EtcdApiOptions, "recentStatus"> {
-  readonly listen: ListenAddress | null;
-  readonly socketPath: string | null;
-  /** Null without a cluster key. */
-  readonly tls: EtcdTls | null;
-}
+type EtcdServerOptions = Omit<EtcdApiOptions, "recentStatus"> & EtcdAddresses;
 
 /**
  * Serves the etcd v3 API: gRPC, and `/health` and `/version` by HTTP/1.1. When the scope closes, all streams end, and other calls may finish.
  * Rejects as `listenOn` and `listenOnPath` do.
  */
 export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdServer> {
-  const { listen, socketPath, tls, kv } = options;
   let recent = options.status();
   const methods = etcdMethods({ ...options, recentStatus: () => recent });
-  const http = createProbeServer(kv);
-  // The listeners are created first so that they close last: they wait for the connections that the gRPC server ends.
-  const listeners = new Listeners({
+  const http = createProbeServer(options.kv);
+  // The listeners' scope is created first so that it closes last: they wait for the connections that the gRPC server ends.
+  const scope = options.scope.child();
+  const grpc = new GrpcServer({ ...options, methods });
+  const url = await openListeners({
     ...options,
+    scope,
     onHttp2: (socket, origin) => grpc.accept(socket, origin),
     onHttp1: (socket) => http.emit("connection", socket),
   });
-  const grpc = new GrpcServer({ ...options, methods });
   const onStatus = (status: AgentStatus): void => {
     recent = status;
     grpc.onLeader(status.raft);
   };
-  if (socketPath !== null) await listeners.openSocket(socketPath);
-  return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus };
+  return { urls: { etcd: url }, onStatus };
 }
 
 /** Serves one request per connection, so the connection limit also limits these requests. */

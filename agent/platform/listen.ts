@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { lstat, rm } from "node:fs/promises";
-import { type AddressInfo, connect, type Server } from "node:net";
+import { type AddressInfo, connect, createServer, type Server, type ServerOpts, type Socket } from "node:net";
+import type { Clock } from "./clock.ts";
 import type { ErrorCode } from "./errors.ts";
 import { messageOf, TrivetError } from "./trivet-error.ts";
 
@@ -94,4 +95,39 @@ export async function probeSocket(path: string): Promise<void> {
 
 function errorCode(error: unknown): string | undefined {
   return (error as NodeJS.ErrnoException).code;
+}
+
+/** The limit on a listener's connections, including those still in a TLS handshake. */
+const CONNECTIONS_MAX = 2_000;
+
+/** Listeners that limit their connections and close together. */
+export class ListenerGroup {
+  readonly #servers: Server[] = [];
+  /** The open sockets, each with its client's address. */
+  readonly #sockets = new Map<Socket, string | undefined>();
+
+  /** Creates a server that is not listening yet. It limits the connections per address, so that one client cannot lock out all others. */
+  add(options: ServerOpts, perAddressMax: number, accept: (socket: Socket) => void): Server {
+    const server = createServer(options, (socket) => {
+      const { remoteAddress } = socket;
+      const others = [...this.#sockets.values()].filter((address) => address === remoteAddress);
+      if (others.length >= perAddressMax) return void socket.destroy();
+      this.#sockets.set(socket, remoteAddress);
+      socket.on("close", () => this.#sockets.delete(socket));
+      socket.on("error", () => socket.destroy());
+      accept(socket);
+    });
+    server.maxConnections = CONNECTIONS_MAX;
+    this.#servers.push(server);
+    return server;
+  }
+
+  /** Stops accepting connections. Resolves once all connections have ended, and destroys those that are still open after `graceMs`. */
+  async close(clock: Clock, graceMs: number): Promise<void> {
+    const timer = clock.setTimer(graceMs, () => {
+      for (const socket of this.#sockets.keys()) socket.destroy();
+    });
+    await Promise.all(this.#servers.map((server) => new Promise((resolve) => server.close(resolve))));
+    timer.cancel();
+  }
 }

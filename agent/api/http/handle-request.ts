@@ -12,14 +12,13 @@ import {
 } from "./api-request.ts";
 import { type ApiResponse, errorResponse } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
-import type { ExtraListeners } from "./extra-listeners.ts";
+import { listenerKind } from "./extra-listeners.ts";
 import { QueryString } from "./query-string.ts";
 import type { Handler } from "./router.ts";
 import { limitReading, type ReadingPace, type UnsentResponses } from "./unsent-responses.ts";
 import { TextPieces } from "./write-json.ts";
 
 interface Parts extends Pick<Context, "clock" | "logger"> {
-  readonly listeners: ExtraListeners;
   readonly authorizer: Authorizer;
   readonly guard: ReturnType<typeof createRequestGuard>;
   /** The origins of web pages that may read the responses. */
@@ -47,12 +46,12 @@ export async function handleRequest(
 async function findResponse(
   incoming: Incoming,
   outgoing: Outgoing,
-  { listeners, guard, authorizer, clusterId, logger }: Parts,
+  { guard, authorizer, clusterId, logger }: Parts,
   dispatch: Handler,
 ): Promise<ApiResponse> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
-    const listener = listeners.kindOf(incoming.socket);
+    const listener = listenerKind(incoming.socket);
     const parameters = new QueryString(target.query);
     const admit: ApiRequest["admit"] = (needed) => authorizer.admit(request, needed);
     const request = { incoming, outgoing, target, parameters, listener, admit };
