@@ -6,7 +6,7 @@ import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
 import { checkReadiness } from "./routes/agent-metrics.ts";
 import { BackupHandler } from "./routes/backup-handler.ts";
-import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-handler.ts";
+import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
 import { LoadHandler } from "./routes/load-handler.ts";
 import { getObject, listObjects, writeObject } from "./routes/object-handler.ts";
 import type { RouteContext } from "./routes/route-context.ts";

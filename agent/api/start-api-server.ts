@@ -15,7 +15,7 @@ import {
   refuseMalformed,
   refuseTunnel,
   runInOrder,
-} from "./http/connection-limiter.ts";
+} from "./http/connections.ts";
 import { listenerKind, openNetwork, openSocket } from "./http/extra-listeners.ts";
 import { HttpFastPath } from "./http/fast-path.ts";
 import { handleRequest } from "./http/handle-request.ts";

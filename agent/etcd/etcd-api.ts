@@ -40,16 +40,16 @@ export interface EtcdApiOptions extends MaintenanceOptions {
 export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMethod> {
   const { kv, status, recentStatus, progressMs = PROGRESS_MS, clock, random } = options;
   const header = (revision: number): Header => buildHeader(recentStatus(), revision);
-  const withHeader = (revision: number, answer: Uint8Array): Uint8Array =>
-    Buffer.concat([HEADER_ONLY.encode({ header: header(revision) }), answer]);
+  const withHeader = (revision: number, response: Uint8Array): Uint8Array =>
+    Buffer.concat([HEADER_ONLY.encode({ header: header(revision) }), response]);
   const write =
     (method: KvMethod): UnaryMethod =>
     async (request, { timeoutMs }) => {
       const { revision, answer } = await kv.write(method, request, { timeoutMs });
       return withHeader(revision, answer);
     };
-  const respond = async <T>(message: Message<T>, answer: T, { timeoutMs }: GrpcCall): Promise<Uint8Array> =>
-    withHeader(await kv.revision({ level: "none", timeoutMs }), message.encode(answer));
+  const respond = async <T>(message: Message<T>, response: T, { timeoutMs }: GrpcCall): Promise<Uint8Array> =>
+    withHeader(await kv.revision({ level: "none", timeoutMs }), message.encode(response));
   const leases = async (id: KvLease["id"], { timeoutMs }: GrpcCall): Promise<readonly KvLease[]> => {
     const found = await kv.read({ kind: "kv-leases", id }, { level: "linearizable", timeoutMs });
     return found.kind === "kv-leases" ? found.leases : [];
@@ -77,8 +77,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
       const { id, keys } = LEASE_TIME_TO_LIVE_REQUEST.decode(request, REQUEST_FIELDS_MAX);
       const [lease] = id === 0 ? [] : await leases(id, call);
       const leftS = lease ? Math.max(0, Math.ceil((lease.expiresMs - clock.wallMs()) / 1_000)) : -1;
-      const answer = { id, ttl: leftS, grantedTtl: lease?.ttl ?? 0, keys: keys && lease ? lease.keys : [] };
-      return respond(LEASE_TIME_TO_LIVE_RESPONSE, answer, call);
+      const response = { id, ttl: leftS, grantedTtl: lease?.ttl ?? 0, keys: keys && lease ? lease.keys : [] };
+      return respond(LEASE_TIME_TO_LIVE_RESPONSE, response, call);
     },
     "etcdserverpb.Lease/LeaseLeases": async (_, call) =>
       respond(LEASE_LEASES_RESPONSE, { leases: await leases(0, call) }, call),

@@ -41,9 +41,9 @@ export interface MaintenanceOptions extends Context {
 }
 
 interface Options extends MaintenanceOptions {
-  readonly withHeader: (revision: number, answer: Uint8Array) => Uint8Array;
+  readonly withHeader: (revision: number, response: Uint8Array) => Uint8Array;
   /** Encodes a response whose header has this node's current revision. */
-  readonly respond: <T>(message: Message<T>, answer: T, call: GrpcCall) => Promise<Uint8Array>;
+  readonly respond: <T>(message: Message<T>, response: T, call: GrpcCall) => Promise<Uint8Array>;
 }
 
 /** Returns the methods of etcd's Maintenance service, each with its path. */
@@ -64,7 +64,7 @@ export function maintenanceMethods(options: Options): readonly (readonly [string
   const methods: Readonly<Record<string, GrpcMethod>> = {
     Status: { unary: (_, call) => respond(STATUS_RESPONSE, describeStatus(status()), call) },
     Alarm: {
-      unary: (request, call) => respond(ALARM_RESPONSE, { alarms: answerAlarm(request, status()) }, call),
+      unary: (request, call) => respond(ALARM_RESPONSE, { alarms: handleAlarm(request, status()) }, call),
     },
     Defragment: { unary: (_, call) => defragment(options, call) },
     HashKV: { unary: (request, call) => hashKeys(options, request, call) },
@@ -94,7 +94,7 @@ function activeAlarms({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[]
 }
 
 /** An alarm lasts as long as its cause, so a request to disarm one reports that none was disarmed. */
-function answerAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[] {
+function handleAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[] {
   const { action } = ALARM_REQUEST.decode(request);
   if (action === ACTIVATE)
     throw new TrivetError(
@@ -125,7 +125,7 @@ async function hashKeys(
   for (let from = ALL_KEYS.key, hash = 0; ; ) {
     call.signal.throwIfAborted();
     const page = await kv.read({ kind: "kv-hash", at, from, hash }, local);
-    invariant(page.kind === "kv-hash", "answered as asked");
+    invariant(page.kind === "kv-hash", "the response has the kind of the request");
     if (page.next === null) return withHeader(page.revision, HASH_RESPONSE.encode({ ...page, at }));
     [from, hash] = [page.next, page.hash];
   }

@@ -15,7 +15,7 @@ const PAGE_BYTES = 2 * MIB;
 /** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
 const LIMITED_BYTES = 24 * MIB;
 /** A range without a limit is never truncated. Above this size it is refused. */
-const ANSWER_BYTES_MAX = 64 * MIB;
+const RESPONSE_BYTES_MAX = 64 * MIB;
 
 type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 
@@ -32,7 +32,7 @@ export function rangeReader(
       if (deadline.hasPassed) throw readTimeout();
       const options = { level: isLocal ? "none" : "linearizable", timeoutMs: deadline.remainingMs } as const;
       const found = await kv.read({ kind: "kv-range", request, pageBytes: PAGE_BYTES }, options);
-      invariant(found.kind === "kv-range", "answered as asked");
+      invariant(found.kind === "kv-range", "the response has the kind of the request");
       return found;
     };
     const readLarge = async (): Promise<KvWritten> => {
@@ -58,7 +58,7 @@ async function joinPages(request: Uint8Array, read: ReadPage): Promise<KvWritten
   let all = RANGE_RESPONSE.decode(first.answer);
   let bytes = first.answer.byteLength;
   while (all.more && (limit === 0 || (all.kvs.length < limit && bytes < LIMITED_BYTES))) {
-    if (bytes > ANSWER_BYTES_MAX) {
+    if (bytes > RESPONSE_BYTES_MAX) {
       const { code, message } = new KvError("kv-answer-too-large");
       throw new TrivetError(code, message);
     }

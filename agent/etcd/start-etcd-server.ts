@@ -41,7 +41,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
 /** Serves one request per connection, so the connection limit also limits these requests. */
 function createProbeServer(kv: KvService): Server {
   const server = createServer(async ({ url = "" }, response) => {
-    const [status, body] = await answerProbe(kv, url);
+    const [status, body] = await handleProbe(kv, url);
     response
       .writeHead(status, { "content-type": "application/json", connection: "close" })
       .end(JSON.stringify(body));
@@ -50,7 +50,7 @@ function createProbeServer(kv: KvService): Server {
   return server.setTimeout(SILENCE_MS);
 }
 
-async function answerProbe(kv: KvService, url: string): Promise<readonly [status: number, body: object]> {
+async function handleProbe(kv: KvService, url: string): Promise<readonly [status: number, body: object]> {
   const [path, query] = url.split("?");
   if (path === "/version") return [200, { etcdserver: ETCD_VERSION, etcdcluster: ETCD_VERSION }];
   if (path !== "/health")

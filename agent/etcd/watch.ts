@@ -76,17 +76,17 @@ class WatchStream {
       this.#isOver = true;
       for (const watch of this.#watches.values()) this.#end(watch);
     });
-    await Promise.all([over, this.#answerRequests().catch(this.#fail)]);
+    await Promise.all([over, this.#handleRequests().catch(this.#fail)]);
   }
 
-  async #answerRequests(): Promise<void> {
+  async #handleRequests(): Promise<void> {
     for await (const bytes of this.#stream.requests) {
       const { create, cancel, progress } = WATCH_REQUEST.decode(bytes, REQUEST_FIELDS_MAX);
       if (create !== null) {
         const revision = await this.#currentRevision(create.startRevision === 0 ? "linearizable" : "none");
         await this.#turns.run(() => this.#create(create, revision));
       } else if (cancel !== null) await this.#turns.run(() => this.#cancel(cancel.watchId));
-      else if (progress !== null) await this.#turns.run(() => this.#answerProgress());
+      else if (progress !== null) await this.#turns.run(() => this.#sendProgress());
     }
   }
 
@@ -169,7 +169,7 @@ class WatchStream {
    * After a lost connection, the client resumes all its watches from the revision in this response. So all events up to that revision must
    * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
    */
-  async #answerProgress(): Promise<void> {
+  async #sendProgress(): Promise<void> {
     const revision = Math.max(await this.#currentRevision("none"), this.#reportedRevision);
     for (const watch of this.#watches.values()) {
       if (watch.start > revision + 1) return;

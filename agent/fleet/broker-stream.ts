@@ -45,7 +45,7 @@ export async function prepareBrokerStream(
   const webSocket = url.protocol.startsWith("ws") ? await import("./web-socket.ts") : null;
   const socket = await connectToBroker(access, signal);
   return () => {
-    const stream = webSocket?.speakWebSocket(socket, url) ?? socket;
+    const stream = webSocket?.openWebSocketStream(socket, url) ?? socket;
     dropLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onDropped);
     stream.once("data", ([type]: Buffer) => {
       if (type !== CONNACK)

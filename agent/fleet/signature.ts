@@ -29,7 +29,7 @@ export function signWith(key: KeyObject, what: Signed, bytes: Uint8Array): Signa
 }
 
 /** Returns the ids of the `keys` that have signed `bytes`. */
-export function signersOf(
+export function findSigners(
   what: Signed,
   bytes: Uint8Array,
   signatures: readonly Signature[],
@@ -50,7 +50,7 @@ export function verifySigned(
   signatures: readonly Signature[],
   trusted: readonly KeyObject[],
 ): string {
-  const [signer] = signersOf(what, bytes, signatures, trusted);
+  const [signer] = findSigners(what, bytes, signatures, trusted);
   if (signer !== undefined) return signer;
   const by = signatures.map(({ keyId }) => keyId).join(", ") || "none";
   const trust = trusted.map(idOfKey).join(", ") || "none";

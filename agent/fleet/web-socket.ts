@@ -6,7 +6,7 @@ import { createWebSocketStream, WebSocket } from "ws";
 const MESSAGE_BYTES_MAX = 16 * 1024 * 1024;
 
 /** Runs MQTT over WebSocket (MQTT 3.1.1, 6) on an open socket. Many shop firewalls allow only web traffic. */
-export function speakWebSocket(socket: Socket, { host, pathname }: URL): Duplex {
+export function openWebSocketStream(socket: Socket, { host, pathname }: URL): Duplex {
   const options = { createConnection: () => socket, perMessageDeflate: false, maxPayload: MESSAGE_BYTES_MAX };
   // Always use `ws://`, since the socket already has TLS if it is needed.
   const webSocket = new WebSocket(`ws://${host}${pathname}`, "mqtt", options);

@@ -22,7 +22,7 @@ interface RecordedAccess {
   readonly hash: string;
 }
 
-/** The role is not validated, since a later release may add roles. See `isEnough`. */
+/** The role is not validated, since a later release may add roles. See `includesRole`. */
 const ACCESS_BODY = json(object({ role: text as Codec<TokenRole>, hash: text }));
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
@@ -45,8 +45,8 @@ export class AccessTokens {
   }
 
   /** Returns the token's role, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
-  roleOf(token: string): TokenRole | null {
-    const name = nameOfAccessToken(token);
+  findRole(token: string): TokenRole | null {
+    const name = parseTokenName(token);
     if (name === undefined) return null;
     const known = this.#mirror.all;
     if (known === null) {
@@ -59,7 +59,7 @@ export class AccessTokens {
     return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record.role : null;
   }
 
-  /** Calls `listener` whenever the result of `roleOf` may have changed. Spurious calls are possible. */
+  /** Calls `listener` whenever the result of `findRole` may have changed. Spurious calls are possible. */
   onChanged(listener: () => void): void {
     this.#mirror.onChanged(listener);
   }
@@ -73,7 +73,7 @@ export class AccessTokens {
   /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
   async create(name: string, role: TokenRole): Promise<string> {
     const token = newAccessToken(name);
-    if (nameOfAccessToken(token) !== name) {
+    if (parseTokenName(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
       throw new TrivetError("bad-parameter", `The token name must be ${allowed}.`);
     }
@@ -132,7 +132,7 @@ export function newAccessToken(name: string): string {
 }
 
 /** Returns undefined if the text is not an access token. */
-export function nameOfAccessToken(text: string): string | undefined {
+export function parseTokenName(text: string): string | undefined {
   return SHAPE.exec(text)?.[1];
 }
 
@@ -160,7 +160,7 @@ export type Role = "anyone" | TokenRole | "local";
 const ROLE_ORDER: readonly Role[] = ["anyone", "monitor", "reader", "writer", "local", "admin"];
 
 /** Also returns false for an unknown role, which a later version may have created. */
-export function isEnough(has: Role, needed: Role): boolean {
+export function includesRole(has: Role, needed: Role): boolean {
   return ROLE_ORDER.indexOf(has) >= ROLE_ORDER.indexOf(needed);
 }
 
@@ -171,7 +171,7 @@ const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
  * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
  * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients send the latter.
  */
-export function tokenIn(authorization: string | undefined): string | null {
+export function parseAuthorization(authorization: string | undefined): string | null {
   if (authorization === undefined) return null;
   const bearer = BEARER.exec(authorization)?.[1];
   if (bearer !== undefined) return bearer;

@@ -31,7 +31,7 @@ type Purpose = "authority" | "client authority";
  * verify the others. There is no CA service to run and no CA key to lose. A new cluster key yields a new CA.
  *
  * Anyone with the cluster key can therefore sign for any name. That does not allow impersonating a node to other agents, because
- * a node id is derived from the node's own key and `nodeOf` checks this. Other programs rely on the name, so they must trust
+ * a node id is derived from the node's own key and `authenticate` checks this. Other programs rely on the name, so they must trust
  * every holder of the cluster key.
  */
 export class Authority {
@@ -80,7 +80,7 @@ export class Authority {
    * Validity dates are ignored, because a board with a missing or stopped clock must still be able to connect. Access is revoked
    * by rotating the cluster key instead. The dates exist only for other programs.
    */
-  nodeOf(certificate: X509Certificate): string | null {
+  authenticate(certificate: X509Certificate): string | null {
     const { publicKey } = certificate;
     // Node ids are defined only for Ed25519 keys. The bytes of another key type could be mistaken for a node's key.
     if (!this.hasSigned(certificate) || publicKey.asymmetricKeyType !== "ed25519") return null;
@@ -96,7 +96,7 @@ export class Authority {
 }
 
 /** Returns the node id in another cluster's certificate, or null. The id is unverified, so use it only in messages. */
-export function claimedNodeOf({ issuer, subject }: X509Certificate): string | null {
+export function claimedNodeId({ issuer, subject }: X509Certificate): string | null {
   if (!issuer.includes("CN=Trivet authority")) return null;
   return /^CN=([0-9a-f]{32})$/m.exec(subject)?.[1] ?? null;
 }

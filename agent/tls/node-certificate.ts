@@ -70,9 +70,9 @@ export class NodeCertificate {
    * Returns the id of the node that a certificate belongs to, or null if it is not from this cluster. If a newer cluster key
    * signed it, this node switches to that key too, because the other nodes may already have stopped trusting the older key.
    */
-  nodeOf(certificate: X509Certificate): string | null {
+  authenticate(certificate: X509Certificate): string | null {
     for (const { number, authority } of this.#authorities) {
-      const nodeId = authority.nodeOf(certificate);
+      const nodeId = authority.authenticate(certificate);
       if (nodeId === null) continue;
       if (number > this.#inUse) {
         this.#inUse = number;
@@ -143,7 +143,7 @@ const PROTOCOL: SecureContextOptions = {
 };
 
 /** A verified certificate of a node in this cluster. */
-export interface ShownCertificate {
+export interface MemberCertificate {
   readonly nodeId: string;
   readonly certificate: X509Certificate;
 }
@@ -155,7 +155,7 @@ export interface ShownCertificate {
 export function createMemberServer(
   certificate: NodeCertificate,
   options: ServerOpts & { readonly handshakeTimeout: number; readonly logger: Logger },
-  accept: (socket: TLSSocket, shown: ShownCertificate | null) => void,
+  accept: (socket: TLSSocket, peer: MemberCertificate | null) => void,
 ): Server {
   const { logger, ...sockets } = options;
   const server = createServer({
@@ -163,13 +163,13 @@ export function createMemberServer(
     ...PROTOCOL,
     ...certificate.credentials,
     requestCert: true,
-    // OpenSSL's date check would fail on a board without a clock. `nodeOf` verifies the certificate without the dates.
+    // OpenSSL's date check would fail on a board without a clock. `authenticate` verifies the certificate without the dates.
     rejectUnauthorized: false,
   });
   server.on("secureConnection", (socket) => {
-    const shown = socket.getPeerX509Certificate();
-    const nodeId = shown === undefined ? null : certificate.nodeOf(shown);
-    accept(socket, shown === undefined || nodeId === null ? null : { nodeId, certificate: shown });
+    const peer = socket.getPeerX509Certificate();
+    const nodeId = peer === undefined ? null : certificate.authenticate(peer);
+    accept(socket, peer === undefined || nodeId === null ? null : { nodeId, certificate: peer });
   });
   // Node does not close a silent connection after the handshake timeout.
   server.on("tlsClientError", (error, socket) => {

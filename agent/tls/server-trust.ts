@@ -48,12 +48,12 @@ export async function whyUntrusted(
   if (code === "CERT_HAS_EXPIRED")
     return "the server's certificate has expired, or this box's clock is ahead";
   if (code !== "CERT_NOT_YET_VALID") return untrusted(code);
-  const shown = socket.getPeerCertificate(true);
-  if (checkServerIdentity(host, shown) !== undefined) return untrusted("ERR_TLS_CERT_ALTNAME_INVALID");
+  const presented = socket.getPeerCertificate(true);
+  if (checkServerIdentity(host, presented) !== undefined) return untrusted("ERR_TLS_CERT_ALTNAME_INVALID");
   const roots = parseCertificates(authorities ?? rootCertificates.join("\n")) ?? [];
-  if (!leadsToRoot(shown, roots)) return untrusted("no valid chain");
+  if (!leadsToRoot(presented, roots)) return untrusted("no valid chain");
   return (await isClockSynchronized())
-    ? `the server's certificate is not valid until ${shown.valid_from}`
+    ? `the server's certificate is not valid until ${presented.valid_from}`
     : null;
 }
 
@@ -64,15 +64,16 @@ function untrusted(code: string): string {
 }
 
 function leadsToRoot(leaf: DetailedPeerCertificate, roots: readonly X509Certificate[]): boolean {
-  let shown: DetailedPeerCertificate | undefined = leaf;
-  for (let depth = 0; shown !== undefined && depth < CHAIN_LENGTH_MAX; depth++) {
-    const certificate = new X509Certificate(shown.raw);
+  let presented: DetailedPeerCertificate | undefined = leaf;
+  for (let depth = 0; presented !== undefined && depth < CHAIN_LENGTH_MAX; depth++) {
+    const certificate = new X509Certificate(presented.raw);
     if (!isUsable(certificate)) return false;
     const isRoot = (root: X509Certificate): boolean =>
       root.raw.equals(certificate.raw) || (isUsable(root) && hasIssued(root, certificate, depth));
     if (roots.some(isRoot)) return true;
-    shown = shown.issuerCertificate;
-    if (shown !== undefined && !hasIssued(new X509Certificate(shown.raw), certificate, depth)) return false;
+    presented = presented.issuerCertificate;
+    if (presented !== undefined && !hasIssued(new X509Certificate(presented.raw), certificate, depth))
+      return false;
   }
   return false;
 }

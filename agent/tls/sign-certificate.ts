@@ -149,7 +149,7 @@ export function signCertificate(content: CertificateContent, signer: Certificate
     sequence(time(content.fromMs), time(content.untilMs)),
     distinguishedName(content.subject),
     subjectPublicKeyInfo(content.publicKey),
-    tagged(3, sequence(...extensionsOf(content, signer)), "explicit"),
+    tagged(3, sequence(...buildExtensions(content, signer)), "explicit"),
   );
   const signature = sign("sha256", toBeSigned, signer.privateKey);
   return sequence(toBeSigned, ECDSA_WITH_SHA256, bitString(signature));
@@ -166,7 +166,7 @@ export function keyIdOf(publicKey: KeyObject): Buffer {
   return createHash("sha256").update(subjectPublicKeyInfo(publicKey)).digest().subarray(0, KEY_ID_BYTES);
 }
 
-function extensionsOf(
+function buildExtensions(
   { use, publicKey, names }: CertificateContent,
   signer: CertificateSigner,
 ): readonly Buffer[] {

@@ -2,7 +2,7 @@ import { X509Certificate } from "node:crypto";
 import { isIP, type Socket } from "node:net";
 import { connect, createSecureContext, type SecureContext, type TLSSocket } from "node:tls";
 import { TrivetError } from "../platform/trivet-error.ts";
-import { claimedNodeOf } from "./authority.ts";
+import { claimedNodeId } from "./authority.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
 import { whyUntrusted } from "./server-trust.ts";
 
@@ -38,13 +38,13 @@ export class TlsClient {
    */
   connect(
     address: { readonly host: string; readonly port: number },
-    whom: "trusted" | "anyone" = "trusted",
+    accepted: "trusted" | "anyone" = "trusted",
   ): TLSSocket {
     const { host, port } = address;
     const socket = connect({
       host,
       port,
-      secureContext: this.#presentContext(),
+      secureContext: this.#secureContext(),
       rejectUnauthorized: false,
       ...(isIP(host) === 0 ? { servername: host } : {}),
     });
@@ -57,24 +57,24 @@ export class TlsClient {
     socket.once("secureConnect", () => {
       // `getPeerX509Certificate` would remove the certificate from the chain, which `whyUntrusted` needs.
       const raw: Buffer | undefined = socket.getPeerCertificate().raw;
-      const shown = raw && new X509Certificate(raw);
-      const nodeId = shown === undefined ? null : (this.certificate?.nodeOf(shown) ?? null);
+      const peer = raw && new X509Certificate(raw);
+      const nodeId = peer === undefined ? null : (this.certificate?.authenticate(peer) ?? null);
       if (nodeId !== null) this.#nodes.set(socket, nodeId);
-      if (whom === "anyone" || socket.authorized || nodeId !== null) socket.uncork();
+      if (accepted === "anyone" || socket.authorized || nodeId !== null) socket.uncork();
       else
         void whyUntrusted(socket, host, this.#siteAuthorities).then((why) =>
-          why === null ? socket.uncork() : socket.destroy(notTrusted(shown, why)),
+          why === null ? socket.uncork() : socket.destroy(notTrusted(peer, why)),
         );
     });
     return socket;
   }
 
   /** Returns the id of the authenticated node at the other end, or null for other servers, such as a site broker. */
-  nodeBehind(socket: Socket): string | null {
+  peerNodeId(socket: Socket): string | null {
     return this.#nodes.get(socket) ?? null;
   }
 
-  #presentContext(): SecureContext {
+  #secureContext(): SecureContext {
     const { key, cert } = this.certificate?.credentials ?? {};
     this.#context ??= createSecureContext({
       // The first curve is the cheapest and is offered first. Site brokers may require one of the others.
@@ -96,8 +96,8 @@ export class ForeignNodeError extends TrivetError {
   }
 }
 
-function notTrusted(shown: X509Certificate | undefined, why: string): TrivetError {
-  const nodeId = shown === undefined ? null : claimedNodeOf(shown);
+function notTrusted(peer: X509Certificate | undefined, why: string): TrivetError {
+  const nodeId = peer === undefined ? null : claimedNodeId(peer);
   if (nodeId !== null) return new ForeignNodeError(nodeId);
   return new TrivetError("tls-not-trusted", why);
 }

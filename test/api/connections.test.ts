@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect, Socket } from "node:net";
 import t from "tap";
-import { ConnectionLimiter } from "../../agent/api/http/connection-limiter.ts";
+import { ConnectionLimiter } from "../../agent/api/http/connections.ts";
 import { type Clock, systemClock, type Timer } from "../../agent/platform/clock.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";

@@ -9,7 +9,7 @@ import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
@@ -161,7 +161,10 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     const operatorKey = createPrivateKey(await readFile(join(desk, "shop.key")));
     const older = signDocument({ fleet: "shop", version: version - 1 }, [operatorKey]);
     const client = await connectAsync(operatorUrl, { ca: certificate });
-    await client.publishAsync(topicsOf({ fleet: "shop", site: "" }).fleet, older, { retain: true, qos: 1 });
+    await client.publishAsync(fleetTopics({ fleet: "shop", site: "" }).fleet, older, {
+      retain: true,
+      qos: 1,
+    });
     await client.endAsync();
     await untilAll(sites, "it stays", ({ seen, state }) => seen.fleet === version && state === "refused");
     await t.rejects(
@@ -545,7 +548,7 @@ async function checkRefusals(
   const { privateKey: stranger } = generateKeyPairSync("ed25519");
   const client = await connectAsync(broker.url, { ca: broker.ca });
   t.teardown(() => client.endAsync());
-  const topics = topicsOf({ fleet: "shop", site: "0421" });
+  const topics = fleetTopics({ fleet: "shop", site: "0421" });
   const document = { fleet: "shop", version: Number.MAX_SAFE_INTEGER };
   const before = (await reportOf(await cluster.untilLed()))?.seen.fleet;
   const cases: readonly (readonly [Buffer | string, RegExp])[] = [

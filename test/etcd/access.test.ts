@@ -89,7 +89,7 @@ t.test(
     await t.test("a client cannot impersonate a node", async (t) => {
       const { node } = await agents[0].status();
       const posing = new X509Certificate(await save("posing.pem", "--client", node.id));
-      t.equal(new Authority(clusterKey, "shop").nodeOf(posing), null, "at a member's broker");
+      t.equal(new Authority(clusterKey, "shop").authenticate(posing), null, "at a member's broker");
       t.notOk(posing.verify(new X509Certificate(ca).publicKey), "at a site broker, or towards other clients");
     });
 

@@ -13,7 +13,7 @@ import {
   parseStoredFleet,
   type StoredFleet,
 } from "../../agent/fleet/site/admission.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 
 const toPem = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
 const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")) as [
@@ -221,7 +221,7 @@ t.test("a document with a value that is sealed for another site is refused", asy
 });
 
 t.test("a site subscribes to exact topics with at most 6 slashes, the limit of cloud brokers", async (t) => {
-  for (const topic of Object.values(topicsOf({ fleet: "shop", site: "0421" })))
+  for (const topic of Object.values(fleetTopics({ fleet: "shop", site: "0421" })))
     t.match(topic, /^[^/+#]+(\/[^/+#]+){1,6}$/);
 });
 

@@ -7,7 +7,7 @@ import { FleetBroker } from "../../agent/cli/fleet/fleet-broker.ts";
 import type { Fleet } from "../../agent/cli/fleet/fleet-file.ts";
 import { signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/fleet/signature.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
@@ -76,7 +76,7 @@ t.test(
     const site = await connectAsync(mosquitto.url);
     t.teardown(() => site.endAsync());
     for (const [nth, report] of published.entries()) {
-      const { status } = topicsOf({ fleet: "shop", site: String(nth) });
+      const { status } = fleetTopics({ fleet: "shop", site: String(nth) });
       await site.publishAsync(status, signJson("report", report, [privateKey]), { retain: true, qos: 1 });
     }
     const operator = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);

@@ -4,7 +4,7 @@ import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/fleet/signature.ts";
 import { FleetSite } from "../../agent/fleet/site/fleet-site.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { ObjectChange, ObjectsService } from "../../agent/replica/objects-service.ts";
@@ -17,7 +17,7 @@ import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.t
 
 const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
-const TOPICS = topicsOf(PLACE);
+const TOPICS = fleetTopics(PLACE);
 const operator = generateKeyPairSync("ed25519");
 const identity = generateKeyPairSync("ed25519").privateKey;
 

@@ -5,7 +5,7 @@ import t from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { parseSigningKey } from "../../agent/fleet/signature.ts";
 import { admit, parseStoredFleet } from "../../agent/fleet/site/admission.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";
@@ -113,7 +113,7 @@ t.test("trivet fleet publish", async (t) => {
   await t.test("--new-key recovers the fleet after a stolen key has used up the versions", async (t) => {
     const client = await connectAsync(mosquitto.url);
     t.teardown(() => client.endAsync());
-    const topics = topicsOf({ fleet: "shop", site: "0421" });
+    const topics = fleetTopics({ fleet: "shop", site: "0421" });
     let known = parseStoredFleet(await readFile(join(cwd, "0421.site"), "utf8"), {});
     client.on("message", (topic, body) => {
       const { documents, enrolmentText } = admit({ [topic === topics.site ? "site" : "fleet"]: body }, known);

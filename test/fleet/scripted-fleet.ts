@@ -7,7 +7,7 @@ import type { Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { idOfKey, signJson } from "../../agent/fleet/signature.ts";
 import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
-import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 
 const COMMAND_MS = 120_000;
@@ -36,12 +36,12 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
 
   const client = await connectAsync(url);
   t.teardown(() => client.endAsync(true));
-  const topics = topicsOf({ fleet, site: "" });
+  const topics = fleetTopics({ fleet, site: "" });
   /** Each document that the sites were sent. */
   const documents: FleetDocument[] = [];
   const online = new Set<string>();
   const answer = (site: string, document: FleetDocument): Promise<unknown> => {
-    const { status, online: topic } = topicsOf({ fleet, site });
+    const { status, online: topic } = fleetTopics({ fleet, site });
     const overrides = script(site, document);
     if (online.has(site) !== (overrides !== null))
       client.publish(topic, overrides ? "online" : "offline", { retain: true });
@@ -77,7 +77,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
       for (const site of names) answer(site, documents.at(-1) ?? base).catch(() => undefined);
     else if (payload.length > 0 && !retain) documents.push(JSON.parse(payload.toString()));
   });
-  await client.subscribeAsync([topics.fleet, topics.ask, topicsOf({ fleet, site: "+" }).askSite]);
+  await client.subscribeAsync([topics.fleet, topics.ask, fleetTopics({ fleet, site: "+" }).askSite]);
 
   const run = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: COMMAND_MS });
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
@@ -88,7 +88,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     loseReports: () =>
       Promise.all(
         names.map((site) =>
-          client.publishAsync(topicsOf({ fleet, site }).status, "", { retain: true, qos: 1 }),
+          client.publishAsync(fleetTopics({ fleet, site }).status, "", { retain: true, qos: 1 }),
         ),
       ),
     /** Restores the base document, as a broker that restarts from old state would. */

@@ -12,7 +12,7 @@ import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import type { BrokerAccess } from "../../agent/fleet/broker-stream.ts";
 import type { Enrolment } from "../../agent/fleet/site/enrolment.ts";
-import { topicsOf, Uplink } from "../../agent/fleet/site/uplink.ts";
+import { fleetTopics, Uplink } from "../../agent/fleet/site/uplink.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { isClockSynchronized } from "../../agent/platform/clock-sync.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
@@ -77,7 +77,7 @@ t.test("an uplink reaches its broker", async (t) => {
   t.teardown(() => broker.end());
   const operator = await connectAsync(`mqtt://operator:boss@127.0.0.1:${plain}`);
   t.teardown(() => operator.endAsync());
-  await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
+  await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   const proxy = await startProxy(t);
   const portal = new URL(proxy.url).host;
   resolveTestNames(t);
@@ -141,7 +141,7 @@ t.test("an uplink reaches its broker", async (t) => {
   t.strictSame(proxy.asked, [`127.0.0.1:${secureWeb} Basic ${Buffer.from("me:secret").toString("base64")}`]);
 
   await t.test("a message that is too large for a document is skipped and reported", async (t) => {
-    const { fleet } = topicsOf(PLACE);
+    const { fleet } = fleetTopics(PLACE);
     await operator.publishAsync(fleet, Buffer.alloc(100_000), { retain: true, qos: 1 });
     const { documents } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
     await until("the other document is there", WAIT_MS, async () => (documents.length > 1 ? true : null));
@@ -207,7 +207,7 @@ t.test("a site is served as soon as its broker's access list is fixed", async (t
   const url = `mqtt://127.0.0.1:${(server.address() as AddressInfo).port}`;
   const operator = await connectAsync(url);
   t.teardown(() => operator.endAsync());
-  await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
+  await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   // This clock skips delays of minutes.
   const hasty: typeof systemClock = {
     ...systemClock,
@@ -335,7 +335,7 @@ t.test("the keepalive shortens behind a balancer that closes idle connections", 
   });
   const operator = await connectAsync(url, { keepalive: 0 });
   t.teardown(() => operator.endAsync());
-  await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
+  await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   for (const [nth, idleMs] of [50_000, 20_000, 8_000].entries()) {
     // The uplink delivers a document once the connection has settled. From then on it is idle.
     await until("it is idle", WAIT_MS, async () => documents.length > nth || null);

@@ -3,21 +3,21 @@ import { FAILURE_RATE } from "../../agent/api/http/authorizer.ts";
 import { RateLimiter } from "../../agent/platform/rate-limiter.ts";
 import {
   hashAccessToken,
-  isEnough,
+  includesRole,
   isSameSecret,
-  nameOfAccessToken,
   newAccessToken,
+  parseAuthorization,
+  parseTokenName,
   type Role,
-  tokenIn,
 } from "../../agent/security/access-tokens.ts";
 import { ipBytes } from "../../agent/tls/sign-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("an access token reveals its name, and its hash reveals nothing", (t) => {
   const token = newAccessToken("till-3.east");
-  t.equal(nameOfAccessToken(token), "till-3.east");
+  t.equal(parseTokenName(token), "till-3.east");
   for (const text of ["", "trivet-abc", `${token}x`, token.slice(0, -1), "access..x"])
-    t.equal(nameOfAccessToken(text), undefined, text);
+    t.equal(parseTokenName(text), undefined, text);
   t.match(hashAccessToken(token), /^[0-9a-f]{64}$/);
   t.ok(isSameSecret(hashAccessToken(token), hashAccessToken(token)));
   t.notOk(isSameSecret(hashAccessToken(token), hashAccessToken(newAccessToken("till-3.east"))));
@@ -25,7 +25,7 @@ t.test("an access token reveals its name, and its hash reveals nothing", (t) => 
   t.end();
 });
 
-t.test("tokenIn() reads Bearer and Basic", (t) => {
+t.test("parseAuthorization() reads Bearer and Basic", (t) => {
   const basic = (login: string): string => `Basic ${Buffer.from(login).toString("base64")}`;
   const cases: readonly (readonly [string | undefined, string | null])[] = [
     ["Bearer access.a.b_-", "access.a.b_-"],
@@ -38,7 +38,7 @@ t.test("tokenIn() reads Bearer and Basic", (t) => {
     ["", null],
     [undefined, null],
   ];
-  for (const [header, token] of cases) t.equal(tokenIn(header), token, `${header}`);
+  for (const [header, token] of cases) t.equal(parseAuthorization(header), token, `${header}`);
   t.end();
 });
 
@@ -57,11 +57,11 @@ t.test("an address may send a burst of invalid tokens, and then one per interval
   t.end();
 });
 
-t.test("isEnough() is false for an unknown role", (t) => {
-  t.ok(isEnough("admin", "local"));
-  t.notOk(isEnough("writer", "local"));
-  t.notOk(isEnough("overseer" as Role, "anyone"));
-  t.notOk(isEnough("admin", "overseer" as Role));
+t.test("includesRole() is false for an unknown role", (t) => {
+  t.ok(includesRole("admin", "local"));
+  t.notOk(includesRole("writer", "local"));
+  t.notOk(includesRole("overseer" as Role, "anyone"));
+  t.notOk(includesRole("admin", "overseer" as Role));
   t.end();
 });
 

@@ -35,7 +35,7 @@ t.test("Authority", async (t) => {
       y: "sZ3SWgveMpFBynC9owibkB7kKK4haoGQ0CCGp5ZU0mw",
     });
     t.equal(subject, "O=shops\nCN=Trivet authority 7a839314");
-    t.equal(new Authority(KEY, CLUSTER).nodeOf(read(certificate)), nodeId);
+    t.equal(new Authority(KEY, CLUSTER).authenticate(read(certificate)), nodeId);
     t.end();
   });
 
@@ -66,17 +66,17 @@ t.test("Authority", async (t) => {
   });
 
   await t.test("recognizes the nodes whose certificates it has signed, and no others", (t) => {
-    t.equal(authority.nodeOf(read(certificate)), nodeId);
-    t.equal(new Authority(OTHER_KEY, CLUSTER).nodeOf(read(certificate)), null, "another cluster key");
-    t.equal(new Authority(KEY, "offices").nodeOf(read(certificate)), null, "another cluster");
+    t.equal(authority.authenticate(read(certificate)), nodeId);
+    t.equal(new Authority(OTHER_KEY, CLUSTER).authenticate(read(certificate)), null, "another cluster key");
+    t.equal(new Authority(KEY, "offices").authenticate(read(certificate)), null, "another cluster");
     t.equal(
-      authority.nodeOf(read(authority.certificate)),
+      authority.authenticate(read(authority.certificate)),
       null,
       "signed for a name that does not match the key",
     );
     const forged = read(certificate).raw;
     forged.writeUInt8(forged.readUInt8(forged.length - 1) ^ 1, forged.length - 1);
-    t.equal(authority.nodeOf(new X509Certificate(forged)), null, "another signature");
+    t.equal(authority.authenticate(new X509Certificate(forged)), null, "another signature");
     t.end();
   });
 
@@ -85,7 +85,7 @@ t.test("Authority", async (t) => {
       const strange = read(authority.issue(privateKey, around(wallMs)));
       t.equal(Date.parse(strange.validFrom), wallMs - DAY_MS);
       t.equal(Date.parse(strange.validTo), wallMs + DAY_MS);
-      t.equal(authority.nodeOf(strange), nodeId);
+      t.equal(authority.authenticate(strange), nodeId);
     }
     t.end();
   });
@@ -156,20 +156,20 @@ t.test("NodeCertificate", async (t) => {
     ];
     certificate.useRing({ keys, inUse: 2 });
     const byNew = shown();
-    t.equal(new Authority(OTHER_KEY, CLUSTER).nodeOf(byNew), nodeId, "the key in use signs");
+    t.equal(new Authority(OTHER_KEY, CLUSTER).authenticate(byNew), nodeId, "the key in use signs");
     t.same(
-      [byOld, byNew].map((shown) => certificate.nodeOf(shown)),
+      [byOld, byNew].map((shown) => certificate.authenticate(shown)),
       [nodeId, nodeId],
     );
     certificate.useRing({ keys: keys.slice(1), inUse: 2 });
     t.same(
-      [byOld, byNew].map((shown) => certificate.nodeOf(shown)),
+      [byOld, byNew].map((shown) => certificate.authenticate(shown)),
       [null, nodeId],
     );
     certificate.useRing({ keys, inUse: 1 });
-    t.equal(certificate.nodeOf(byNew), nodeId);
+    t.equal(certificate.authenticate(byNew), nodeId);
     t.equal(
-      new Authority(OTHER_KEY, CLUSTER).nodeOf(shown()),
+      new Authority(OTHER_KEY, CLUSTER).authenticate(shown()),
       nodeId,
       "it switches to the new key once others use it",
     );

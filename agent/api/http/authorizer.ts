@@ -6,10 +6,10 @@ import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type AccessTokens,
-  isEnough,
-  nameOfAccessToken,
+  includesRole,
+  parseAuthorization,
+  parseTokenName,
   type Role,
-  tokenIn,
 } from "../../security/access-tokens.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
@@ -40,7 +40,7 @@ const WARN_MS = 60_000;
 /** Authenticates requests, checks their roles and writes the audit log. */
 export class Authorizer {
   readonly #options: AuthorizerOptions;
-  readonly #openTo: Readonly<Record<ListenerKind, Role>>;
+  readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: RateLimiter;
   readonly #startedMs: number;
   /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
@@ -51,7 +51,7 @@ export class Authorizer {
 
   constructor(options: AuthorizerOptions) {
     this.#options = options;
-    this.#openTo = {
+    this.#defaultRoles = {
       network: "anyone",
       loopback: options.loopbackRole,
       // Only root and the agent's user can open the socket, and they can read this node's keys anyway.
@@ -66,29 +66,30 @@ export class Authorizer {
    * Throws unless the caller has the `needed` role:
    * - `no-token` or `wrong-token` if the caller is not authenticated, or `too-many-failures` after repeated wrong tokens;
    * - `not-operator` or `role-too-low` if the caller's role is insufficient;
-   * - the errors of `AccessTokens.roleOf`.
+   * - the errors of `AccessTokens.findRole`.
    *
    * A request that needs more than `writer` is administrative and is written to the audit log.
    */
   admit(request: ApiRequest, needed: Role): void {
     const known = this.#audited.get(request);
-    if (known !== undefined && isEnough(known.role, needed)) return;
+    if (known !== undefined && includesRole(known.role, needed)) return;
     const caller = this.#authorize(request, needed);
-    if (known === undefined && !isEnough("writer", needed)) this.#audit(request, caller);
+    if (known === undefined && !includesRole("writer", needed)) this.#audit(request, caller);
   }
 
   #authorize({ incoming, outgoing, listener }: ApiRequest, needed: Role): Caller {
-    const open = this.#openTo[listener];
-    if (isEnough(open, needed)) return { who: listener === "socket" ? "operator" : "anonymous", role: open };
-    const token = tokenIn(incoming.headers.authorization);
+    const open = this.#defaultRoles[listener];
+    if (includesRole(open, needed))
+      return { who: listener === "socket" ? "operator" : "anonymous", role: open };
+    const token = parseAuthorization(incoming.headers.authorization);
     if (token !== null && listener === "loopback" && this.#isOperator(token, incoming))
       return { who: "operator", role: "admin" };
-    const shown = token === null ? null : this.#roleOf(token);
-    if (token !== null && shown !== null) {
-      if (!isEnough(shown, needed)) throw roleTooLow(shown, needed);
+    const role = token === null ? null : this.#findRole(token);
+    if (token !== null && role !== null) {
+      if (!includesRole(role, needed)) throw roleTooLow(role, needed);
       this.#admitted.set(outgoing, { token, needed });
       outgoing.on("close", () => this.#admitted.delete(outgoing));
-      return { who: `token:${nameOfAccessToken(token)}`, role: shown };
+      return { who: `token:${parseTokenName(token)}`, role };
     }
     if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
     if (open !== "anyone") throw notOperator();
@@ -116,18 +117,18 @@ export class Authorizer {
   #isOperator(token: string, { socket, method = "", url: path = "" }: Incoming): boolean {
     const { identity, clock } = this.#options;
     const now = { wallMs: clock.wallMs(), upMs: clock.nowMs() - this.#startedMs };
-    const order = { port: socket.localPort ?? 0, method, path };
-    return identity !== null && isOperatorToken(token, identity, order, now);
+    const request = { port: socket.localPort ?? 0, method, path };
+    return identity !== null && isOperatorToken(token, identity, request, now);
   }
 
-  #roleOf(token: string): Role | null {
-    return this.#options.access?.roleOf(token) ?? null;
+  #findRole(token: string): Role | null {
+    return this.#options.access?.findRole(token) ?? null;
   }
 
   /** Disconnects requests whose token has been revoked. A watch would otherwise run forever. */
   #disconnectRevoked(): void {
     for (const [outgoing, { token, needed }] of this.#admitted) {
-      if (!isEnough(this.#roleOf(token) ?? "anyone", needed)) outgoing.destroy();
+      if (!includesRole(this.#findRole(token) ?? "anyone", needed)) outgoing.destroy();
     }
   }
 

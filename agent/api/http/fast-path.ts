@@ -4,7 +4,7 @@ import type { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { FastRequest, Outgoing } from "./api-request.ts";
-import { refuseMalformed } from "./connection-limiter.ts";
+import { refuseMalformed } from "./connections.ts";
 
 /**
  * The HTTP fast path bypasses `node:http`, whose streams cost more than all the rest of a write. Every connection starts here and stays as

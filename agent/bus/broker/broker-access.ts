@@ -1,7 +1,7 @@
 import type { Socket } from "node:net";
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { ShownCertificate } from "../../tls/node-certificate.ts";
+import type { MemberCertificate } from "../../tls/node-certificate.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { DIRECT_DATAGRAM } from "../encryption/cluster-cipher.ts";
 import { BROKER_ID_TOPIC, isPresenceFilter, parseNodeTopic } from "../topics.ts";
@@ -41,7 +41,7 @@ const CLIENT_ID_LENGTH_MAX = 128;
 export class BrokerAccess {
   readonly #options: BrokerAccessOptions;
   /** The certificate that each connection has shown, or null for a guest. A packet may be processed after its connection has closed. */
-  readonly #certificates = new WeakMap<object, ShownCertificate | null>();
+  readonly #certificates = new WeakMap<object, MemberCertificate | null>();
   /** The connected guests, oldest first. */
   readonly #guests = new Map<
     object,
@@ -57,13 +57,13 @@ export class BrokerAccess {
   }
 
   /** Records the result of a TLS handshake. Without a certificate from this cluster, the client is a guest. */
-  identify(socket: Socket, shown: ShownCertificate | null): void {
+  identify(socket: Socket, shown: MemberCertificate | null): void {
     this.#certificates.set(socket, shown);
     if (shown === null) this.#addGuest(socket);
   }
 
   /** Returns null for a guest, and without TLS. */
-  member(connection: object): ShownCertificate | null {
+  member(connection: object): MemberCertificate | null {
     return this.#certificates.get(connection) ?? null;
   }
 

@@ -204,7 +204,7 @@ export class EmbeddedBroker implements Route {
     for (const socket of this.#sockets) {
       const shown = this.#access.member(socket);
       if (shown === null || members.includes(shown.nodeId)) continue;
-      if (this.#options.certificate?.nodeOf(shown.certificate) === null) socket.destroy();
+      if (this.#options.certificate?.authenticate(shown.certificate) === null) socket.destroy();
     }
   }
 

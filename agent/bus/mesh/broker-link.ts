@@ -119,7 +119,7 @@ export class BrokerLink implements Route {
   }
 
   get tlsPeer(): TlsPeer {
-    return this.#socket && this.#options.tls.nodeBehind(this.#socket);
+    return this.#socket && this.#options.tls.peerNodeId(this.#socket);
   }
 
   /** The node that runs this broker, if it uses a different cluster key. */

@@ -5,7 +5,7 @@ import { type BrokerAccess, describeLinkFault, prepareBrokerStream } from "../..
 import { type FleetDocument, openDocument } from "../../fleet/document/fleet-document.ts";
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../fleet/site/fleet-report.ts";
-import { topicsOf } from "../../fleet/site/uplink.ts";
+import { fleetTopics } from "../../fleet/site/uplink.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Fleet } from "./fleet-file.ts";
 
@@ -138,7 +138,7 @@ export class FleetBroker {
     const { fleet, sites } = this.fleet;
     const { only, timeoutMs = RESPONSE_MS, onProgress = () => undefined } = options;
     const polledSites = only === undefined ? this.sites : [only];
-    const topics = new Map(polledSites.map((site) => [site, topicsOf({ fleet, site })]));
+    const topics = new Map(polledSites.map((site) => [site, fleetTopics({ fleet, site })]));
     const polled = new Map<string, Buffer>();
     const responded = new Set<string>();
     const isOnline = (online: string): boolean => polled.get(online)?.toString() === "online";
@@ -149,7 +149,7 @@ export class FleetBroker {
     await this.#listening(take, async () => {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
       const withinS = topics.size / RESPONSES_PER_SECOND;
-      const { ask, askSite } = topicsOf({ fleet, site: only ?? "" });
+      const { ask, askSite } = fleetTopics({ fleet, site: only ?? "" });
       await this.#send(only === undefined ? ask : askSite, String(withinS), false);
       for (let leftMs = 1_000 * withinS + Math.max(RESPONSE_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
@@ -175,7 +175,7 @@ export class FleetBroker {
   }
 
   #topicOf(site: string): string {
-    const topics = topicsOf({ fleet: this.fleet.fleet, site });
+    const topics = fleetTopics({ fleet: this.fleet.fleet, site });
     return site === "" ? topics.fleet : topics.site;
   }
 
@@ -208,7 +208,7 @@ export class FleetBroker {
 
   /** Sends a message to this client and waits for it. It arrives after all messages already in flight, however slow the link is. */
   async #echo(): Promise<void> {
-    const { echo } = topicsOf({ fleet: this.fleet.fleet, site: "" });
+    const { echo } = fleetTopics({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();
     const heard = new Promise<void>((resolve) => {
       const take = (topic: string, payload: Buffer): void => {

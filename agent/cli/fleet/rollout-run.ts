@@ -1,6 +1,6 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { fits } from "../../fleet/document/desired-state.ts";
+import { ruleMatches } from "../../fleet/document/desired-state.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
@@ -219,7 +219,7 @@ class RolloutRun {
     const isFor = (site: string, step: RolloutStep): boolean =>
       step.for.length === 0 ||
       step.for.some((each) =>
-        fits({ for: each, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {}),
+        ruleMatches({ for: each, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {}),
       );
     return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
   }

@@ -1,11 +1,11 @@
 import type { KeyObject } from "node:crypto";
 import {
+  type DesiredConfig,
   type FleetDocument,
   isJsonObject,
   type JsonObject,
   type Rule,
   signDocument,
-  type Wanted,
 } from "../../fleet/document/fleet-document.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
@@ -48,7 +48,7 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
       "document-refused",
       "A rollout can only change `settings` and `apps`. Publish changes to `rules` or `broker` first, with trivet fleet publish.",
     );
-  const set: Wanted = {
+  const set: DesiredConfig = {
     settings: patchFrom(before.settings ?? {}, after.settings ?? {}, false),
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
   };

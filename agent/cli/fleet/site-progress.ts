@@ -1,4 +1,4 @@
-import { digestOf, isGap } from "../../fleet/site/fleet-report.ts";
+import { hashDocument, isGap } from "../../fleet/site/fleet-report.ts";
 import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
@@ -19,7 +19,7 @@ type SentDocument = ReturnType<typeof sentDocument>;
 
 /** Identifies a document that is on the broker. */
 export function sentDocument(name: "fleet" | "site", version: number, bytes: Uint8Array) {
-  return { name, version, digest: digestOf(bytes) } as const;
+  return { name, version, digest: hashDocument(bytes) } as const;
 }
 
 /**

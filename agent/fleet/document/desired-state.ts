@@ -2,13 +2,13 @@ import { createHash } from "node:crypto";
 import type { Origin } from "../../config/settings.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
+  type DesiredConfig,
   type FleetDocument,
   isJsonObject,
   isSealedValue,
   type JsonObject,
   type NextBroker,
   type Rule,
-  type Wanted,
 } from "./fleet-document.ts";
 
 export interface SiteDocuments {
@@ -35,17 +35,17 @@ export interface DesiredState {
  */
 export function desiredState({ fleet, site }: SiteDocuments, place: Place): DesiredState {
   const labels = site?.labels ?? {};
-  const layersOf = (document: FleetDocument | null, origin: "fleet" | "site") => {
+  const listLayers = (document: FleetDocument | null, origin: "fleet" | "site") => {
     if (document === null) return [];
-    const rules = (document.rules ?? []).filter((rule) => fits(rule, place, labels));
+    const rules = (document.rules ?? []).filter((rule) => ruleMatches(rule, place, labels));
     return [
-      { origin, wanted: document as Wanted },
+      { origin, wanted: document as DesiredConfig },
       ...rules.map(({ set }) => ({ origin: `${origin} rule` as const, wanted: set })),
     ];
   };
   const settings = new Map<string, { readonly value: unknown; readonly origin: Origin }>();
   let apps: JsonObject = {};
-  for (const { origin, wanted } of [...layersOf(fleet, "fleet"), ...layersOf(site, "site")]) {
+  for (const { origin, wanted } of [...listLayers(fleet, "fleet"), ...listLayers(site, "site")]) {
     for (const [name, value] of Object.entries(wanted.settings ?? {})) {
       if (value === null) settings.delete(name);
       else settings.set(name, { value, origin });
@@ -68,11 +68,15 @@ export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null
  * True if the rule applies to this place. The keys of `for` are site labels, `site`, `node` or `share`, and a list matches any of its
  * values. `share` selects a percentage of the sites. Raising it never deselects a site.
  */
-export function fits({ for: condition }: Rule, { fleet, site, node }: Place, labels: JsonObject): boolean {
+export function ruleMatches(
+  { for: condition }: Rule,
+  { fleet, site, node }: Place,
+  labels: JsonObject,
+): boolean {
   const known: JsonObject = { ...labels, site, node };
   return Object.entries(condition).every(([name, wanted]) =>
     name === "share"
-      ? shareOf(fleet, site) < Number(wanted)
+      ? sitePercentile(fleet, site) < Number(wanted)
       : (Array.isArray(wanted) ? wanted : [wanted]).includes(
           Object.hasOwn(known, name) ? known[name] : undefined,
         ),
@@ -80,7 +84,7 @@ export function fits({ for: condition }: Rule, { fleet, site, node }: Place, lab
 }
 
 /** Maps a site to a stable, pseudo-random number from 0 to 100. */
-function shareOf(fleet: string, site: string): number {
+function sitePercentile(fleet: string, site: string): number {
   return (100 * createHash("sha256").update(`${fleet}/${site}`).digest().readUInt32BE()) / 2 ** 32;
 }
 

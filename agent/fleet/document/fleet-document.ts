@@ -12,7 +12,7 @@ import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } 
 export type JsonObject = Readonly<Record<string, unknown>>;
 
 /** The desired configuration in a document or rule. Each field is a JSON Merge Patch (RFC 7396) on the earlier documents and rules. */
-export interface Wanted {
+export interface DesiredConfig {
   /** Agent settings by name. Values are not merged: a map such as `labels` replaces the earlier one. */
   readonly settings?: JsonObject;
   /** The configuration of the site's applications: arbitrary JSON, by application name. */
@@ -20,13 +20,13 @@ export interface Wanted {
 }
 
 export interface Rule {
-  /** The conditions, all of which must match. See `fits`. */
+  /** The conditions, all of which must match. See `ruleMatches`. */
   readonly for: JsonObject;
-  readonly set: Wanted;
+  readonly set: DesiredConfig;
 }
 
 /** A document that the operator publishes for the whole fleet or for one site. */
-export interface FleetDocument extends Wanted {
+export interface FleetDocument extends DesiredConfig {
   readonly fleet: string;
   /** Absent in the fleet-wide document. */
   readonly site?: string;
@@ -65,7 +65,7 @@ const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 /** The number of apps is limited because they are all written in one log entry. */
 const APPS_MAX = 100;
-const PARTS: readonly string[] = ["settings", "apps"] satisfies (keyof Wanted)[];
+const PARTS: readonly string[] = ["settings", "apps"] satisfies (keyof DesiredConfig)[];
 const MEMBERS: readonly string[] = [
   "fleet",
   "site",
@@ -126,7 +126,7 @@ export function checkDocument(content: unknown): CheckedDocument {
   expect(keys === undefined || site === undefined, "`keys` is only allowed in the fleet-wide document");
   expect(keys === undefined || areKeys(keys), "`keys` must be a list of Ed25519 public keys in PEM format");
   if (broker !== undefined) checkBroker(isJsonObject(broker) ? broker : {}, faults, notes);
-  checkWanted(content, faults, notes);
+  checkConfig(content, faults, notes);
   if (!Array.isArray(rules)) faults.push("`rules` must be a list");
   else for (const rule of rules) checkRule(rule, faults, notes);
   if (faults.length > 0) throw refused(faults);
@@ -151,11 +151,11 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
   if (node !== undefined && ("apps" in set || "time-zone" in Object(set["settings"])))
     faults.push("a rule for a `node` cannot set `apps` or `time-zone`, which apply to the whole site");
   notes.push(...unknownMembers(set, PARTS, "field"));
-  checkWanted(set, faults, notes);
+  checkConfig(set, faults, notes);
 }
 
-function checkWanted(wanted: JsonObject, faults: string[], notes: string[]): void {
-  const { settings = {}, apps = {} } = wanted;
+function checkConfig(config: JsonObject, faults: string[], notes: string[]): void {
+  const { settings = {}, apps = {} } = config;
   if (!isJsonObject(settings)) faults.push("`settings` must be an object");
   else checkSettings(settings, faults, notes);
   if (!isJsonObject(apps)) faults.push("`apps` must be an object");
@@ -167,7 +167,7 @@ function checkWanted(wanted: JsonObject, faults: string[], notes: string[]): voi
 
 function checkSettings(settings: JsonObject, faults: string[], notes: string[]): void {
   for (const [name, value] of Object.entries(settings)) {
-    const setting = settingOf(name);
+    const setting = findSetting(name);
     if (setting === undefined) {
       const names = REMOTE_SETTINGS.map((each) => each.name);
       notes.push(`unknown setting ${JSON.stringify(name)}${didYouMean(name, names)}`);
@@ -182,7 +182,7 @@ const ALL_SETTINGS: readonly Setting<unknown>[] = Object.values(SETTINGS);
 const REMOTE_SETTINGS = ALL_SETTINGS.filter(({ remote }) => remote !== undefined);
 
 /** Finds a setting by its name in documents, which is the same as in the agent's configuration file. */
-function settingOf(name: string): Setting<unknown> | undefined {
+function findSetting(name: string): Setting<unknown> | undefined {
   return ALL_SETTINGS.find((setting) => (setting.fileKey ?? setting.name) === name);
 }
 
@@ -258,11 +258,11 @@ interface SiteKey {
   readonly identity: KeyObject;
 }
 
-const purposeOf = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
+const encryptionPurpose = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
 
 /** Encrypts a text so that only this site can read it. The result can be used anywhere in a document's `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
-  const packet = encryptFor(publicKeyOf(to.identity), purposeOf(to), Buffer.from(text));
+  const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);
   return { sealed: packet.toString("base64") };
 }
@@ -272,7 +272,7 @@ export function openSealedValues(value: unknown, own: SiteKey): unknown {
   if (Array.isArray(value)) return value.map((item) => openSealedValues(item, own));
   if (!isJsonObject(value)) return value;
   if (isSealedValue(value)) {
-    const text = decryptWith(own.identity, purposeOf(own), Buffer.from(value.sealed, "base64"));
+    const text = decryptWith(own.identity, encryptionPurpose(own), Buffer.from(value.sealed, "base64"));
     if (text !== null) return text.toString();
     throw refused([`a \`sealed\` value cannot be decrypted with the key of site ${own.site}`]);
   }

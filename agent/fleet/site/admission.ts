@@ -9,7 +9,7 @@ import {
   openDocument,
   refused,
 } from "../document/fleet-document.ts";
-import { idOfKey, parseSignedJson, parseTrustedKey, type SignedJson, signersOf } from "../signature.ts";
+import { findSigners, idOfKey, parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
@@ -78,7 +78,7 @@ export function parseStoredFleet(
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
-export function contentsOf({ documents: { fleet, site } }: StoredFleet): SiteDocuments {
+export function documentContents({ documents: { fleet, site } }: StoredFleet): SiteDocuments {
   return { fleet: fleet?.content ?? null, site: site?.content ?? null };
 }
 
@@ -143,7 +143,7 @@ function canUnseal(documents: SiteDocuments, enrolment: Enrolment): boolean {
 }
 
 function signersAmong(keys: readonly KeyObject[], document: Omit<SignedJson, "content">): readonly string[] {
-  return signersOf("document", document.signed, document.signatures, keys);
+  return findSigners("document", document.signed, document.signatures, keys);
 }
 
 /** Returns the enrolment text with the document's new operator keys, and records the rotation for each of `signers`. */

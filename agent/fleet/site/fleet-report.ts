@@ -23,7 +23,7 @@ export interface FleetNote {
     | "overridden"
     | "not confirmed";
   readonly why: string;
-  /** The `digestOf` the refused document (absent if the site could not read it), or the `etag` of the documents that failed. */
+  /** The `hashDocument` the refused document (absent if the site could not read it), or the `etag` of the documents that failed. */
   readonly digest?: string;
 }
 
@@ -90,12 +90,12 @@ export function parseReport(found: JsonObject): FleetReport | null {
   return {
     ...(found as unknown as FleetReport),
     health: HEALTHS.find((each) => each === health) ?? "degraded",
-    problems: textsIn(problems),
-    trusts: textsIn(trusts),
+    problems: keepStrings(problems),
+    trusts: keepStrings(trusts),
   };
 }
 
-function textsIn(found: unknown): readonly string[] {
+function keepStrings(found: unknown): readonly string[] {
   return Array.isArray(found) ? found.filter((each) => typeof each === "string") : [];
 }
 
@@ -119,7 +119,7 @@ function isFlat(found: unknown): found is JsonObject {
 }
 
 /** Identifies a document by its content. */
-export function digestOf(content: Uint8Array): string {
+export function hashDocument(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 

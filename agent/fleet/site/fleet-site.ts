@@ -10,8 +10,8 @@ import type { JsonObject } from "../document/fleet-document.ts";
 import { idOfKey } from "../signature.ts";
 import {
   type Admission,
-  contentsOf,
   type Documents,
+  documentContents,
   parseStoredFleet,
   type StoredFleet,
 } from "./admission.ts";
@@ -233,7 +233,7 @@ export class FleetSite {
         this.#fault = null;
         return;
       }
-      const documents = contentsOf(known);
+      const documents = documentContents(known);
       this.#waiting = await apply(desiredState(documents, { ...known.enrolment, node: nodeName }).settings);
       if (appDirectory !== null)
         await writeAppFiles(appDirectory, appTexts(documents, known.enrolment), known.enrolment);
@@ -254,7 +254,7 @@ export class FleetSite {
     // Programs keep their configuration while a stored document is unusable.
     if (known === null || known.fault !== null || known.etag === this.#appsStored) return;
     try {
-      await storeApps(objects, appTexts(contentsOf(known), known.enrolment));
+      await storeApps(objects, appTexts(documentContents(known), known.enrolment));
       this.#appsStored = known.etag;
     } catch (reason) {
       const level = isTrivetError(reason) ? "debug" : "error";
@@ -295,5 +295,5 @@ export class FleetSite {
 }
 
 function desiredApps(known: StoredFleet): JsonObject {
-  return desiredState(contentsOf(known), { ...known.enrolment, node: null }).apps;
+  return desiredState(documentContents(known), { ...known.enrolment, node: null }).apps;
 }

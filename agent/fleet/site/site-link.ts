@@ -7,16 +7,16 @@ import { signJson } from "../signature.ts";
 import {
   type Admission,
   admit,
-  contentsOf,
   type DocumentName,
   type Documents,
+  documentContents,
   type StoredFleet,
 } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
 import {
-  digestOf,
   type FleetNote,
   type FleetReport,
+  hashDocument,
   type NodeFleetStatus,
   type SiteHealth,
 } from "./fleet-report.ts";
@@ -245,7 +245,7 @@ export class SiteLink {
   #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
     if (fault === null) this.#refused.delete(name);
     else {
-      this.#refused.set(name, { why: fault, ...(body && { digest: digestOf(body) }) });
+      this.#refused.set(name, { why: fault, ...(body && { digest: hashDocument(body) }) });
       this.#options.logger.log("warn", "Rejected a fleet document.", { name, reason: fault });
     }
   }
@@ -268,7 +268,8 @@ export class SiteLink {
 /** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
 export function findNextBroker(known: StoredFleet): BrokerPlace | null {
   const present = known.enrolment;
-  const { url = present.broker, authorities = present.authorities } = desiredBroker(contentsOf(known)) ?? {};
+  const { url = present.broker, authorities = present.authorities } =
+    desiredBroker(documentContents(known)) ?? {};
   return url === present.broker && authorities === present.authorities ? null : { broker: url, authorities };
 }
 

@@ -25,7 +25,7 @@ const CONTESTED =
 const DENIED_MS = 600_000;
 
 /** Returns a site's topics. To fit the limits of cloud brokers, they have at most 6 slashes and sites subscribe without wildcards. */
-export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
+export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
   const root = `trivet/1/fleet/${fleet}`;
   return {
     fleet: `${root}/desired`,
@@ -57,7 +57,7 @@ interface UplinkOptions extends Context {
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
 export class Uplink {
   readonly #options: UplinkOptions;
-  readonly #topics: ReturnType<typeof topicsOf>;
+  readonly #topics: ReturnType<typeof fleetTopics>;
   readonly #scope: Scope;
   /** The next attempt to connect, or to subscribe. */
   readonly #retry: Timeout;
@@ -79,7 +79,7 @@ export class Uplink {
     this.#scope = options.scope.child();
     this.#retry = this.#scope.timeout();
     this.#settling = this.#scope.timeout();
-    this.#topics = topicsOf(options.enrolment);
+    this.#topics = fleetTopics(options.enrolment);
     this.keepalive = new Keepalive(options.clock, options.keepaliveS);
     this.#connect();
   }

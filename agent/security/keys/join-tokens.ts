@@ -155,15 +155,15 @@ export class JoinTokens {
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
     const [nowMs, wallMs] = [clock.nowMs(), clock.wallMs()];
-    const endMsOf = ({ id, ttlMs, expiresMs }: RecordedToken): number =>
+    const expiryMs = ({ id, ttlMs, expiresMs }: RecordedToken): number =>
       this.#endsMs.get(id) ?? nowMs + Math.min(ttlMs, (expiresMs ?? Number.POSITIVE_INFINITY) - wallMs);
     const isJustStarted = nowMs < JUST_STARTED_MS;
     const settled = tokens.filter(
       ({ id, expiresMs }) => !isJustStarted || expiresMs === null || this.#endsMs.has(id),
     );
-    this.#endsMs = new Map(settled.map((token) => [token.id, endMsOf(token)]));
+    this.#endsMs = new Map(settled.map((token) => [token.id, expiryMs(token)]));
     const writes = tokens.flatMap((token) => {
-      const leftMs = endMsOf(token) - nowMs;
+      const leftMs = expiryMs(token) - nowMs;
       if (leftMs <= 0) return [deleteToken(token)];
       if (!this.#endsMs.has(token.id)) return [];
       const expiresMs = Math.round(wallMs + leftMs);

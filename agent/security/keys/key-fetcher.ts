@@ -92,16 +92,16 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
   for (let tries = 0; !signal.aborted; tries++) {
     // Use a new nonce for each attempt, since a late response to an earlier one may contain a retired key.
     const request = new KeyRequest({ cluster, identity, token: token.key });
-    const answered = new AbortController();
+    const granted = new AbortController();
     const ask = async ({ url, login }: (typeof brokers)[number]) => {
       const requester = { cluster, nodeId, tls, login, clock };
       const grant = await requestUnauthenticated(url, requester, {
         timeoutMs: TOKEN_TIMEOUT_MS,
-        signal: AbortSignal.any([signal, answered.signal]),
+        signal: AbortSignal.any([signal, granted.signal]),
         ask: (to) => (members.includes(to) ? request.encode(to) : null),
         read: (response) => request.read(response, members),
       });
-      if (grant !== null) answered.abort();
+      if (grant !== null) granted.abort();
       return grant;
     };
     const grant = (await Promise.all(brokers.map(ask))).find((each) => each !== null);

@@ -18,15 +18,15 @@ export interface OperatorRequest {
  * token is valid for one request, at this agent and port, for a minute: a program that took the port while the agent was down cannot use
  * it.
  */
-export function operatorToken(identity: KeyObject, order: OperatorRequest, wallMs: number): string {
-  return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(order, wallMs)).toString("hex")}`;
+export function operatorToken(identity: KeyObject, request: OperatorRequest, wallMs: number): string {
+  return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
 /** `upMs` is how long this agent has been listening. A token older than that was sent to another program and is rejected. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
-  order: OperatorRequest,
+  request: OperatorRequest,
   { wallMs, upMs }: { readonly wallMs: number; readonly upMs: number },
 ): boolean {
   const [prefix, time, proof = ""] = token.split(".");
@@ -34,7 +34,7 @@ export function isOperatorToken(
   // The sender uses the same clock, but the clock may have been set back in the meantime.
   if (prefix !== PREFIX || !(ageMs >= -AHEAD_MS && ageMs <= Math.min(LIFE_MS, upMs))) return false;
   const signature = Buffer.from(proof, "hex");
-  return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(order, Number(time)));
+  return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(request, Number(time)));
 }
 
 function signedParts({ port, method, path }: OperatorRequest, wallMs: number): readonly Uint8Array[] {

@@ -46,7 +46,7 @@ export function decryptWith(
 
 /** Encrypts a cluster key for one node, bound to the cluster id and key number. Returns null if the receiver's public key is invalid. */
 export function wrapKey(key: ClusterKey, clusterId: string, receiver: Uint8Array): Buffer | null {
-  return encryptFor(receiver, purposeOf(clusterId, key.number), key.secret);
+  return encryptFor(receiver, encryptionPurpose(clusterId, key.number), key.secret);
 }
 
 /** Returns null if the key was wrapped for another identity, cluster or key number. */
@@ -55,11 +55,11 @@ export function unwrapKey(
   { clusterId, number }: { readonly clusterId: string; readonly number: number },
   identity: KeyObject,
 ): ClusterKey | null {
-  const secret = decryptWith(identity, purposeOf(clusterId, number), wrapped);
+  const secret = decryptWith(identity, encryptionPurpose(clusterId, number), wrapped);
   return secret && { number, secret };
 }
 
-function purposeOf(clusterId: string, number: number): readonly string[] {
+function encryptionPurpose(clusterId: string, number: number): readonly string[] {
   return ["wrapped key", clusterId, String(number)];
 }
 
