@@ -157,11 +157,18 @@ type TokenRole = (typeof ROLES)[number];
  */
 export type Role = "anyone" | TokenRole | "local";
 
-const ROLE_ORDER: readonly Role[] = ["anyone", "monitor", "reader", "writer", "local", "admin"];
+const LEVELS: Readonly<Record<Role, number>> = {
+  anyone: 0,
+  monitor: 1,
+  reader: 2,
+  writer: 3,
+  local: 4,
+  admin: 5,
+};
 
 /** Also returns false for an unknown role, which a later version may have created. */
 export function includesRole(has: Role, needed: Role): boolean {
-  return ROLE_ORDER.indexOf(has) >= ROLE_ORDER.indexOf(needed);
+  return LEVELS[has] >= LEVELS[needed];
 }
 
 const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
