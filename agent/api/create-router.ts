@@ -107,7 +107,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   });
   router.route("/livez", health, ({ parameters }) => {
     const response = text(200, "[+]node ok\n");
-    // A page of another origin can read the response only if it names this node's cluster, whose id cannot be guessed.
+    // A page from another origin may read the response only if the request has this node's cluster id, which cannot be guessed.
     const isOwn = parameters.text("cluster") === status().cluster.id;
     return isOwn
       ? { ...response, headers: { ...response.headers, "access-control-allow-origin": "*" } }

@@ -45,7 +45,7 @@ export interface Outgoing {
 /** The listener that accepted a request: TCP on the loopback interface, the Unix socket, or TLS on the network. */
 export type ListenerKind = "loopback" | "socket" | "network";
 
-/** A client that moves between nodes by itself names the id of its cluster in this header. Any other cluster refuses the request. */
+/** A client that fails over between nodes sends its cluster's id in this header. A node of any other cluster refuses the request. */
 export const CLUSTER_HEADER = "trivet-cluster";
 
 /** A host with an optional port, as in a URL. The host may be empty (RFC 9110 7.2). */

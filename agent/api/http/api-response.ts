@@ -17,7 +17,7 @@ export interface ApiResponse {
   readonly headers: Readonly<Record<string, string>>;
   /** The whole body, its finished chunks, or chunks that are generated while they are sent. */
   readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
-  /** The approximate size of a generated body. It is set if the client has a time limit for reading it. */
+  /** The approximate size of a generated body. If it is set, the client has a time limit for reading the body. */
   readonly generatedBytes?: number;
 }
 

@@ -43,7 +43,7 @@ export class Authorizer {
   readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: RateLimiter;
   readonly #startedMs: number;
-  /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
+  /** Callers of the requests already audited. A handler may call `admit` again after a long upload, once the operator token has expired. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
   #warnedMs = Number.NEGATIVE_INFINITY;
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
@@ -191,8 +191,8 @@ interface RequestOrigin {
  * The API trusts local clients, and browsers resend a login. A foreign page can send requests to 127.0.0.1, and with DNS rebinding it can
  * even read the responses. Three headers give such a page away:
  *
- * - Host shows the foreign name after DNS rebinding, whereas programs send the address that they connect to. This is checked only on
- *   loopback: a node does not know all its network names, and there the TLS certificate would not match the foreign name.
+ * - Host shows the foreign name after DNS rebinding, whereas programs send the address that they connect to. Host is checked only on
+ *   loopback. On the network, a node does not know all its own names, and a foreign name would not match the TLS certificate anyway.
  * - Origin (RFC 6454 7) accompanies every request that could change something.
  * - Sec-Fetch-Site (W3C Fetch Metadata) also covers embedded resources such as images. Only a link to the dashboard is allowed.
  */

@@ -43,7 +43,7 @@ export const HEADER_BYTES_MAX = 16 * 1024;
 
 /**
  * Ends a connection after a parser error: invalid HTTP, a timeout or oversized headers. `running` is the response in progress on the
- * connection, if any. The client must not mistake the error response for `running` or for a part of it.
+ * connection, if any. An error response is sent only if the client cannot mistake it for `running` or for a part of `running`.
  */
 export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
   if (error.code === "ECONNRESET" || !socket.writable || running?.headersSent) {

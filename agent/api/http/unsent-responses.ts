@@ -7,7 +7,7 @@ import type { TextPieces } from "./write-json.ts";
 
 /** Above this many unsent bytes, large responses are dropped. */
 const BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** Reads are rejected earlier, so that clients that do not read their responses cannot block writes. */
+/** Above this lower limit, reads are rejected, so that clients that do not read their responses cannot block writes. */
 const READ_BYTES_MAX = BYTES_MAX / 2;
 /** A response up to this size is always sent. */
 const SMALL_BYTES = 64 * 1024;
@@ -27,7 +27,7 @@ export class UnsentResponses {
     });
   }
 
-  /** Counts a response that may have to wait for its client. `pieces` is its body, and each chunk counts until it is taken. */
+  /** Counts a response's memory while it waits for the client. `pieces` is the rest of its body: a chunk counts until it is taken. */
   hold(outgoing: Outgoing, pieces: TextPieces | null): void {
     if (this.#running.has(outgoing)) this.#held.set(outgoing, pieces);
   }

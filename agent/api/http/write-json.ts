@@ -10,7 +10,7 @@ export type JsonValue =
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
 
-/** How long writing a large text may block the event loop. The clock is checked every `STEPS_PER_CHECK` steps. */
+/** The longest that serializing may block the event loop. The clock is checked every `STEPS_PER_CHECK` steps. */
 const TURN_MS = 10;
 const STEPS_PER_CHECK = 32;
 

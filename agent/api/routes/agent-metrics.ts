@@ -214,7 +214,7 @@ function kebabCase(name: string): string {
 
 /**
  * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
- * `behind` is the reason why the node could not catch up, null if it did, or undefined if the client did not ask for that check.
+ * `behind` is the reason why the node could not catch up with the leader. It is null if the node did, and undefined without `?sync`.
  */
 export function checkReadiness(
   { unready: { leader, store } }: Pick<AgentStatus, "unready">,

@@ -32,8 +32,8 @@ export class BackupHandler {
    * `GET /db/backup` returns a vacuumed database, or an SQL dump with `fmt=sql`. `compress` gzips it. `noleader` backs up this node's local
    * data, which works even without a quorum.
    *
-   * A database includes etcd's key space if the caller may read it and did not pass `only=sql`. Otherwise the `trivet-left-out` header
-   * reports the omission.
+   * A database backup includes etcd's key space if the caller may read those keys and did not pass `only=sql`. If existing keys are left
+   * out, the response has a `trivet-left-out` header.
    *
    * `fmt=raw` streams `app.db` unchanged, which needs no free space on this node: `trivet backup` turns it into a backup on its own disk.
    * It is restricted to administrators because the file contains deleted rows and the stored responses of sessions.

@@ -44,7 +44,7 @@ function parseStatement(item: unknown, where: string): SqlStatement {
     );
   }
   const [sql, ...parameters] = item;
-  // Unused named parameters are ignored, as in rqlite, but a misplaced `expect` must not be: the client relies on that check.
+  // As in rqlite, unused named parameters are ignored. A misplaced `expect` is an error, since the client relies on the row count check.
   if (parameters.some((each) => isNamed(each) && "expect" in each) && !/[:@$]expect\b/.test(sql))
     throw wrongShape(
       where,

@@ -132,7 +132,7 @@ export class QueuedWrites {
         batch.some(({ isTransaction }) => isTransaction),
       );
     } catch (error) {
-      // One write may have caused the refusal, and must not take the others with it.
+      // A single bad write may have caused the refusal. Retry the writes one by one, so that the others are not dropped with it.
       if (batch.length > 1 && isTrivetError(error) && errorTraits(error.code).outcome === "refused") {
         for (const write of batch) await this.#execute([write]);
         return;
@@ -184,7 +184,7 @@ export class QueuedWrites {
   }
 }
 
-/** The error of a later attempt says nothing about the earlier attempts. */
+/** For a write whose earlier attempt may have been applied. The last attempt's error would wrongly suggest that nothing was. */
 function outcomeUnknown(cause: unknown): TrivetError {
   const message = `The queued writes may or may not have been applied: ${messageOf(cause)}`;
   return new TrivetError("outcome-unknown", message, { cause });

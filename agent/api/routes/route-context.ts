@@ -65,7 +65,7 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promi
   });
 }
 
-/** Runs a read within `withDeadline`, if there is memory for its response. Other reads may finish meanwhile, so this is checked twice. */
+/** Runs a read within `withDeadline`. Memory for the response is checked before and after, since other reads may use it up meanwhile. */
 export async function runRead<T>(api: RouteContext, timeoutMs: number, read: () => Promise<T>): Promise<T> {
   api.unsent.assertCapacityForRead();
   const found = await withDeadline(api.clock, timeoutMs, read());

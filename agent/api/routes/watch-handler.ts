@@ -14,7 +14,7 @@ const WATCH_PIECE_BYTES = 64 * 1024;
 const UNREAD_BYTES_MAX = 16 * 1024 * 1024;
 /** Over HTTP/1.1 each watch holds one of a listener's 1,000 connections. Some must stay free for other requests. */
 const WATCHES_MAX = 900;
-/** The cache size for all watches together. A page rarely exceeds 2.8 MB, the size of the largest log entry in base64. */
+/** The size of the cache of `WatchPage`s that all watches share. A page rarely exceeds 2.8 MB, the largest log entry in base64. */
 const PAGES_BYTES_MAX = 8 * 1024 * 1024;
 const PAGES_MAX = 1024;
 /** The estimated memory overhead of a page. */
@@ -133,8 +133,8 @@ const PROGRESS_MS = 10_000;
 const NEWLINE = 0x0a;
 
 /**
- * Produces the text of one client's watch in chunks. Its only state is a position: a log index, and the number of bytes already sent of the
- * lines after that index. A client that stops reading therefore holds no page in memory, however long the current line is.
+ * Produces the text of one client's watch in chunks. Its only state is a position: a log index, and a byte offset into the lines that
+ * follow that index. A client that stops reading therefore holds no page in memory, however long the current line is.
  */
 class ObjectWatch {
   readonly #options: ObjectWatchOptions;
