@@ -23,10 +23,10 @@ export const SETTING_FLAGS: readonly FlagSpec[] = [
 
 interface AgentSettings {
   readonly settings: Settings;
-  /** `clusterKey` and `token` are read from where the settings point. Each is null if it is not configured or not usable. */
+  /** `clusterKey` and `token` are loaded from the files or values in the settings. Each is null if it is not configured or not usable. */
   readonly clusterKey: ReturnType<typeof readClusterKey> | null;
   readonly token: JoinToken | null;
-  /** Errors from reading the key or token. They are not fatal, because the node already has stored cluster keys. */
+  /** Errors from reading the key or token on a node that already has stored cluster keys. They are not fatal, since it needs neither. */
   readonly faults: readonly ConfigError[];
   readonly sources: SettingsFound["sources"];
   /** Reloads the settings with different values from the fleet. Throws a `ConfigError` if those are invalid. */
@@ -168,7 +168,7 @@ function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile
   return parseJoinToken(text) ?? fail(`an invalid token (${text.trim().length} characters)`);
 }
 
-/** Returns the cluster name stored in the data directory, or undefined if it is missing or unreadable. The agent reports that later. */
+/** Returns the cluster name stored in the data directory, or undefined if there is none. Read errors are left for the agent to report. */
 export async function storedClusterName(dataPath: string): Promise<string | undefined> {
   if (!existsSync(dataPath)) return undefined;
   try {

@@ -220,8 +220,8 @@ export function errorForFailover(response: ApiResponse, retryStatuses = NOT_DONE
 }
 
 /**
- * Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. The body must have the
- * `required` fields, which is enough to distinguish an agent from another program. Its details are trusted.
+ * Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. The body must have the `required`
+ * fields, which is enough to tell an agent from another program. The body is not validated beyond that.
  */
 export function parseResponse<T = Readonly<Record<string, unknown>>>(
   response: ApiResponse,
@@ -235,7 +235,7 @@ export function parseResponse<T = Readonly<Record<string, unknown>>>(
 /** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */
 export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text">): TrivetError {
   const { code, error } = parseJsonObject(text) ?? {};
-  // Drop the mention of the query string, because the user passed flags.
+  // Strip the "Invalid query string" prefix: the user passed flags, and never saw a query string.
   if (typeof code === "string" && typeof error === "string")
     return new TrivetError(parseErrorCode(code), error.replace("Invalid query string: ", ""));
   return new TrivetError("not-trivet", `Unexpected response from ${api}. Is it another program?`);

@@ -7,14 +7,14 @@ import { printable } from "./text-table.ts";
 /** `trivet dev` gives its nodes the ports after the default one. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
 const DEFAULT_TIMEOUT_MS = 1_000;
-/** This timeout is longer, because the command fails if no other node responds. */
+/** The timeout for `NEXT_APIS`. It is longer, because the command fails if none of them responds. */
 const NEXT_TIMEOUT_MS = 5_000;
 
 /**
- * Like `resolveApis`, but for commands that any node can serve. If the user named no API, the other local nodes of the default API's
- * cluster are added as fallbacks. Each is bound to the cluster id, since another cluster may take over a port at any time.
+ * Like `resolveApis`, but for commands that any node can serve. If the user named no API, the other local nodes of the same cluster are
+ * added as fallbacks. Requests to them carry the cluster id, since another cluster may take over a port at any time.
  *
- * If the default API does not respond, a node on a later port is used only if the default API belongs to its cluster.
+ * If the default API does not respond, `NEXT_APIS` are probed for a node that is in the same cluster as the default API's node.
  */
 export async function resolveClusterApis(args: ParsedArguments): Promise<readonly ApiAddress[]> {
   const apis = resolveApis(args);
@@ -40,8 +40,8 @@ async function findNeighbour(url: string): Promise<AgentStatus> {
 }
 
 /**
- * Recognizes a `trivet dev` node by its name and port. This is needed when the node does not know node-1's API, because node-1
- * was removed or has been down since this node started.
+ * Recognizes a `trivet dev` node by its name and port. Normally a node lists the default API (node-1's) among its cluster's APIs, but
+ * it cannot if node-1 was removed or has been down since this node started.
  */
 function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);

@@ -36,7 +36,7 @@ async function run(invocation: Invocation): Promise<number> {
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;
 }
 
-/** `process.exit` alone would drop the output that a full pipe has not accepted yet. A write error is left to the handler below. */
+/** Exits once stdout is flushed. `process.exit` alone would drop output that is waiting for a full pipe. Write errors are handled below. */
 function exitWhenFlushed(code: number): void {
   if (process.stdout.writableLength === 0) process.exit(code);
   process.stdout.write("", (error) => error || process.exit(code));

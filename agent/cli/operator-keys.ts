@@ -39,9 +39,9 @@ export function readActiveKey(args: ParsedArguments): ClusterKey {
 }
 
 /**
- * Prepares `apis` for admin requests. Without an access token, a request to a loopback port proves that this user can read the
- * agent's identity key. If the key is unreadable, the request is sent without proof: `trivet dev` needs none, and any other agent
- * responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
+ * Prepares `apis` for admin requests. Without an access token, a request to a loopback port carries an operator token, which proves that
+ * this user can read the agent's identity key. If the key is unreadable, the request is sent without one: `trivet dev` needs none, and
+ * any other agent responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
  */
 export function apisForAdmin(
   args: ParsedArguments,

@@ -1,4 +1,4 @@
-/** A title alone is aligned to the left. */
+/** A column that is given as a plain string is left-aligned. */
 export type TextColumn = string | { readonly title: string; readonly align: "left" | "right" };
 
 export function alignedRight(title: string): TextColumn {

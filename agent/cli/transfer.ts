@@ -36,9 +36,9 @@ export class Progress {
   }
 }
 
-/** No bytes flow while the agent writes, checks or installs a large database. The agent has its own timeouts, scaled to the size. */
+/** This is very long because no bytes flow while the agent writes, checks or installs a large database. The agent has its own timeouts. */
 const STALL_MS = 24 * 3_600_000;
-/** After this long without data, the agent is probed, and it must respond within the same time. */
+/** After this long without data, the agent is probed. The probe has the same timeout. */
 const QUIET_MS = 5_000;
 
 /**

@@ -19,7 +19,7 @@ import { uploadFile } from "../transfer.ts";
 const SOCKET = "/run/trivet-firmware.sock";
 const RESPONSE_MS = 10_000;
 const POLL_MS = 500;
-/** Each `download-enter` hook may run for an hour and be retried for half an hour before the installer reads the artifact. */
+/** The upload may stall for hours: the installer first runs each `download-enter` hook for up to an hour, and retries for 30 minutes. */
 const STALL_MS = 6 * 3_600_000;
 /** How long to wait for systemd to restart a failed installer. */
 const RESTART_MS = 60_000;

@@ -100,7 +100,7 @@ function describe({ rows, keys }: Partial<Loaded>): string {
   return keys === undefined ? `${rows} rows` : `${rows} rows and ${keys} etcd keys`;
 }
 
-/** Checks the file before the upload starts, because any later error leaves the outcome unknown. */
+/** Checks that the file is readable before the upload starts. A read error during the upload would be reported as an unknown outcome. */
 async function requireFile(path: string): Promise<void> {
   const file = await open(path);
   try {

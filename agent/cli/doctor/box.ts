@@ -34,7 +34,7 @@ export async function readBox(args: ParsedArguments): Promise<Box> {
   const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
   const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
   const apis = urls.map(anonymousApi);
-  // Without a valid identity key, send the requests without proof. The "keys" check reports that problem.
+  // If the identity key is unusable, send the requests without an operator token. The "keys" check reports the bad key.
   const admin = await Promise.resolve()
     .then(() => apisForAdmin(args, apis, dataPath))
     .catch(() => apis);

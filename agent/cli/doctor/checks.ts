@@ -100,7 +100,7 @@ function checkAgent({ status, apiUrl }: Box): Finding[] {
 }
 
 async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
-  // Which settings are valid depends on the keys in the data directory, so this user must be able to read it.
+  // Fail here if this user cannot read the data directory, because the keys in it determine which settings are valid.
   await unlessMissing(readdir(dataPath));
   if (config instanceof Error) throw config;
   if (config.settings.peerCa !== null) readAuthorities(config.settings.peerCa);
@@ -198,7 +198,7 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
  */
 const PROBE_TIMEOUT_MS = 900;
 const PROBES = 40;
-/** A broker limits the rate of connections from each address, and this box's agent shares that limit. */
+/** Probes are spaced out because a broker limits the connection rate per address, and this box's agent counts against the same limit. */
 const PROBE_INTERVAL_MS = 50;
 
 /** Takes two to three seconds. `url` is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */

@@ -109,7 +109,7 @@ export function redact(text: string): string {
       .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
       // Keys and tokens have at least 256 bits, in hex, base64url or base64. Node ids are shorter and are kept.
       .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
-      // A log field such as `reason="..."` holds a message rather than input, so only quotes nested in it are redacted.
+      // The value of a log field such as `reason="..."` is a message, not user input. Keep it, and redact only what it quotes.
       .replace(/(=?)"((?:\\.|[^"\\])*)"?/g, (_, equals: string, inner: string) =>
         equals ? `="${inner.replace(/\\".*\\"|\\".*/, REDACTED)}"` : REDACTED,
       )

@@ -12,13 +12,13 @@ import type { Fleet } from "./fleet-file.ts";
 const CONNECT_TIMEOUT_MS = 10_000;
 /** Cloud brokers accept at most this many topics per SUBSCRIBE packet. */
 const TOPICS_PER_PACKET = 8;
-/** The retained messages of this many topics must fit into the broker's per-client queue, which is 1,000 by default in Mosquitto. */
+/** Subscriptions are batched so that their retained messages fit into the broker's per-client queue (1,000 by default in Mosquitto). */
 const TOPICS_AT_ONCE = 400;
 /** The timeout for the echo message, long enough for the slowest link. */
 const ECHO_MS = 30_000;
 /** A clustered broker may deliver retained messages slightly later. */
 const RETAINED_MS = 200;
-/** The target rate of site responses, and the minimum time allowed for a response on the slowest link. */
+/** Sites spread their responses to stay at this rate. A poll then waits at least `RESPONSE_MS` longer, for the slowest link. */
 const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
 
@@ -206,7 +206,7 @@ export class FleetBroker {
     await delay(RETAINED_MS);
   }
 
-  /** Sends a message to this client and waits for it. It arrives after all messages already in flight, however slow the link is. */
+  /** Publishes a message to this client itself and waits for it. By then all earlier messages have arrived, however slow the link is. */
   async #echo(): Promise<void> {
     const { echo } = fleetTopics({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();

@@ -24,7 +24,7 @@ import { parseSitesFlag, read, withBroker } from "./with-broker.ts";
 const POLL_MS_MIN = 2_000;
 const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
-/** A site on a slow link must not count as silent. */
+/** The longest that a poll waits for responses. It is generous, so that a site on a slow link does not count as silent. */
 const RESPONSE_MS_MAX = 30_000;
 /** A step's soak time starts when this fraction of its newly added online sites has applied it. */
 const SOAK_SHARE = 0.8;
@@ -106,7 +106,7 @@ class RolloutRun {
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs } = this.#options;
-    // A poll can be slow, so poll only if the broker has no step.
+    // If the broker has none of the steps, a site may still report one. Polling is slow, so do it only in that case.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
@@ -204,7 +204,7 @@ class RolloutRun {
     else this.#healthy.delete(site);
   }
 
-  /** The participants must be saved, because a site that a step kills immediately never reports that step. */
+  /** Saves the participants for a restarted run. A site that a step has killed would otherwise look as if it had always been offline. */
   #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];

@@ -94,7 +94,7 @@ function hasFailed(state: SiteStatus["state"]): boolean {
   return state === "hijacked" || state === "failed" || state === "refused";
 }
 
-/** A document that failed ranks between an outage and a site that is silent or degraded. */
+/** Returns a sort key, worst first. A site whose document failed ranks after sites with an outage, but before silent or degraded ones. */
 function rankOf({ health, state }: SiteStatus): number {
   const rank = CONDITIONS.indexOf(health);
   const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;

@@ -96,7 +96,7 @@ export function assertAcceptable(
       unaware,
       "a document signed with this key.\nAlso sign with the old key: --key OLD --new-key CURRENT",
     );
-  // As in `admit`, a version counts only while its signing key is trusted.
+  // A site enforces a higher version only while it trusts the key that signed its current document (see `admit`).
   const ahead = reports.filter(
     ([, { seen, trusts, notes }]) =>
       Number(seen[name]) >= version &&

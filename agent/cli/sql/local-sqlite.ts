@@ -106,7 +106,7 @@ export class ScriptDatabase {
   }
 }
 
-/** Other statements are refused, because foreign key actions do not run in the local file. */
+/** The error for a statement that does more than create or fill tables. It could need foreign key actions, which do not run locally. */
 function needsKeys(sql: string): TrivetError {
   return new TrivetError(
     "too-large",

@@ -15,8 +15,8 @@ export class ScriptRunner {
   /** The line on which the current statement ends, or 0 if no line applies. */
   #line = 0;
   /**
-   * A DROP TABLE is held back until the next statement. If that is a table rename, both run in one transaction, so that rows
-   * which refer to the dropped table can stay.
+   * A DROP TABLE is held back until the next statement is known. If that statement renames a table, both run in one transaction, so
+   * that a migration can replace a table that other rows refer to.
    */
   #drop: string | null = null;
   /** INSERTs from the same chunk of input, which are sent as one batch. */

@@ -122,7 +122,7 @@ function statementError(
   const nth = statements.slice(0, at + 1).filter(isCounted).length;
   const count = statements.filter(isCounted).length;
   let which = isJoined ? "A statement" : `Statement ${nth} of ${count}`;
-  // Deferred foreign keys are checked at commit. The error names a row only if the last statement cannot be the cause.
+  // A foreign key error on the last statement may come from the deferred check at commit. If it names a row, it certainly does.
   if (nth === count && error.startsWith(BROKEN_KEY))
     which = error === BROKEN_KEY ? `${which} (or the commit)` : "The commit";
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);

@@ -23,9 +23,9 @@ export interface SqlRequest {
 }
 
 /**
- * Groups the statements of a script, such as the output of `sqlite3 .dump`, into requests. Everything from BEGIN to COMMIT is one
- * request, because a transaction cannot span requests. So is everything from PRAGMA foreign_keys=OFF to ON, or to the end of the
- * script, including any transactions. A group that is too large for one request is returned in parts.
+ * Groups the statements of a script, such as the output of `sqlite3 .dump`, into requests. Everything from BEGIN to COMMIT is one request,
+ * because a transaction cannot span requests. Everything from PRAGMA foreign_keys=OFF until it is set to ON (or the script ends) is also
+ * one request, even if it contains transactions. A group that is too large for one request is returned in parts.
  *
  *     outside -- BEGIN --> in a transaction -- COMMIT, END: one request; ROLLBACK: none --> outside
  */
@@ -100,7 +100,7 @@ export class SqlScript {
     const left = this.#collected ?? (this.#areHeldUnused ? [...this.#held.values()] : []);
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
-    // Trailing PRAGMAs would have no effect on a later script. Send them anyway, so that the node refuses them with an explanation.
+    // PRAGMAs that no statement follows have no effect. Send them anyway, so that the node refuses them and tells the user why.
     const isUnused = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
     return isUnused ? { statements: left, isTransaction: true } : rest;
   }

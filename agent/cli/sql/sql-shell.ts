@@ -32,7 +32,7 @@ export function printResults(results: readonly SqlResult[], mode: SqlMode): void
   printLines(results.flatMap((result) => formatResult(result, mode)));
 }
 
-/** Prints a result of any size. A table is not possible, because it needs the column widths in advance. */
+/** Prints a result of any size as CSV. The table format cannot be streamed, because it needs the column widths in advance. */
 async function streamCsv(sql: string, apis: readonly ApiAddress[]): Promise<void> {
   // Imported lazily, because most commands do not need SQLite.
   const { querySnapshot } = await import("./local-sqlite.ts");

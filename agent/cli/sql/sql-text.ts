@@ -21,8 +21,8 @@ interface Token {
 }
 
 /**
- * Splits streamed text into statements. Each chunk is scanned once, however long a statement is. A trigger continues until `; END
- * ;`, as in sqlite3_complete().
+ * Splits streamed text into statements. Each chunk is scanned only once, however long a statement is.
+ * As in sqlite3_complete(), a CREATE TRIGGER statement ends only at `; END ;`.
  */
 export class StatementSplitter {
   /** The text of the incomplete statement. */
