@@ -14,7 +14,7 @@ const DURATION = /^\+?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:ns|us|\u00b5s|\u03bcs|ms|s|m|
 
 /**
  * Parses a duration into milliseconds. The syntax is that of Go's `time.ParseDuration` (`300ms`, `1.5h`, `1m30s`), plus days (`7d`).
- * A bare number is in `bareUnit`; without one, only 0 may be bare. Returns undefined for anything else.
+ * A number without a unit is in `bareUnit`. If `bareUnit` is omitted, only 0 needs no unit. Returns undefined for invalid text.
  */
 export function parseDuration(text: string, bareUnit?: DurationUnit): number | undefined {
   if (text === "0") return 0;

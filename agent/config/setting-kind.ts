@@ -36,7 +36,7 @@ export function integer(range: Range<string>): SettingKind<number> {
   };
 }
 
-/** A duration such as `60`, `60s` or `1m`. `min`, `max`, a bare number and the result are all in `unit`. */
+/** A duration such as `60`, `60s` or `1m`. `range.unit` is the unit of the limits, of the result, and of a number that has no unit. */
 export function duration(range: Range<"seconds" | "milliseconds">): SettingKind<number> {
   const unit = range.unit === "seconds" ? "s" : "ms";
   const format = (value: number): string => formatDuration(value * UNIT_MS[unit]);
