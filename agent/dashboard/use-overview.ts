@@ -51,8 +51,8 @@ export function useOverview(): View {
 }
 
 /**
- * Opens the dashboard of another live node of this cluster on the same machine, if there is one. The SQL box keeps its text, but
- * nothing is resent. Over the network the page stays, because another box would ask for the token again and the site address
+ * Opens the dashboard of another live node of this cluster on the same machine, if there is one. The SQL box keeps its text, but nothing is
+ * resent. A page that was loaded over the network does not switch: another box would ask for the token again, and the site address
  * fails over by itself.
  */
 async function failOver({ status, localApis }: Overview): Promise<void> {
