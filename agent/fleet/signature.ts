@@ -73,7 +73,7 @@ export function parseSignature(text: string): Signature | null {
   return isValid && formatSignature(parsed) === text ? parsed : null;
 }
 
-/** Matches the `signatures` member up to its trailing comma. The signatures cover an opening brace followed by the rest of the text. */
+/** Matches the start of signed JSON, through the comma after `signatures`. The signed bytes are `{` plus all the text after the match. */
 const HEAD = /^\{\s*"signatures"\s*:\s*\[[^\]]*\]\s*,/;
 
 export interface SignedJson {

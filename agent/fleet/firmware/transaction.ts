@@ -33,8 +33,8 @@ interface Failure {
 }
 
 /**
- * The steps of a successful installation, in order, and then those that handle a failure. `next` follows unless a hook has requested a
- * reboot. `onFailure` says whether to abort because nothing has changed yet, to roll back the changes, or to ignore the failure.
+ * The steps of a successful installation, in order, followed by the steps that handle a failure. `next` is the following step, unless a
+ * hook has requested a reboot. `onFailure` is "abort" while nothing has changed yet, "roll back" after that, or "go on" to ignore it.
  */
 const STEPS = {
   "download-enter": { next: "download", onFailure: "abort" },
@@ -186,7 +186,7 @@ export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
   ArtifactCommit_Error: ["verify", "commit"],
 };
 
-/** The error state whose scripts are due now, or null. As in Mender, they run first in the phase that follows the failure. */
+/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run at the start of the phase after a failure. */
 export function dueErrorState({ step, failure }: Transaction): string | null {
   if (failure === null || step !== (STEPS[failure.step].onFailure === "abort" ? "failure" : "rollback"))
     return null;

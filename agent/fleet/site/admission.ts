@@ -65,7 +65,7 @@ export function parseStoredFleet(
       const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
       if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
-      // A document with a revoked key keeps its configuration until it is replaced, but must not redirect the site to another broker.
+      // If a document's key is revoked, its configuration stays in effect until it is replaced, but its `broker` field is ignored.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
       const { broker: _, ...harmless } = content;
       documents[name] = { ...found, body, content: isRevoked ? harmless : content, notes, isRevoked };
@@ -103,20 +103,20 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
     if (body === undefined) continue;
     faults.set(name, null);
     const stored = known.documents[name];
-    // The broker keeps sending the stored site document after its key is revoked. The report already mentions that.
+    // The broker keeps resending the stored site document even after its key is revoked. Skip it: the report already says "revoked".
     if (name === "site" && stored && Buffer.compare(stored.body, body) === 0) continue;
     try {
       const opened = openDocument(body, operators);
       const { content } = opened;
       const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
-      // As in TUF, a version is binding only while its key is trusted. Otherwise a stolen key could exhaust the version numbers.
+      // As in TUF, the stored version counts only while its key is trusted. Otherwise a stolen key could use up all version numbers.
       const isBinding = stored !== null && signersAmong(trusted, stored).length > 0;
       if (!(isBinding && stored.signed.equals(opened.signed))) {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
-        // Reject values sealed for another site, which would leave the apps without any configuration after the next start. After the
-        // site's key has changed, stale sealed values in one stored document must not prevent replacing the other.
+        // Test that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
+        // tested together with the fleet's, unless the current pair already fails: after a key change, neither must block the other's fix.
         const isPaired =
           name === "site" && canUnseal({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);

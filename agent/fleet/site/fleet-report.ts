@@ -23,7 +23,7 @@ export interface FleetNote {
     | "overridden"
     | "not confirmed";
   readonly why: string;
-  /** The `hashDocument` the refused document (absent if the site could not read it), or the `etag` of the documents that failed. */
+  /** For a refusal, the document's `hashDocument` (absent if the site could not read it). For a failure, the `etag` of the documents. */
   readonly digest?: string;
 }
 
@@ -59,7 +59,7 @@ export interface FleetReport {
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
   /**
-   * The first of these states that applies, so a `refused` site has finished applying its earlier documents. For `incomplete`, see `isGap`.
+   * The first state in this list that applies. A `refused` site has thus finished applying its earlier documents. See also `isGap`.
    */
   readonly state: "failed" | "applying" | "refused" | "incomplete" | "applied";
   /** The health of the cluster, which is independent of the documents. */
@@ -123,7 +123,7 @@ export function hashDocument(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 
-/** True if a part of the documents is not in effect, though nothing has failed: it awaits a restart, an upgrade or the next broker. */
+/** True if the note makes a site `incomplete`: nothing has failed, but part of a document awaits a restart, an upgrade or a new broker. */
 export function isGap({ is }: FleetNote): boolean {
   return is === "waiting" || is === "partly ignored";
 }
@@ -150,7 +150,7 @@ export function buildReport(input: {
   // Sort failures first, so that the limit drops other notes before them.
   const apps = input.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
-    // A node's presence may still report a failure that the newest documents have fixed.
+    // Keep a failure only if it is about the current documents. A node's presence may still report one that they have fixed.
     ...all
       .flatMap((status) => status?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),

@@ -204,7 +204,7 @@ export class FleetSite {
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // An enrolment from a file need not be preserved if this cluster is abandoned for another one. See `isAutomaticWrite`.
+      // Flag the enrolment as automatic, so that it need not be preserved if this node moves to another cluster. See `isAutomaticWrite`.
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
       // Another node has already enrolled the site.
@@ -222,7 +222,7 @@ export class FleetSite {
       this.#known = known;
       if (before?.etag !== known?.etag) this.#fault = null;
       if (before?.enrolmentText !== known?.enrolmentText) {
-        // Apply the documents again, since a new site key may fail to decrypt their sealed values.
+        // Apply the documents again, to find out whether the new site key can still decrypt their sealed values.
         this.#applied = null;
         await this.#link.drop(true);
       }

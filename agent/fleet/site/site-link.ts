@@ -64,7 +64,7 @@ export class SiteLink {
   /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
   #outageUplink: Uplink | null = null;
-  /** When the report of an outage is due. Null while there is a leader, infinite once the report is delivered. */
+  /** When to report the current outage. It is null while there is a leader, and infinite once the report has been delivered. */
   #outageDueMs: number | null = null;
   /** The documents that have arrived and are not stored yet. */
   #offered: Documents = {};
@@ -118,7 +118,7 @@ export class SiteLink {
     await Promise.all(uplinks.map((uplink) => uplink?.close(markOffline)));
   }
 
-  /** True if this node should hold the uplink. One node does, as long as it is in contact with a leader. */
+  /** True if this node should hold the uplink. Only one node holds it, and only while that node is in contact with a leader. */
   #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
     if (leader === null) return false;
     const chosen = statuses.get(leader)?.holder ?? null;
@@ -152,8 +152,8 @@ export class SiteLink {
    * Lets the operator distinguish a site without a quorum from a site without an uplink. After some time without a leader, one of the
    * remaining nodes publishes a report.
    *
-   * It connects only once per outage. If this node is on the minority side of a partition, its connection displaces the majority's, which
-   * reconnects within a minute and replaces the report.
+   * That node connects only once per outage. If it is on the minority side of a partition, the broker drops the majority's connection,
+   * which has the same client id. The majority then reconnects within a minute and replaces the report.
    */
   #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: StoredFleet): void {
     const nowMs = this.#options.clock.nowMs();
@@ -188,7 +188,7 @@ export class SiteLink {
         // The new broker has delivered a document, so it is safe to switch.
         if (next !== null) void this.#moveTo(next);
       },
-      // If only the CAs change, switch on connect. Both connections have the same client id, so they would keep displacing each other.
+      // If only the CAs change, switch on connecting. Both connections use the same broker and client id, so each would displace the other.
       onConnected: () => {
         if (next?.broker === enrolment.broker) void this.#moveTo(next);
       },
@@ -215,7 +215,7 @@ export class SiteLink {
     }
   }
 
-  /** Stores the documents received from the broker. After a failure it returns the time until the retry, which losing the uplink cancels. */
+  /** Stores the documents from the broker, and returns the delay until the next run. A failure is retried as long as the uplink lasts. */
   async #storeOffered(): Promise<number> {
     const offered = this.#offered;
     if (Object.keys(offered).length === 0 || this.#uplink === null) return IDLE_MS;
@@ -233,7 +233,7 @@ export class SiteLink {
   }
 
   async #admit(offered: Documents): Promise<void> {
-    // The state that `reconcile` was given lags while this node is still applying earlier documents.
+    // Read the store afresh. The state passed to `reconcile` is stale while this node is still applying earlier documents.
     const known = this.#site.readStore();
     if (known === null) return;
     const admission = admit(offered, known);
@@ -280,7 +280,7 @@ export function findNextBroker(known: StoredFleet): BrokerPlace | null {
 const TRIED_MS = 60_000;
 
 /**
- * Selects the node that holds the site's uplink. The leader chooses, and rotates on failure since only one node may have internet access.
+ * Selects the node that holds the site's uplink. The leader tries the nodes in turn, since perhaps only one of them has internet access.
  */
 export class LinkHolder {
   readonly #context: Pick<Context, "clock" | "random">;

@@ -277,7 +277,7 @@ const DAY_MS = 86_400_000;
 
 /**
  * The MQTT keepalive of an uplink. Load balancers and NAT routers drop connections that are idle for too long. If an idle connection drops
- * before any ping has been answered on it, the next connection pings after half that idle time.
+ * before it has received any ping response, the next connection uses half of that idle time as its keepalive.
  */
 class Keepalive {
   /** The configured value in seconds. */
@@ -311,11 +311,11 @@ class Keepalive {
   ended(lastedMs: number | null): string | null {
     const isProven = this.#hasPinged;
     this.#hasPinged = false;
-    // Return to the configured value, since extra pings cost money on a metered link, an outage can look like an idle timeout, and networks
-    // change.
+    // Extra pings cost money on a metered link, so go back to the configured value when the shorter one is in doubt: after a failed attempt
+    // (the last drop may have been an outage, not an idle timeout), and after a day (the network may have changed).
     if (lastedMs === null || lastedMs > DAY_MS) this.reset();
     if (lastedMs === null || isProven) return null;
-    // A router that forgets the connection silently is noticed only at the next ping.
+    // Cap the idle time at the keepalive: if a router drops the connection silently, that is noticed only at the next ping.
     const idleS = Math.min(this.#seconds, Math.round((this.#clock.nowMs() - this.#receivedMs) / 1_000));
     if (idleS <= FLEET_KEEPALIVE_S.min) return null;
     this.#seconds = Math.max(FLEET_KEEPALIVE_S.min, Math.floor(idleS / 2));
