@@ -36,7 +36,7 @@ export class CallStream {
     });
     stream.on("end", () => this.#wakeReceiver());
     stream.on("drain", () => this.#wakeSender());
-    // After a reset without an error code, Node keeps the stream until all of it was read and written.
+    // If the client resets the stream without an error code, Node would keep it until all its data has been read and written.
     stream.on("aborted", () => clock.defer(() => stream.destroy()));
     this.closed = new Promise((resolve) => {
       stream.on("close", () => {
@@ -134,10 +134,10 @@ export class CallStream {
 
 const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
 /**
- * The size of the largest read response. The events of one revision can be larger and must still get through, so they count as this much.
+ * The most that one entry counts for, which is the size of the largest read response. One revision's events may be larger but must be sent.
  */
 const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** New large responses wait while this many bytes younger than `FRESH_MS` are unsent. */
+/** A new large response waits while more than this many bytes have been queued within the last `FRESH_MS` and are still unsent. */
 const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const FRESH_MS = 1_000;
 const WAIT_MS_MAX = 5 * 60_000;

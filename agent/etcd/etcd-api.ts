@@ -131,7 +131,7 @@ function buildHeader({ cluster, node, raft }: AgentStatus, revision: number): He
   };
 }
 
-/** Clients switch to these URLs, so a member's URL is listed only if this client can use it in the same way as `origin`. */
+/** Clients switch to these URLs, so a member's URL is listed only if it has the same scheme as `origin` and this client can reach it. */
 function describeMembers(status: AgentStatus, origin: string): readonly EtcdMember[] {
   const { protocol, host } = new URL(origin.startsWith("unix:") ? "unix:" : origin);
   const way = { isNetwork: protocol === "https:", host };

@@ -33,7 +33,7 @@ const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
 const CALL_BYTES = 24 * KIB;
 /** A streaming call may also buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
-/** The limit on concurrent unary calls per connection. Further calls wait here, since in the store's queue they would delay all clients. */
+/** The limit on concurrent unary calls per connection. Further calls wait here, because in the store's queue they would delay everyone. */
 const RUNNING_MAX = 64;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
@@ -58,8 +58,8 @@ interface Connection {
  * exhausted. Streams have a separate budget, so open streams never block writes. A call that waits for its client counts against the
  * `Backlog`.
  *
- * The server ends streams that are better served by another node. All of them end when the scope closes. Those with the metadata
- * `hasleader: true` also end when this node has had no leader for a while: a watch on a node that is cut off would just stay silent.
+ * The server ends streams that another node would serve better. It ends all streams when the scope closes. It ends those with the metadata
+ * `hasleader: true` when this node has had no leader for a while, since a watch on a node that is cut off would just stay silent.
  */
 export class GrpcServer {
   readonly #options: GrpcServerOptions;
@@ -185,8 +185,8 @@ export class GrpcServer {
 }
 
 /**
- * Ends a connection that answers no ping. The client's machine may be gone. Or the client has broken the protocol: after some such errors
- * Node stops reading, but emits no event and keeps the socket for ever.
+ * Closes the connection if a ping times out. This detects a client machine that has disappeared. It also detects certain protocol errors,
+ * after which Node stops reading but emits no event and keeps the socket open forever.
  */
 function keepAlive(session: ServerHttp2Session, socket: Socket, clock: Clock): void {
   const ping = (): void => {

@@ -51,7 +51,7 @@ export function maintenanceMethods(options: Options): readonly (readonly [string
   const { status, respond } = options;
   let snapshots = 0;
   const snapshot = async (stream: MessageStream, call: GrpcCall): Promise<void> => {
-    // The request is empty. A stream whose request is unread would be reset at its end.
+    // Read the request although it is empty. Otherwise the stream would be reset when the response ends.
     for await (const _ of stream.requests);
     if (snapshots >= SNAPSHOTS_MAX) throw overloaded();
     snapshots += 1;
@@ -93,7 +93,7 @@ function activeAlarms({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[]
   return etcd.isFull && leader !== null ? [{ memberId: toEtcdId(leader.nodeId), alarm: NOSPACE }] : [];
 }
 
-/** An alarm lasts as long as its cause, so a request to disarm one reports that none was disarmed. */
+/** Alarms clear by themselves once their cause is gone. A request to disarm one does nothing, and returns an empty list. */
 function handleAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[] {
   const { action } = ALARM_REQUEST.decode(request);
   if (action === ACTIVATE)

@@ -17,7 +17,7 @@ import {
 
 /** The memory limit for all watches on a node. */
 const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
-/** A page up to this size is covered by `Watch.bytes`. */
+/** A page of changes up to this size is not counted separately, since `Watch.bytes` allows for it. */
 const SMALL_PAGE_BYTES = 2 * 1024;
 /** The watch id in a progress response, and in the response that refuses a watch. */
 const NO_WATCH = -1;
@@ -46,8 +46,8 @@ export function watchMethod(options: WatchOptions): StreamingMethod {
 }
 
 /**
- * The watches of one stream. Each watch waits for its changes independently, and then for its turn to send. Responses to requests take
- * turns in the same way. Nothing is buffered for a client that stops reading: its watches pause, and later resume from the history.
+ * The watches of one stream. Each watch waits for changes on its own, and then queues for its turn to send. Responses to the client's
+ * requests use the same queue. If the client stops reading, nothing is buffered: its watches pause, and later resume from the history.
  */
 class WatchStream {
   readonly #shared: Shared;
@@ -128,7 +128,7 @@ class WatchStream {
       await watch.wait(this.#shared.progressMs).then((found) => this.#takeTurn(watch, found));
   }
 
-  /** Not async: a suspended function would keep `found` in memory. */
+  /** This method is deliberately not async: a suspended async function would keep `found` in memory. */
   #takeTurn(watch: Watch, found: KvChanges | "quiet" | "woken"): Promise<void> | undefined {
     if (found === "woken") return undefined;
     if (found === "quiet") return this.#turns.run(() => this.#notifyProgress(watch));
@@ -216,7 +216,7 @@ function isLarge({ changes }: KvChanges): boolean {
 const WAIT_MS = 60_000;
 /** The estimated memory overhead of a watch, excluding its keys. */
 const WATCH_BYTES = 8 * 1024;
-/** Put and delete. A filter has the number of the type that it hides. */
+/** The event types PUT and DELETE. The filters NOPUT and NODELETE have the same numbers as the types that they hide. */
 const EVENT_TYPES: readonly Integer[] = [0, 1];
 
 /** A cursor in the changes of a range of keys. */
@@ -278,7 +278,7 @@ class Watch {
     return signal.aborted ? "woken" : "quiet";
   }
 
-  /** Ends a `wait`. That moves `next` past the revisions which changed only other keys meanwhile, even if they have been compacted. */
+  /** Interrupts `wait`. This advances `next` past recent revisions that changed only other keys, even if they have been compacted since. */
   async wake(): Promise<void> {
     this.#wake.abort("woken");
     this.#wake = new AbortController();
