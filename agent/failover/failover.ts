@@ -61,9 +61,9 @@ const RETRY_MS = 300;
 const FENCE_POLL_MS = 50;
 /** How many rounds of failure detection run per election timeout. */
 const ROUNDS = 4;
-/** The fence starts only when the agent first writes to it, so a problem is reported only after this long. */
+/** The fence starts only when the agent first writes a lease file, so obstacles to the site address are reported only after this long. */
 const REPORT_DELAY_MS = 10_000;
-/** How long a box is skipped after it failed to bring up the site address. Only another attempt shows whether it has been repaired. */
+/** How long a box is skipped after it failed to bring up the site address. It is then tried again, the only way to detect a repair. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "it is configured with `kubernetes: vote`.",
@@ -78,8 +78,8 @@ const VOTES: Partial<Record<KubernetesMode, string>> = {
  * - The leader runs the `FailureDetector`, which marks boxes as out and chooses the holder of the site address.
  * - The box with the controllers passes the marks on to Kubernetes, through `Takeovers`.
  *
- * The site address moves immediately, without waiting as a takeover does. Two boxes may have it until the former holder's lease ends. That
- * can fail requests but cannot lose data, since every write goes through consensus.
+ * The site address moves immediately, whereas exclusive pods wait for the fence. Two boxes may therefore have the address until the former
+ * holder's lease ends. Requests may fail meanwhile, but no data is lost, since every write goes through consensus.
  */
 export class Failover implements Service {
   readonly takeovers: Takeovers;
@@ -251,7 +251,7 @@ export class Failover implements Service {
     }
   }
 
-  /** `isRenewed` is true if the fence has just been given a lease. Without one, a missing address is not the fence's fault. */
+  /** Updates `#addressState`. A missing address counts as a failure only if the fence has just been given a lease (`isRenewed`). */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
     const [address, record] = [this.#address, this.#allRecords.get(nodeId)?.record];
@@ -279,7 +279,7 @@ export class Failover implements Service {
   }
 
   /**
-   * The leader detects failures. If it does not run failover, the node with the lowest id does, and notices silence a few seconds later.
+   * The leader detects failures. If the leader does not run failover, the lowest node id that does takes over, but is a few seconds slower.
    */
   #isDetector(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;
@@ -324,7 +324,7 @@ export class Failover implements Service {
 
   #observe(nodeId: string, { members }: AgentStatus): Observation {
     const { nodeId: self, bus } = this.#options;
-    // Only a leader has replication state, and only for boxes with data. It reveals silence long before the connections time out.
+    // Replication state reveals silence long before the connections time out. But only the leader has it, and only for boxes with data.
     const replication = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
     const isSilent = !isUp || (replication.length > 0 && !replication.some(({ isActive }) => isActive));

@@ -7,8 +7,8 @@ import type { BoxRecord, RecordChange, Records } from "./records.ts";
  * The leader decides which boxes are out, and which one holds the site address. A wrong decision moves pods needlessly, but is safe: see
  * `lease.ts`.
  *
- * A box is dead if its agent is silent and its kubelet's port does not respond, not even with a refusal. An agent crash or upgrade
- * therefore moves no pods. They do move if the agent stays without a lease, as in a crash loop, because the fence then stops the kubelet.
+ * A box is dead if its agent is silent and its kubelet's port does not respond, not even with a refusal. So a crash or upgrade of the agent
+ * alone moves no pods. Pods do move if the agent goes without a lease for long, as in a crash loop, since the fence then stops the kubelet.
  */
 
 /** The failover status that a box announces in its presence. */
@@ -72,8 +72,8 @@ const GRACE_MS = 10_000;
 
 /**
  * A grace period after a loss of quorum. When a switch restarts or all addresses change, the boxes reconnect one by one. The first two form
- * a quorum, and must not declare the third dead. A box that was cut off alone cannot distinguish its case from that one. But it has already
- * found its leader, so that leader gets no grace period if it dies next.
+ * a quorum, and must not declare the third dead. A box that was the only one cut off cannot tell the difference, so it also starts a grace
+ * period. Any leader seen since the reconnection is exempt, because it is known to be back: if it then falls silent, it has really died.
  */
 export class ReconnectGrace {
   #leaderlessSinceMs: number | null = null;
@@ -136,7 +136,7 @@ export class FailureDetector {
     const holder = chooseHolder(boxes);
     return boxes.flatMap(
       ({ nodeId, revision, record: before, agent, announced }, nth): readonly RecordChange[] => {
-        // A box with a kubelet may have pods until it is taken out of Kubernetes, which deletes its record.
+        // Keep the record of a silent box with a kubelet, since it may still have pods. Removing the box from Kubernetes deletes it.
         if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
         const record = { ...(judged[nth] ?? before), holdsAddress: nodeId === holder };

@@ -10,21 +10,21 @@
 #   pods.lease      END UID...           after END, the kubelet and all pods but these are killed
 #   address.lease   END ADDRESS DEVICE   until END, the box has this address
 #
-# The agent is not trusted. The fence follows no link of the agent's, and changes no address that it has not added itself.
+# The agent is not trusted. The fence follows no symbolic link in the agent's directory, and changes only addresses that it added itself.
 shopt -s globstar nullglob
 AGENT=/run/trivet
-# The lease in force is kept there, so it survives the removal of the agent's directory and a restart of this script.
+# The fence's own copy of the current lease is kept here, so it survives the removal of the agent's directory and a restart of this script.
 OWN=/run/trivet-fence
 
 read_clock() { read -r now _ < /proc/uptime; now=$((10#${now/./})); }
-# Without a new process: killing must work when the disk has failed, or memory has run out.
+# Sleeps without starting a process, because the fence must still work when the disk has failed or memory has run out.
 exec 3<> <(:)
 nap() { read -rt 0.2 -u 3 || true; }
 # Reads the file $1 into BASH_REMATCH, if it has the form $2.
 read_lease() { [[ -f $1 && ! -L $1 ]] && read -t 1 -rn 8192 line < "$1" && [[ $line =~ ^(0|[1-9][0-9]{0,14})$2$ ]]; }
 PODS='(( [0-9a-f-]+)*)'
 
-# Kills the kubelet, which would start them again, and then the pods. Succeeds only if it has found nothing to kill.
+# Kills the pods, but first the kubelet, which would restart them. Succeeds only if there was nothing left to kill.
 stop_pods() {
   local found=0 pid name procs uid
   # Trivet's Kubernetes has been stopped. Any remaining pods are not ours.
@@ -43,7 +43,7 @@ keep_pods() {
   while nap; do
     offered=()
     read_lease $AGENT/pods.lease "$PODS" && offered=("${BASH_REMATCH[@]}")
-    # The clock is read last. So a lease that has run out is always enforced before the next one counts.
+    # Read the clock after the file, so that an expired lease is always enforced before the next one is accepted.
     read_clock
     if [[ $end ]] && ((now >= end)) && ! stop_pods; then
       [[ $told == "$end" ]] || echo "Lease expired: killing the kubelet and the exclusive pods."
@@ -62,12 +62,12 @@ is_free() {
     [[ -z $(ip -4 route show table local match "$1"; ip -4 route show table all via "$1") ]]
 }
 
-# The kernel takes the address away when its lifetime is over. As a /32, it is never the source of the box's own connections.
+# The kernel removes the address when its lifetime ends. It is added as a /32, so the box never uses it as a source address.
 keep_address() {
   local known='' held='' refused='' wanted left end address device byte='(0|[1-9][0-9]{0,2})'
   [[ -f $OWN/address ]] && read -r held < $OWN/address
   while nap; do
-    # The file goes when the agent ends, and so does the address.
+    # The file is deleted when the agent exits, which releases the address.
     read_lease $AGENT/address.lease " ($byte(\.$byte){3}) ([[:alnum:]_.-]{1,15})" || line=''
     [[ $line != "$known" ]] || continue
     known=$line
@@ -86,7 +86,7 @@ keep_address() {
       held=$wanted
       echo "$held" > $OWN/address
     fi
-    # Announce it every time: a former holder may have answered for the address since the last announcement.
+    # Send a gratuitous ARP on every renewal: the former holder may have answered ARP requests for the address since the last one.
     [[ $held ]] && ip address replace $held valid_lft $left preferred_lft $left &&
       (arping -q -U -c 1 -I "$device" "$address" &)
   done

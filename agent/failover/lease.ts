@@ -18,37 +18,37 @@ import {
  * The clocks. U is `/proc/uptime` of the box that has the pod. M is the monotonic clock of the agent that takes the pod over. No wall
  * clock is used, and no reading of one clock is compared with another's.
  *
- * The rules. L is the box's lease, as its record states it: 10 s by default. The box raises L before it takes a longer lease, and lowers
- * it only when the fence has a shorter one.
+ * The rules. L is the length of the box's lease, as stated in its record: 10 s by default. The box raises L before it takes a longer
+ * lease, and lowers L only once the fence is enforcing a shorter one.
  *
- * 1. The box reads U, and then asks by a linearizable read whether it is marked `out`. A "no" gives it a lease until U + L.
- * 2. When U passes that, the fence (`fence.sh`) kills the kubelet and the exclusive pods. It takes no new lease before they have ended.
- *    A kubelet starts only under a lease, and a reboot leaves none.
- * 3. Another agent sees the committed mark, and waits 1.5 L by M. If that agent ends, the next one counts from when it saw the mark itself.
- * 4. It lists the box's pods, and writes them into that same mark as `taken`, by compare-and-swap. Only then are they deleted.
- * 5. The box takes its mark away itself, by compare-and-swap. Before that, it deletes the pods that are `taken`. If its lease has run out
- *    by the time of a "no", it lets its API server catch up before it passes the lease on.
+ * 1. The box reads U, and then checks with a linearizable read whether it is marked `out`. If it is not, it has a lease until U + L.
+ * 2. When the lease expires, the fence (`fence.sh`) kills the kubelet and the exclusive pods, and accepts no new lease until they are gone.
+ *    A kubelet starts only under a lease, and no lease survives a reboot.
+ * 3. Another agent sees the committed mark, and waits for 1.5 L on clock M. If that agent exits, its successor starts the wait afresh.
+ * 4. That agent then lists the box's pods, and records them in the same mark as `taken`, by compare-and-swap. Only then are they deleted.
+ * 5. Only the box itself removes its mark, by compare-and-swap, and it first deletes the `taken` pods. If the old lease has expired by the
+ *    time that rule 1 grants a new one, the box lets its API server catch up before it passes the new lease to the fence.
  *
- * The argument. A "no" was linearized before the mark was committed, so it was asked before that. So each lease ends within L, by U, after
- * the commit. The wait begins after the commit, and no lease is given while the mark stands. So when the write of rule 4 succeeds, the pods
- * have been killed. By rule 5 they are deleted before the box gets another lease, and its next kubelet sees that. So they never run again.
- * Deletes name a pod's UID, so one that comes late hits no other pod. If the box is back before that write, the write fails, and the box
- * keeps its pods.
+ * The argument. A read that found no mark was linearized before the mark was committed, so it also began before the commit. Every lease
+ * therefore ends at most L (on clock U) after the commit. The wait begins after the commit, and no lease is granted while the mark exists.
+ * So when the write of rule 4 succeeds, the pods have been killed. By rule 5 they are deleted before the box gets another lease, and its
+ * next kubelet sees the deletion, so they never run again. A delete names the pod's UID, so a late one cannot hit another pod. If the box
+ * removes its mark before the write of rule 4, that write fails, and the box keeps its pods.
  *
- * The delays. These cost only time, however long they are: the read and its reply, the mark's commit and replication, any request to
+ * The delays. Most only cost time, however long they are: the read and its reply, the mark's commit and replication, any request to
  * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
- * has killed. That is a sleep of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may
- * be 5 s. With D of 1 s, U may be 16 % slow while M is 16 % fast.
+ * has killed the pods. D is a sleep of 0.2 s plus a SIGKILL. Safety requires that L on clock U, plus D, is shorter than 1.5 L on clock M.
+ * With exact clocks D may be 5 s. If D is 1 s, U may run 16 % slow while M runs 16 % fast.
  *
- * What no lease can cover: if the whole box is suspended, its pods wake up together with the fence, and run for D. And a hypervisor that
- * stops U with the box lets them run for the rest of the lease.
+ * No lease can cover two cases. If the whole box is suspended, its pods wake up together with the fence, and run for D. If a hypervisor
+ * pauses the box and stops U as well, the pods run for the rest of the lease.
  */
 
 /** The default. A lease also lasts at least three election timeouts. */
 export const LEASE_MS = 10_000;
 /** The interval between renewals, as a fraction of the lease. */
 export const RENEWAL = 0.3;
-/** The length of the last lease before a clean stop, in normal leases. A small board may need more than one to start the next agent. */
+/** The last lease before a clean stop is this many times longer than usual. A small board may need that long to start the next agent. */
 export const LAST_LEASE = 3;
 /** How long a takeover waits, as a multiple of the lease. */
 const WAIT = 1.5;
@@ -81,7 +81,7 @@ interface LeaseOptions {
   readonly fence: Fence;
 }
 
-/** The side of the box that has the pods, or the site address: rules 1 and 5. */
+/** Implements rules 1 and 5, on the box that has the pods or the site address. */
 export class Lease {
   readonly #options: LeaseOptions;
   /** The last pod lease that this agent has passed to the fence. */
@@ -134,7 +134,7 @@ export class Lease {
     return true;
   }
 
-  /** True once the fence has the last lease that it was passed. Rejects as the fence does. */
+  /** True once the fence is enforcing the last lease that this agent passed to it. Rejects as the fence does. */
   async isInForce(): Promise<boolean> {
     return this.#isOffer(await this.#options.fence.podsLease());
   }
@@ -181,7 +181,7 @@ export interface Outage {
   readonly waitMs: number;
 }
 
-/** The side of the box that takes over: rules 3 and 4. */
+/** Implements rules 3 and 4, on the box that takes the pods over. */
 export class Takeovers {
   readonly #store: RecordStore;
   readonly #clock: Clock;
