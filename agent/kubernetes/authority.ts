@@ -13,8 +13,8 @@ import {
  * Kubernetes' certificate authority and its key for service accounts. Both are derived from the cluster key, like Trivet's own authority.
  * So every box has them, nothing secret is stored, and `trivet remove` replaces them together with the cluster key.
  *
- * The certificates of a box never expire. They are made anew at each boot, on a box that holds the authority's key anyway. An end date
- * would protect nothing, and would stop a shop whose clock is wrong.
+ * A box's certificates never expire. They are reissued at each boot, by a box that holds the authority's key anyway. An expiry date would
+ * therefore protect nothing, but it would stop a site whose clock is wrong.
  */
 export class KubernetesAuthority {
   /** Identifies the authority. It is not secret. */

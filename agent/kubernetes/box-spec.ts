@@ -9,7 +9,7 @@ import { STATE_DIRECTORY } from "./installation.ts";
  * The agent sends plain facts, never a flag, a command or a file. The root program checks each fact and writes the configuration itself.
  */
 
-/** In memory, so it is empty after a reboot. It has a folder for each program, with its keys and settings. Only root can enter it. */
+/** This directory is in memory, so it is empty after a reboot. It has a folder of keys and settings per program. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
 /** Root owns this directory and does all reading and writing, so the agent cannot plant a symbolic link in it. The agent only lists it. */
@@ -25,7 +25,7 @@ export function podNetworkOf(subnet: number): string {
   return `10.42.${subnet}.0/24`;
 }
 
-/** The box's own address among its pods. DHCP does not change it. DNS and SQL for the pods listen there. */
+/** Returns the box's address on its pod bridge, where the pods reach DNS and SQL. Unlike the LAN address, it does not depend on DHCP. */
 export function bridgeAddressOf(subnet: number): string {
   return `10.42.${subnet}.1`;
 }
@@ -82,7 +82,7 @@ export interface BoxSpec extends BoxPlace {
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
   readonly nameservers: readonly string[];
-  /** Clients of the API server are not started until this is true, since their retries would back off. Running clients are left alone. */
+  /** The API server's clients start only once this is true, since early failures would make them back off. Running ones are not stopped. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */

@@ -14,9 +14,9 @@ export interface HostVerbs {
   readonly stop: null;
   /** Imports the archives of `IMAGES_DIRECTORY` that are new or changed. */
   readonly "import-images": null;
-  /** Imports the hidden file `.NAME` there, which is about to become the archive `NAME`. */
+  /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, the caller renames it to `NAME`. */
   readonly "try-image": string;
-  /** Protects exactly these images and those from archives against deletion by the kubelet. Returns all images on the box. */
+  /** Pins these images and those from archives, so that the kubelet cannot delete them, and unpins all others. Returns the box's images. */
   readonly "keep-images": readonly string[];
   /** Returns an archive of the named image. */
   readonly "export-image": string;

@@ -114,7 +114,7 @@ async function deleteVolume({ logger }: Host, name: string): Promise<void> {
   logger.log("info", "Deleted a volume.", { name });
 }
 
-/** Restarts the program only if it, its settings or its authority have changed. So a restart of the agent disturbs nothing. */
+/** Restarts the program only if its binary, settings or CA have changed, so that restarting the agent does not disturb it. */
 async function runProgram(
   { supervisor, logger }: Host,
   name: ProgramName,
@@ -153,7 +153,7 @@ async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<
   return { hasSystemd: supervisor === SYSTEMD, cniDirectory, datastoreFiles };
 }
 
-/** containerd deletes each task that has ended. `ctr tasks delete --force` would race with that, and may hang. */
+/** Only kills the tasks, and lets containerd delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
 async function killContainers(): Promise<void> {
   let failure: unknown = "still running";
   for (let round = 0; round < KILL_ROUNDS_MAX; round++) {

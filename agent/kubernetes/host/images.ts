@@ -29,7 +29,7 @@ const OUTCOMES_FILE = `${RUN_DIRECTORY}/images.json`;
 const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
 /** A bad archive is retried rarely, since it may be large and each attempt wears the SD card. */
 const RETRY_S = 3_600;
-/** The kubelet deletes unused images when the disk fills, unless they have this label. An imported one could not be pulled again. */
+/** The kubelet deletes unused images when the disk fills, unless they have this label. Imported images need it: no registry has them. */
 const PINNED = "io.cri-containerd.pinned";
 const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -164,9 +164,9 @@ async function undoUnsyncedImport(): Promise<void> {
 }
 
 /**
- * Discards partial imports. containerd keeps a half-written file for a day under its name in the archive, and would append the next
- * archive's file of that name to it. Deleting its lease lets the garbage collector remove it. If a pull loses its lease this way, the
- * kubelet retries it.
+ * Discards partial imports. containerd keeps a half-written file for a day, keyed by its name within the archive. If the next archive has a
+ * file of the same name, containerd appends to the old one. Deleting the file's lease lets the garbage collector remove it. This may also
+ * delete the lease of a running pull, which the kubelet then retries.
  */
 async function dropPartialImports(): Promise<void> {
   if (!(await ctr(["content", "active"])).some((row) => row.startsWith("tar-"))) return;

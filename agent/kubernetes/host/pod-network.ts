@@ -47,8 +47,8 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
 }
 
 /**
- * Docker and ufw make iptables drop what is forwarded, and no rule in another table overrides that. These rules come last, so an
- * operator's own ones still hold.
+ * Docker and ufw make iptables drop forwarded packets, and a rule in another table cannot override the drop. So these rules go into
+ * iptables too. They are appended last, so that an operator's own rules take precedence.
  */
 export async function setForwarding(link: string, isAllowed: boolean): Promise<void> {
   const present = await runTool("iptables", ["--wait", "--list-rules", "FORWARD"]);

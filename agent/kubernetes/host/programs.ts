@@ -14,7 +14,7 @@ import {
 import { STATE_DIRECTORY } from "../installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 
-/** A file of a program. Keys are only described here, so that the same box always has the same description. */
+/** A file for a program. Keys and certificates are described rather than generated, so that a `Program` changes only with its inputs. */
 export type ProgramFile =
   | string
   /** A certificate, followed by its chain and its key. */
@@ -173,9 +173,9 @@ function controllerManager({ certificates }: BoxSpec): Program {
       "cluster-signing-cert-file": at("authority.pem"),
       "cluster-signing-key-file": at("authority-key.pem"),
       "flex-volume-plugin-dir": directoryOf("kube-controller-manager"),
-      // A kubelet renews its lease every 40 s.
+      // This allows for several missed renewals: with our settings, a kubelet renews its lease only every 40 s.
       "node-monitor-grace-period": "200s",
-      // One box of three is a large share of the cluster, and its pods must move all the same.
+      // By default, evictions slow down or stop when a large share of the nodes is down. In a small cluster, one box is a large share.
       "node-eviction-rate": 10,
       "unhealthy-zone-threshold": 1,
       // Ended pods would fill the datastore over the years: the default is 12,500.
@@ -204,7 +204,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
     resolvConf: at("resolv.conf"),
     volumePluginDir: `${STATE_DIRECTORY}/volume-plugins`,
     nodeLeaseDurationSeconds: 160,
-    // Every box gets every image, so the scheduler need not know.
+    // Every box gets every image, so the scheduler does not need the list of images in the Node's status.
     nodeStatusMaxImages: 0,
     // The defaults of 10 and 15 % are gigabytes of a small card.
     evictionHard: {
@@ -241,12 +241,12 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "hostname-override": name,
       "bind-address": address,
       "proxy-mode": "nftables",
-      // kube-proxy would not notice when the site address comes. With this range, it asks the kernel at each connection.
+      // kube-proxy would not notice the site address being added. With this range, the kernel checks the address for each connection.
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
       "metrics-bind-address": "127.0.0.1:10249",
-      // The kernel sizes its table by the box's memory.
+      // Leave the size of the conntrack table to the kernel, which scales it to the box's memory.
       "conntrack-max-per-core": 0,
       "oom-score-adj": 0,
     },

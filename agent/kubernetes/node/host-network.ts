@@ -40,7 +40,7 @@ export class HostNetwork {
     this.#lastArchives = stamps;
   }
 
-  /** The kernel drops our routes when an interface goes down, however briefly. */
+  /** False if the route to that box's pods is missing. The kernel drops our routes when an interface goes down, however briefly. */
   hasRouteTo({ subnet }: BoxPlace): boolean {
     return this.#destinations.includes(podNetworkOf(subnet).replace("/24", ""));
   }
@@ -81,12 +81,12 @@ interface AddressFacts {
   readonly nowMs: number;
 }
 
-/** A box whose cable is unplugged still believes for a few seconds that it has a leader. */
+/** How long a box waits before it moves to another network. After its cable is unplugged, it still sees a leader for a few seconds. */
 const STRAY_MS = 15_000;
 
 /**
- * Chooses the box's address for Kubernetes. It should be on the network of the other boxes, which need not be the one with the default
- * route: that may be a modem. A change restarts Kubernetes' programs, so a box among others keeps its address while its cable is out.
+ * Chooses the box's address for Kubernetes. It should be on the network of the other boxes, even if the default route goes through
+ * a modem. A change restarts Kubernetes' programs, so unless the box is alone, it keeps its address while its cable is unplugged.
  */
 export class AddressChoice {
   /** Since when the box has had a leader but no address on the same network as the other boxes. */

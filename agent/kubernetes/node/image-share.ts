@@ -38,8 +38,8 @@ const UNPACKED = 4;
 const FREE_SHARE_MIN = 0.1;
 
 /**
- * Returns the images that a box should fetch. An image from an archive replaces one of the same name, unless that is also from an archive.
- * Pulled images only fill gaps. A box therefore never flips back and forth between two images.
+ * Returns the images that a box should fetch. An image from an archive replaces a local image of the same name, unless the local one is
+ * also from an archive. A pulled image is fetched only if the box has none of that name. So a box never alternates between two versions.
  */
 export function missingImages(held: readonly Image[], offered: readonly Image[]): readonly Image[] {
   const names = new Set(offered.map(({ name }) => name));
@@ -151,7 +151,7 @@ export class ImageShare {
     for (const digest of this.#backoffs.keys())
       if (!missing.some((image) => image.digest === digest)) this.#backoffs.delete(digest);
     for (const image of missing) {
-      // A box may have the image without offering it.
+      // Try every reachable box, since a box may have the image without offering it. Boxes that offer it come first.
       const isOffering = (each: string): number =>
         Number(all.get(each)?.some(({ digest }) => digest === image.digest) ?? false);
       const sources = reachable

@@ -36,7 +36,7 @@ export interface Manifest {
 }
 
 const REQUEST_MS = 10_000;
-/** The server ends a watch after this. One that stays open longer is dead. */
+/** The server is asked to end a watch after this many seconds. If a watch stays open longer, its connection is dead. */
 const WATCH_S = 1_800;
 const RETRY_MS = 1_000;
 const PAGE = 100;
@@ -78,7 +78,7 @@ export class KubeClient {
     await this.request("POST", at, object).catch(ignore("conflict"));
   }
 
-  /** Server-side apply: it makes the object or changes our fields, and writes nothing if they are right. */
+  /** Uses server-side apply to create the object or update our fields. Nothing is written if they already match. */
   async apply({ at, ...object }: Manifest): Promise<void> {
     const path = `${at}/${object.metadata.name}?fieldManager=trivet&force=true`;
     await this.request("PATCH", path, object, "application/apply-patch+yaml");

@@ -97,7 +97,7 @@ export class KubernetesBox implements Service {
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
   readonly #rounds: Task;
-  /** Each address is served until the agent exits. A box gets a new one only after it has been out of the cluster. */
+  /** The bridge addresses on which SQL is served, each until the agent exits. The address changes only if the box leaves and rejoins. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
@@ -160,8 +160,8 @@ export class KubernetesBox implements Service {
   }
 
   /**
-   * Moves this box's pods to the others, calls `leave`, and stops Kubernetes here. Rejects with `not-drained`, or as `leave` does: then the
-   * box takes pods again.
+   * Moves this box's pods to the other boxes, calls `leave`, and stops Kubernetes here. Rejects with `not-drained` or with the error of
+   * `leave`. After a rejection, the box accepts pods again.
    */
   async leaveWith(leave: () => Promise<void>): Promise<void> {
     const { scope, clock, logger } = this.#options;
@@ -322,7 +322,7 @@ export class KubernetesBox implements Service {
     const local = this.#local;
     if (local === null || this.#leave === "leaving") return false;
     if (!shouldRunControllers(nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
-    // With an external datastore, Kubernetes keeps running on a box whose agent is cut off. Only the leases then decide who leads.
+    // With an external datastore, the controllers keep running on a box whose agent is cut off, so their leases must not be released.
     if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
     return (
       reconciler.ensure("release the controllers' leases", null, () => releaseLeases(local.client)) === "done"
@@ -332,7 +332,7 @@ export class KubernetesBox implements Service {
   #install(installation: Installation): LocalNode {
     const { announceName, logger } = this.#options;
     const { name, address, secret, certificates } = installation;
-    // Signed by Kubernetes' authority: each pod has its certificate as `ca.crt`.
+    // Kubernetes' CA signs the SQL certificate, because every pod already has that CA's certificate as `ca.crt`.
     const { cert, key } = new KubernetesAuthority(secret).issue({ user: "sql", names: SQL_NAMES });
     this.#sqlCertificate = { cert: [cert, ...certificates.crossSigned].join(""), key };
     announceName(name);

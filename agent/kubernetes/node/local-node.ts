@@ -53,8 +53,8 @@ const HUNG_MS = 30_000;
 /** The kubelet and containerd write to these directories. */
 const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
 /**
- * How long a starting kubelet gets to create its own Node. It would reject its pods on a Node from the agent, which starts without
- * capacity.
+ * How long a starting kubelet gets to create its own Node before the agent does. A Node that the agent creates has no capacity at first,
+ * which would make the kubelet reject its pods.
  */
 const REGISTER_MS = 20_000;
 /** A Kubernetes label must end with a letter or digit. Otherwise it accepts the same labels as Trivet. */
@@ -82,7 +82,7 @@ export class LocalNode {
   #lastReadyMs: number;
   /** Since when the kubelet has been running without a Node. */
   #missingMs = 0;
-  /** When the kubelet counts as hung, unless it is ready before. */
+  /** The time at which the kubelet counts as hung, unless it becomes ready first. */
   #dueMs: number;
   #isDiskReadOnly = false;
   #hasServed = false;
@@ -133,14 +133,14 @@ export class LocalNode {
     return this.#pods.isKnown ? this.#pods.all : null;
   }
 
-  /** See `LocalPods`. Once its pods have moved, a hung kubelet is given another try. */
+  /** See `LocalPods`. A hung kubelet counts only while the box has pods to move. Once they have moved, the kubelet gets another chance. */
   get condition(): string | null {
     if (this.#isDiskReadOnly) return "the disk is not writable";
     const isHung = this.#options.clock.nowMs() > this.#dueMs && this.#pods.all.some((pod) => pod.isMovable);
     return isHung ? "the kubelet is not working" : null;
   }
 
-  /** See `LocalPods`. A kubelet's first list comes from the API server's cache, however old that is (kubernetes/kubernetes#59848). */
+  /** See `LocalPods`. This is needed because a new kubelet lists its pods from the API server's cache, however stale (kubernetes#59848). */
   async catchUp(): Promise<void> {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
@@ -185,7 +185,7 @@ export class LocalNode {
 
   /**
    * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Server-side apply
-   * removes fields that we stop setting, so our cordon ends when the agent restarts, while an operator's cordon stays.
+   * removes fields that the agent stops setting. So the agent's own cordon ends when it restarts, but an operator's cordon stays.
    */
   reconcileNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { reconciler, nodeId, clock } = this.#options;

@@ -47,7 +47,7 @@ const EXCLUSIVE = "trivet/exclusive";
  * These controllers replace a pod without waiting for it to end. Others, such as database operators, may rely on the old pod being gone.
  */
 const REPLACING = ["ReplicaSet", "ReplicationController", "Job"];
-/** Their pods belong to one box. A static pod is owned by its Node. */
+/** Pods with these owners are tied to one box. A static pod is owned by its Node. */
 const PER_NODE = ["DaemonSet", "Node"];
 const STRATEGIC = "application/strategic-merge-patch+json";
 
@@ -130,7 +130,7 @@ export async function beginMove(move: Move): Promise<void> {
 /** Performs the steps that follow the wait for the fence. */
 export async function finishMove(move: Move): Promise<void> {
   const { nodeId, name, takeovers, client } = move;
-  // Read the Node before the takeover. If the box returns afterwards, it changes its Node, and a late taint then fails.
+  // Read the Node before the takeover. If the box comes back meanwhile, it updates its Node, so the taint below fails with a conflict.
   const node = await client.get<TaintedNode>(`/api/v1/nodes/${name}`);
   const listMovable = async () => (await listPods(client, name)).filter(isMovable).map(idOf);
   const taken = await takeovers.take(nodeId, listMovable);
