@@ -77,7 +77,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
       for (const site of names) answer(site, documents.at(-1) ?? base).catch(() => undefined);
     else if (payload.length > 0 && !retain) documents.push(JSON.parse(payload.toString()));
   });
-  await client.subscribeAsync([topics.fleet, topics.ask, fleetTopics({ fleet, site: "+" }).askSite]);
+  await client.subscribeAsync([topics.fleet, topics.poll, fleetTopics({ fleet, site: "+" }).pollSite]);
 
   const run = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: COMMAND_MS });
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));

@@ -149,8 +149,8 @@ export class FleetBroker {
     await this.#listening(take, async () => {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
       const withinS = topics.size / RESPONSES_PER_SECOND;
-      const { ask, askSite } = fleetTopics({ fleet, site: only ?? "" });
-      await this.#send(only === undefined ? ask : askSite, String(withinS), false);
+      const { poll, pollSite } = fleetTopics({ fleet, site: only ?? "" });
+      await this.#send(only === undefined ? poll : pollSite, String(withinS), false);
       for (let leftMs = 1_000 * withinS + Math.max(RESPONSE_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
         const count = online.filter(({ status }) => responded.has(status)).length;

@@ -32,9 +32,9 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     site: `${root}/site/${site}/desired`,
     online: `${root}/site/${site}/online`,
     status: `${root}/site/${site}/status`,
-    ask: `${root}/ask`,
-    /** Like `ask`, but for a single site, since the others may be on metered links. */
-    askSite: `${root}/site/${site}/ask`,
+    poll: `${root}/ask`,
+    /** Like `poll`, but for a single site, since the others may be on metered links. */
+    pollSite: `${root}/site/${site}/ask`,
     /** The operator's client publishes and subscribes to this topic itself. */
     echo: `${root}/echo`,
   } as const;
@@ -219,9 +219,9 @@ export class Uplink {
   }
 
   #subscribe(client: MqttClient): void {
-    const { fleet, site, online, ask, askSite } = this.#topics;
+    const { fleet, site, online, poll, pollSite } = this.#topics;
     let isRefused = false;
-    client.subscribe([fleet, site, online, ask, askSite], { qos: 1 }, (error, granted) => {
+    client.subscribe([fleet, site, online, poll, pollSite], { qos: 1 }, (error, granted) => {
       if (error === null && granted?.every(({ qos }) => qos !== 128) === true) return;
       isRefused = true;
       this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
@@ -246,7 +246,7 @@ export class Uplink {
   }
 
   #onMessage(topic: string, payload: Buffer): void {
-    const { fleet, site, online, ask, askSite } = this.#topics;
+    const { fleet, site, online, poll, pollSite } = this.#topics;
     if (topic === fleet || topic === site) {
       // Ignore an empty message. Brokers can lose data, so it must not erase the configuration.
       if (payload.length === 0) return;
@@ -256,7 +256,7 @@ export class Uplink {
       this.#hasEcho = true;
       // The last will of the previous connection arrived late, so overwrite it.
       if (payload.toString() === "offline") this.#publishRetained("online", "online");
-    } else if (topic === ask || topic === askSite)
+    } else if (topic === poll || topic === pollSite)
       this.#options.onReportRequested(1_000 * (Number(payload.toString()) || 0));
   }
 
