@@ -48,8 +48,8 @@ export interface Observation {
   readonly isReady: boolean;
 }
 
-/** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `answered` includes a refusal. */
-export type ProbeResult = "accepted" | "answered";
+/** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `responded` includes a refusal. */
+export type ProbeResult = "accepted" | "responded";
 /** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
 type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
 
@@ -62,7 +62,7 @@ const ABSENT_MS = 20_000;
 /** Durations are sums of the intervals between rounds, so a pause of this process does not count against other boxes. */
 interface Suspect {
   absentMs: number;
-  unansweredMs: number;
+  unresponsiveMs: number;
   unacceptedProbes: number;
 }
 
@@ -119,14 +119,14 @@ export class FailureDetector {
     const suspects = new Map<string, Suspect>();
     // After a site-wide power cut, every box needs some time to get its lease.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
-    const judged = boxes.map(({ nodeId, revision, record, agent, announced }): BoxRecord => {
+    const marked = boxes.map(({ nodeId, revision, record, agent, announced }): BoxRecord => {
       const isWell = agent === "heard" && (announced?.hasLease || !isAnyReady);
       if (isWell || record.out !== null || record.kubelet === null) return record;
-      const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedProbes: 0 };
+      const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unresponsiveMs: 0, unacceptedProbes: 0 };
       suspects.set(nodeId, suspect);
       const reason = isAwaited(nodeId) ? null : failureReason(suspect, agent, record.leaseMs);
       if (agent === "silent" || !announced?.hasLease) suspect.absentMs += intervalMs;
-      if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedProbes: 0 });
+      if (agent === "heard") Object.assign(suspect, { unresponsiveMs: 0, unacceptedProbes: 0 });
       else this.#probe(suspect, record.kubelet, intervalMs);
       return reason === null
         ? record
@@ -139,7 +139,7 @@ export class FailureDetector {
         // Keep the record of a silent box with a kubelet, since it may still have pods. Removing the box from Kubernetes deletes it.
         if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
-        const record = { ...(judged[nth] ?? before), holdsAddress: nodeId === holder };
+        const record = { ...(marked[nth] ?? before), holdsAddress: nodeId === holder };
         const isSame = record.out === before.out && record.holdsAddress === before.holdsAddress;
         return isSame ? [] : [{ nodeId, revision, record }];
       },
@@ -147,11 +147,11 @@ export class FailureDetector {
   }
 
   #probe(suspect: Suspect, address: string, intervalMs: number): void {
-    suspect.unansweredMs += intervalMs;
+    suspect.unresponsiveMs += intervalMs;
     suspect.unacceptedProbes += 1;
     this.#probePort(address, (result) => {
       suspect.unacceptedProbes = 0;
-      if (result === "answered") suspect.unansweredMs = 0;
+      if (result === "responded") suspect.unresponsiveMs = 0;
     });
   }
 }
@@ -160,7 +160,7 @@ function failureReason(suspect: Suspect, agent: Observation["agent"], leaseMs: n
   const isAbsent = suspect.absentMs >= leaseMs + ABSENT_MS;
   if (agent !== "silent") return isAbsent ? "the failover lease expired and was not renewed" : null;
   if (suspect.unacceptedProbes >= PROBES_MIN) return "the box is not responding";
-  if (suspect.unansweredMs >= FROZEN_MS) return "the agent is unreachable and the kubelet is hung";
+  if (suspect.unresponsiveMs >= FROZEN_MS) return "the agent is unreachable and the kubelet is hung";
   return isAbsent ? "the agent has been unreachable for too long" : null;
 }
 
@@ -192,11 +192,11 @@ export const probeKubelet: Probe = (host, onResult) => {
   socket.unref();
   socket.once("connect", () => onResult("accepted"));
   socket.once("secureConnect", () => {
-    onResult("answered");
+    onResult("responded");
     socket.end();
   });
   socket.once("timeout", () => socket.destroy());
   socket.on("error", (error) => {
-    if (/^ECONN(?:REFUSED|RESET)$/.test(systemErrorCode(error) ?? "")) onResult("answered");
+    if (/^ECONN(?:REFUSED|RESET)$/.test(systemErrorCode(error) ?? "")) onResult("responded");
   });
 };

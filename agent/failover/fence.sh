@@ -38,7 +38,7 @@ stop_pods() {
 } 2> /dev/null # A process may end while it is being inspected.
 
 keep_pods() {
-  local end='' spared offered told=''
+  local end='' spared offered logged=''
   read_lease $OWN/pods.lease "$PODS" && end=${BASH_REMATCH[1]} spared=${BASH_REMATCH[2]}
   while nap; do
     offered=()
@@ -46,8 +46,8 @@ keep_pods() {
     # Read the clock after the file, so that an expired lease is always enforced before the next one is accepted.
     read_clock
     if [[ $end ]] && ((now >= end)) && ! stop_pods; then
-      [[ $told == "$end" ]] || echo "Lease expired: killing the kubelet and the exclusive pods."
-      told=$end
+      [[ $logged == "$end" ]] || echo "Lease expired: killing the kubelet and the exclusive pods."
+      logged=$end
     elif ((${offered[1]:-0} > now && offered[1] != ${end:-0})); then
       end=${offered[1]} spared=${offered[2]}
       # Overwrite the file in place, so that a reader never finds it empty. Only the first line counts.

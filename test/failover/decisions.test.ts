@@ -33,7 +33,7 @@ t.test("FailureDetector marks a silent box depending on how its kubelet's port r
     5_000,
     "the agent is unreachable and the kubelet is hung",
   ]);
-  t.strictSame(verdictOn("silent", ["accepted", "answered"]), [
+  t.strictSame(verdictOn("silent", ["accepted", "responded"]), [
     30_000,
     "the agent has been unreachable for too long",
   ]);
@@ -44,7 +44,7 @@ t.test(
   "FailureDetector marks a box whose agent comes and goes without a lease, if another one is ready",
   async (t) => {
     const markedAfterMs = (isOtherReady: boolean): number | null => {
-      const detector = new FailureDetector((_, onResult) => onResult("answered"));
+      const detector = new FailureDetector((_, onResult) => onResult("responded"));
       const records = new Map(["a", "b"].map((nodeId) => [nodeId, { revision: 7, record: RECORD }]));
       for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
         const crashing = {

@@ -284,7 +284,7 @@ class FenceBox {
       takeovers.update(recordsOf());
     });
     const detector = new FailureDetector(
-      (address, onResult) => (site.boxes[Number(address)] as FenceBox).#answers && onResult("answered"),
+      (address, onResult) => (site.boxes[Number(address)] as FenceBox).#answers && onResult("responded"),
     );
     const observationOf = (nodeId: string): Observation => {
       const box = site.boxes[Number(nodeId)] as FenceBox;
