@@ -77,9 +77,9 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   const failures: unknown[] = [];
   await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
   const programs = describePrograms(spec, await findFacts(host, spec));
-  const unwanted: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
-  if (unwanted.length > 0) await supervisor.stop(unwanted);
-  const wanted = PROGRAMS.filter((name) => !unwanted.includes(name));
+  const disabled: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
+  if (disabled.length > 0) await supervisor.stop(disabled);
+  const wanted = PROGRAMS.filter((name) => !disabled.includes(name));
   await Promise.all(
     wanted.map((name) =>
       runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
