@@ -45,8 +45,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
   const write =
     (method: KvMethod): UnaryMethod =>
     async (request, { timeoutMs }) => {
-      const { revision, answer } = await kv.write(method, request, { timeoutMs });
-      return withHeader(revision, answer);
+      const { revision, response } = await kv.write(method, request, { timeoutMs });
+      return withHeader(revision, response);
     };
   const respond = async <T>(message: Message<T>, response: T, { timeoutMs }: GrpcCall): Promise<Uint8Array> =>
     withHeader(await kv.revision({ level: "none", timeoutMs }), message.encode(response));
@@ -58,8 +58,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
 
   const unary: Readonly<Record<string, UnaryMethod>> = {
     "etcdserverpb.KV/Range": async (request, call) => {
-      const { revision, answer } = await readRange(request, call);
-      return withHeader(revision, answer);
+      const { revision, response } = await readRange(request, call);
+      return withHeader(revision, response);
     },
     "etcdserverpb.KV/Put": write("put"),
     "etcdserverpb.KV/DeleteRange": write("delete-range"),
@@ -69,8 +69,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
       const wanted = LEASE_GRANT_REQUEST.decode(request, REQUEST_FIELDS_MAX);
       const grant = (id: KvLease["id"]): Promise<KvWritten> =>
         kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ ...wanted, id }), { timeoutMs });
-      const { revision, answer } = wanted.id === 0 ? await grantNew(grant, random) : await grant(wanted.id);
-      return withHeader(revision, answer);
+      const { revision, response } = wanted.id === 0 ? await grantNew(grant, random) : await grant(wanted.id);
+      return withHeader(revision, response);
     },
     "etcdserverpb.Lease/LeaseRevoke": write("lease-revoke"),
     "etcdserverpb.Lease/LeaseTimeToLive": async (request, call) => {
@@ -93,8 +93,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
   const keepAlive = async ({ requests, send }: MessageStream): Promise<void> => {
     for await (const request of requests) {
       const kept = LEASE_REQUEST.encode(LEASE_REQUEST.decode(request, REQUEST_FIELDS_MAX));
-      const { revision, answer } = await kv.write("lease-keep-alive", kept, { timeoutMs: TIMEOUT_MS });
-      await send(withHeader(revision, answer));
+      const { revision, response } = await kv.write("lease-keep-alive", kept, { timeoutMs: TIMEOUT_MS });
+      await send(withHeader(revision, response));
     }
   };
   return new Map<string, GrpcMethod>([

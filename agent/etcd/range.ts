@@ -45,7 +45,7 @@ export function rangeReader(
     };
     // For a large range, discard the first page and read it again later, so that it holds no memory while queued.
     return read(request).then((found) =>
-      found.answer.byteLength < PAGE_BYTES ? found : large.run(readLarge),
+      found.response.byteLength < PAGE_BYTES ? found : large.run(readLarge),
     );
   };
 }
@@ -55,8 +55,8 @@ async function joinPages(request: Uint8Array, read: ReadPage): Promise<KvWritten
   const limit = Math.max(0, Number(wanted.limit));
   const first = await read(request);
   const revision = wanted.revision > 0 ? wanted.revision : first.revision;
-  let all = RANGE_RESPONSE.decode(first.answer);
-  let bytes = first.answer.byteLength;
+  let all = RANGE_RESPONSE.decode(first.response);
+  let bytes = first.response.byteLength;
   while (all.more && (limit === 0 || (all.kvs.length < limit && bytes < LIMITED_BYTES))) {
     if (bytes > RESPONSE_BYTES_MAX) {
       const { code, message } = new KvError("kv-answer-too-large");
@@ -64,10 +64,10 @@ async function joinPages(request: Uint8Array, read: ReadPage): Promise<KvWritten
     }
     const key = Buffer.concat([all.kvs.at(-1)?.key ?? wanted.key, Uint8Array.of(0)]);
     const left = limit === 0 ? 0 : Math.min(limit, Number(all.count)) - all.kvs.length;
-    const { answer } = await read(RANGE_REQUEST.encode({ ...wanted, key, revision, limit: left }));
-    const { kvs, more } = RANGE_RESPONSE.decode(answer);
+    const { response } = await read(RANGE_REQUEST.encode({ ...wanted, key, revision, limit: left }));
+    const { kvs, more } = RANGE_RESPONSE.decode(response);
     all = { ...all, kvs: all.kvs.concat(kvs), more };
-    bytes += answer.byteLength;
+    bytes += response.byteLength;
   }
-  return { revision: first.revision, answer: RANGE_RESPONSE.encode(all) };
+  return { revision: first.revision, response: RANGE_RESPONSE.encode(all) };
 }

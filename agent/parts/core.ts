@@ -192,7 +192,7 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
 }
 
 /** A cluster is idle after this long without a write. */
-const REST_AFTER_MS = 3_000;
+const QUIESCE_AFTER_MS = 3_000;
 
 /** Creates this node's `Membership`. The node resumes, founds or joins a cluster only at `Membership.start`, once the services run. */
 export function openMembership(
@@ -215,7 +215,7 @@ export function openMembership(
       electionMs: settings.electionTimeoutMs,
       electionMaxMs: settings.electionTimeoutMsMax,
       ...(settings.idleHeartbeatMs > settings.heartbeatMs && {
-        rest: { afterMs: REST_AFTER_MS, heartbeatMs: settings.idleHeartbeatMs },
+        quiescence: { afterMs: QUIESCE_AFTER_MS, heartbeatMs: settings.idleHeartbeatMs },
       }),
     },
     logRetainBytes: settings.logRetainBytes,

@@ -20,9 +20,9 @@ export class Campaign implements Role {
   readonly #core: Core;
   readonly #transitions: Transitions;
   readonly #isTransfer: boolean;
-  readonly #answers = new Map<MemberId, boolean>();
+  readonly #responses = new Map<MemberId, boolean>();
   /** Other candidates of this term that have a higher id. */
-  readonly #rivals = new Set<MemberId>();
+  readonly #competitors = new Set<MemberId>();
   readonly #startMs: number;
   #endMs: number;
   #repeatMs: number;
@@ -41,7 +41,7 @@ export class Campaign implements Role {
     this.#startMs = core.nowMs;
     this.#endMs = core.nowMs + core.drawElectionMs();
     this.#repeatMs = core.nowMs + core.timing.heartbeatMs;
-    this.#askVoters();
+    this.#requestVotes();
   }
 
   get deadlineMs(): number {
@@ -57,7 +57,7 @@ export class Campaign implements Role {
       return;
     }
     this.#repeatMs = this.#core.nowMs + this.#core.timing.heartbeatMs;
-    this.#askVoters();
+    this.#requestVotes();
   }
 
   flush(): void {
@@ -78,11 +78,11 @@ export class Campaign implements Role {
           if (message.granted) this.#backOff();
           return;
         }
-        if (this.#rivals.has(message.from)) this.#endSoon();
+        if (this.#competitors.has(message.from)) this.#endSoon();
         this.#count(message.from, message.granted);
         return;
       case "vote-request":
-        if (this.kind === "candidate" && this.#core.id < message.from) this.#rivals.add(message.from);
+        if (this.kind === "candidate" && this.#core.id < message.from) this.#competitors.add(message.from);
         return;
       default:
       // Ignore responses to requests that this member sent in an earlier role.
@@ -108,22 +108,22 @@ export class Campaign implements Role {
 
   #count(member: MemberId, granted: boolean): void {
     // Only the first response counts. The network may duplicate it.
-    if (this.#answers.has(member)) return;
-    this.#answers.set(member, granted);
+    if (this.#responses.has(member)) return;
+    this.#responses.set(member, granted);
     const { configuration } = this.#core;
-    if (hasQuorum(configuration, (voter) => this.#answers.get(voter) === true)) {
+    if (hasQuorum(configuration, (voter) => this.#responses.get(voter) === true)) {
       if (this.kind === "pre-candidate") this.#transitions.becomeCandidate(this.#isTransfer);
       else this.#transitions.becomeLeader();
-    } else if (blocksQuorum(configuration, (voter) => this.#answers.get(voter) === false)) {
+    } else if (blocksQuorum(configuration, (voter) => this.#responses.get(voter) === false)) {
       this.#transitions.becomeFollower(null);
     }
   }
 
-  #askVoters(): void {
+  #requestVotes(): void {
     const core = this.#core;
     const { lastIndex, lastTerm } = core.log;
     for (const to of votersOf(core.configuration)) {
-      if (this.#answers.has(to)) continue;
+      if (this.#responses.has(to)) continue;
       if (this.kind === "pre-candidate") {
         // A pre-vote promises nothing durable, so these messages need not wait for the disk.
         const term = core.term + 1;

@@ -1,7 +1,7 @@
 import { invariant } from "../platform/invariant.ts";
 import type { Core } from "./core.ts";
 import type { AppendRequest, HeartbeatRequest, LeaderMessage, Message, SnapshotRequest } from "./messages.ts";
-import { REST_MS_MAX } from "./pace.ts";
+import { PAUSE_MS_MAX } from "./pace.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { Entry, LogPosition, MemberId } from "./types.ts";
 
@@ -87,16 +87,16 @@ export class Follower implements Role {
   }
 
   #stepHeartbeat(message: HeartbeatRequest): void {
-    const { from: to, readContext, sentMs, restMs: offeredMs = 0 } = message;
-    const restMs = offeredMs <= REST_MS_MAX ? offeredMs : 0;
-    const isResting = this.#heard(message, restMs) && restMs > 0;
+    const { from: to, readContext, sentMs, pauseMs: offeredMs = 0 } = message;
+    const pauseMs = offeredMs <= PAUSE_MS_MAX ? offeredMs : 0;
+    const isResting = this.#heard(message, pauseMs) && pauseMs > 0;
     const { id, term, outbox } = this.#core;
     this.#assertKept(message.commit);
     this.#core.commitTo(message.commit);
     if (message.isForked) this.#core.forkedTerm = message.term;
     this.#core.pace.follow(message.electionMs);
-    const answer = { kind: "heartbeat-response", from: id, to, term, readContext, sentMs } as const;
-    outbox.sendAfterHardState(isResting ? { ...answer, isResting } : answer);
+    const response = { kind: "heartbeat-response", from: id, to, term, readContext, sentMs } as const;
+    outbox.sendAfterHardState(isResting ? { ...response, isResting } : response);
   }
 
   /**
@@ -120,13 +120,13 @@ export class Follower implements Role {
     reportCommitted(this.#core, from, [{ index: baseIndex, term: baseTerm }]);
   }
 
-  /** Returns true if `message` is a sign of life. In that case the election timeout restarts after `restMs`. */
-  #heard(message: LeaderMessage, restMs = 0): boolean {
+  /** Returns true if `message` is a sign of life. In that case the election timeout restarts after `pauseMs`. */
+  #heard(message: LeaderMessage, pauseMs = 0): boolean {
     const { term } = this.#core;
     invariant(this.#leader === null || this.#leader === message.from, `two leaders in term ${term}`);
     if (!this.#core.isSignOfLife(message)) return false;
     this.#leader = message.from;
-    this.#silentFromMs = this.#core.nowMs + restMs;
+    this.#silentFromMs = this.#core.nowMs + pauseMs;
     this.#postpone();
     return true;
   }
@@ -160,14 +160,14 @@ function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[
 function reportForked(core: Core, to: MemberId): void {
   // mark: raft: a leader's snapshot does not have what is committed here
   const { id, term, committed } = core;
-  const answer = { kind: "append-response", from: id, to, term, index: 0, hint: null, committed } as const;
-  core.sendAfterEverything({ ...answer, isForked: true });
+  const response = { kind: "append-response", from: id, to, term, index: 0, hint: null, committed } as const;
+  core.sendAfterEverything({ ...response, isForked: true });
 }
 
 /** Handles AppendEntries on the receiver's side (Raft 5.3). */
 function handleAppend(core: Core, request: AppendRequest): void {
   const { from: to, previousIndex, previousTerm, entries } = request;
-  const answer = { kind: "append-response", from: core.id, to, term: core.term } as const;
+  const response = { kind: "append-response", from: core.id, to, term: core.term } as const;
 
   if (previousIndex < core.commit) {
     // mark: raft: an append comes late, behind what is committed
@@ -182,7 +182,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
     const hintTerm = core.log.term(hintIndex);
     invariant(hintTerm !== undefined, `no term at ${hintIndex}, which the log holds`);
     const hint = { index: hintIndex, term: hintTerm };
-    core.sendAfterEverything({ ...answer, index: previousIndex, hint, committed });
+    core.sendAfterEverything({ ...response, index: previousIndex, hint, committed });
     return;
   }
   // The leader's log contains every entry that this member has committed.
@@ -199,7 +199,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
   // Commit only as far as this request proves a match. Later entries may be left over from another leader.
   const agreedIndex = previousIndex + entries.length;
   core.commitTo(Math.min(request.commit, agreedIndex));
-  core.sendAfterEverything({ index: agreedIndex, hint: null, committed: null, ...answer });
+  core.sendAfterEverything({ index: agreedIndex, hint: null, committed: null, ...response });
 }
 
 /** Skips the leading entries that the log already has, so that a stale request neither appends nor truncates anything. */

@@ -76,8 +76,8 @@ export class Leader implements Role {
 
   get deadlineMs(): number {
     // While all peers are quiescent, neither heartbeats nor quorum checks are due.
-    const restEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.restEndMs);
-    const routineMs = Math.max(restEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
+    const pauseEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.pauseEndMs);
+    const routineMs = Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
     return Math.min(routineMs, this.#handover.deadlineMs, this.#diskHangsMs);
   }
 
@@ -130,7 +130,7 @@ export class Leader implements Role {
 
   /** See `Raft.wake`. */
   wake(member: MemberId): void {
-    this.#peers.find(member)?.rest.end(this.#core.nowMs);
+    this.#peers.find(member)?.quiescence.end(this.#core.nowMs);
   }
 
   tick(): void {
@@ -169,11 +169,11 @@ export class Leader implements Role {
     if (this.#pause !== null && this.#possiblePause === null) {
       // mark: raft: work ends the rest
       this.#pause = null;
-      this.#peers.endRest();
+      this.#peers.endPauses();
     }
     // A leader knows the true commit index only after committing an entry of its own term. Reads wait for that (Raft thesis 6.4).
     if (this.#core.commit >= this.#firstIndex && this.#reads.beginRound(this.#core.commit)) {
-      this.#peers.endRest();
+      this.#peers.endPauses();
       this.#sendHeartbeats();
       this.#confirmReads();
     }
@@ -233,7 +233,7 @@ export class Leader implements Role {
     if (progress === undefined) return;
     progress.heardMs = this.#core.nowMs;
     progress.echoed(sentMs, this.#core.nowMs);
-    progress.rest.answered(sentMs, isResting);
+    progress.quiescence.responded(sentMs, isResting);
     this.#replicator.maybeRetry(from, progress);
     progress.confirmedRead(readContext);
     this.#confirmReads();
@@ -282,7 +282,7 @@ export class Leader implements Role {
     this.#release();
     this.#peers.forgetDeparted();
     this.#pause = this.#possiblePause;
-    if (this.#pause === null) this.#peers.endRest();
+    if (this.#pause === null) this.#peers.endPauses();
     this.#replicator.sendHeartbeats(this.#reads.context, this.#pause);
     this.#heartbeatMs = this.#core.nowMs + this.#core.timing.heartbeatMs;
   }
@@ -315,8 +315,8 @@ export class Leader implements Role {
   /** Null unless the leader is idle: it has appended nothing recently, all entries are committed, and no transfer is running. */
   get #possiblePause(): Pause | null {
     const { nowMs, timing, commit, log } = this.#core;
-    if (timing.rest === undefined || nowMs - this.#appendedMs < timing.rest.afterMs) return null;
-    return commit < log.lastIndex || this.#handover.isOn ? null : pauseFrom(nowMs, timing.rest);
+    if (timing.quiescence === undefined || nowMs - this.#appendedMs < timing.quiescence.afterMs) return null;
+    return commit < log.lastIndex || this.#handover.isOn ? null : pauseFrom(nowMs, timing.quiescence);
   }
 
   get #refusal(): "transferring" | "overloaded" | null {

@@ -76,8 +76,8 @@ export interface HeartbeatRequest extends Header {
   readonly electionMs: number;
   /** True if the follower has committed entries that the leader lacks. See `Progress`. */
   readonly isForked: boolean;
-  /** Offers a pause: if the follower agrees, the next heartbeat may take this long. See `RestTiming`. */
-  readonly restMs?: number;
+  /** Offers a pause: if the follower agrees, the next heartbeat may take this long. See `QuiescenceTiming`. */
+  readonly pauseMs?: number;
 }
 
 export interface HeartbeatResponse extends Header {

@@ -5,7 +5,7 @@ export interface Timing {
   /** The upper limit to which measurements may raise T. */
   readonly electionMaxMs: number;
   /** If absent, this member offers no pauses as a leader. It still accepts pauses that another leader offers. */
-  readonly rest?: RestTiming;
+  readonly quiescence?: QuiescenceTiming;
 }
 
 /** T is at least this many round trips and at least this many disk writes. */
@@ -93,28 +93,28 @@ function median(values: readonly number[]): number {
  * Quiescence: the leader of an idle cluster sends fewer heartbeats. It agrees on each pause with each follower.
  *
  *     leader                                    follower
- *     heartbeat, "the next within restMs"  ->   adds restMs to its election timeout, once
+ *     heartbeat, "the next within pauseMs"  ->   adds pauseMs to its election timeout, once
  *     sends nothing until the pause ends   <-   response, "resting"
  *
  * Without that response, the next heartbeat follows at the usual interval, so a lost message is resent as quickly as usual.
  *
- * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `restMs` later than
+ * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `pauseMs` later than
  * usual. Safety is not affected, because no vote, commit or read relies on time.
  */
-export interface RestTiming {
+export interface QuiescenceTiming {
   /** The leader offers pauses once it has appended nothing for this long. */
   readonly afterMs: number;
-  /** The longest pause between two heartbeats. Must be an integer of at most `REST_MS_MAX`. */
+  /** The longest pause between two heartbeats. Must be an integer of at most `PAUSE_MS_MAX`. */
   readonly heartbeatMs: number;
 }
 
 /** The longest pause that a follower accepts. */
-export const REST_MS_MAX = 60_000;
+export const PAUSE_MS_MAX = 60_000;
 
 /** The leader's side of the agreement with one follower. */
 export class Quiescence {
   /** The newest heartbeat, and the pause that it offers. */
-  #newest: { readonly sentMs: number; isAnswered: boolean; offered: Pause | null } | null = null;
+  #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
   #endMs = 0;
 
   /** The end of the last agreed pause. Until then the follower is expected to be silent. */
@@ -127,16 +127,16 @@ export class Quiescence {
    * answered and had an earlier `sentMs`, so that the two responses can be distinguished.
    */
   sent(sentMs: number, pause: Pause | null): Pause | null {
-    const mayOffer = this.#newest?.isAnswered === true && sentMs > this.#newest.sentMs;
-    this.#newest = { sentMs, isAnswered: false, offered: mayOffer ? pause : null };
+    const mayOffer = this.#newest?.hasResponse === true && sentMs > this.#newest.sentMs;
+    this.#newest = { sentMs, hasResponse: false, offered: mayOffer ? pause : null };
     return this.#newest.offered;
   }
 
   /** Only a response to the newest heartbeat counts, because that heartbeat carries the current commit index and read round. */
-  answered(sentMs: number, isResting: boolean): void {
+  responded(sentMs: number, isResting: boolean): void {
     const newest = this.#newest;
     if (newest?.sentMs !== sentMs) return;
-    newest.isAnswered = true;
+    newest.hasResponse = true;
     if (!isResting || newest.offered === null) return;
     // mark: raft: a follower agrees to rest
     this.#endMs = newest.offered.endMs;
@@ -152,12 +152,12 @@ export class Quiescence {
 /** A pause that the leader offers in its heartbeats. */
 export interface Pause {
   /** The duration announced to the follower. */
-  readonly restMs: number;
+  readonly pauseMs: number;
   /** The end of the pause on the leader's clock. */
   readonly endMs: number;
 }
 
 /** Pauses end at multiples of the interval, so that the leader wakes up once for all followers. */
-export function pauseFrom(nowMs: number, { heartbeatMs }: RestTiming): Pause {
-  return { restMs: heartbeatMs, endMs: (Math.floor(nowMs / heartbeatMs) + 1) * heartbeatMs };
+export function pauseFrom(nowMs: number, { heartbeatMs }: QuiescenceTiming): Pause {
+  return { pauseMs: heartbeatMs, endMs: (Math.floor(nowMs / heartbeatMs) + 1) * heartbeatMs };
 }

@@ -135,19 +135,19 @@ export class Peers {
   /** Whether `member` has responded within the last `timeouts` election timeouts, not counting an agreed pause. */
   isActive(member: MemberId, timeouts = 1): boolean {
     const { nowMs, timing } = this.#core;
-    const { heardMs, rest } = this.of(member);
-    return nowMs - Math.max(heardMs, rest.endMs) <= timeouts * timing.electionMs;
+    const { heardMs, quiescence } = this.of(member);
+    return nowMs - Math.max(heardMs, quiescence.endMs) <= timeouts * timing.electionMs;
   }
 
   /** The earliest end of any peer's pause. It is in the past unless all peers are quiescent, and infinity if there are no peers. */
-  get restEndMs(): number {
+  get pauseEndMs(): number {
     let endMs = Number.POSITIVE_INFINITY;
-    for (const [, { rest }] of this.others()) endMs = Math.min(endMs, rest.endMs);
+    for (const [, { quiescence }] of this.others()) endMs = Math.min(endMs, quiescence.endMs);
     return endMs;
   }
 
-  endRest(): void {
-    for (const [, { rest }] of this.others()) rest.end(this.#core.nowMs);
+  endPauses(): void {
+    for (const [, { quiescence }] of this.others()) quiescence.end(this.#core.nowMs);
   }
 
   /** Returns the other voters of the incoming configuration, with the best successor first. */
@@ -160,8 +160,8 @@ export class Peers {
   status(): readonly PeerStatus[] {
     return [...this.others()]
       .filter(([member]) => !this.#departing.has(member))
-      .map(([member, { match, next, state, rttMs, rest }]) => {
-        const isResting = this.#core.nowMs < rest.endMs;
+      .map(([member, { match, next, state, rttMs, quiescence }]) => {
+        const isResting = this.#core.nowMs < quiescence.endMs;
         const silence = !this.isActive(member, SILENT_TIMEOUTS) && { isSilent: true as const };
         const delay = !this.isActive(member, LATE_TIMEOUTS) && { isLate: true as const };
         const isActive = this.isActive(member);
@@ -202,12 +202,12 @@ export class Replicator {
     pace.lead(this.#peers.quorumRttMs());
     const header = { kind: "heartbeat-request", from: id, term, readContext } as const;
     const [sentMs, electionMs] = [Math.floor(nowMs), Math.ceil(pace.timing.electionMs)];
-    for (const [to, { match, state, rest }] of this.#peers.others()) {
-      if (nowMs < rest.endMs) continue;
+    for (const [to, { match, state, quiescence }] of this.#peers.others()) {
+      if (nowMs < quiescence.endMs) continue;
       const isForked = state === "forked";
       const heartbeat = { to, commit: Math.min(commit, match), sentMs, electionMs, isForked, ...header };
-      const offered = rest.sent(sentMs, match === log.lastIndex ? pause : null);
-      outbox.send(offered === null ? heartbeat : { ...heartbeat, restMs: offered.restMs });
+      const offered = quiescence.sent(sentMs, match === log.lastIndex ? pause : null);
+      outbox.send(offered === null ? heartbeat : { ...heartbeat, pauseMs: offered.pauseMs });
     }
   }
 

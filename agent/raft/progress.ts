@@ -40,7 +40,7 @@ export class Progress {
   /** The send time of the newest heartbeat that has been answered. */
   #echoedMs = 0;
   heardMs: number;
-  readonly rest = new Quiescence();
+  readonly quiescence = new Quiescence();
 
   constructor(options: ProgressOptions) {
     this.#limits = options.limits;

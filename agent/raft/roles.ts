@@ -55,13 +55,13 @@ export class Roles {
     if (message.kind === "pre-vote-request") this.leader?.wake(message.from);
     if (message.term > this.#core.term && !this.#meetHigherTerm(message)) return;
     if (message.term < this.#core.term) {
-      answerLowerTerm(this.#core, message);
+      handleLowerTerm(this.#core, message);
       return;
     }
     switch (message.kind) {
       case "pre-vote-request":
       case "vote-request":
-        if (answerVoteRequest(this.#core, message, this.#current.leader !== null)) {
+        if (handleVoteRequest(this.#core, message, this.#current.leader !== null)) {
           this.follower?.voteGranted();
         }
         if (this.isCampaigning) this.#current.step(message);
@@ -124,7 +124,7 @@ export class Roles {
  *
  * Returns true if a real vote was granted. A pre-vote is not binding, so a later request is evaluated from scratch.
  */
-function answerVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
+function handleVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
   const { from: to } = request;
   const isFree = core.vote === to || (core.vote === null && !hasLeader);
   // A candidate that lacks locally committed entries could only win if a disk has lost synced data.
@@ -147,14 +147,14 @@ function answerVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, ha
 }
 
 /** Handles a message with a lower term. Responds with the current term if the sender would otherwise keep retrying. */
-function answerLowerTerm({ id, term, outbox }: Core, message: Message): void {
-  const answer = { from: id, to: message.from, term } as const;
+function handleLowerTerm({ id, term, outbox }: Core, message: Message): void {
+  const response = { from: id, to: message.from, term } as const;
   switch (message.kind) {
     case "append-request":
     case "snapshot-request":
       // A partitioned leader must learn that it has been deposed. Otherwise this member could never follow it.
       outbox.sendAfterHardState({
-        ...answer,
+        ...response,
         kind: "append-response",
         index: 0,
         hint: { index: 0, term: 0 },
@@ -162,10 +162,10 @@ function answerLowerTerm({ id, term, outbox }: Core, message: Message): void {
       });
       return;
     case "heartbeat-request":
-      outbox.sendAfterHardState({ ...answer, kind: "heartbeat-response", readContext: 0, sentMs: 0 });
+      outbox.sendAfterHardState({ ...response, kind: "heartbeat-response", readContext: 0, sentMs: 0 });
       return;
     case "pre-vote-request":
-      outbox.sendAfterHardState({ ...answer, kind: "pre-vote-response", granted: false, freshTerm: 0 });
+      outbox.sendAfterHardState({ ...response, kind: "pre-vote-response", granted: false, freshTerm: 0 });
       return;
     default:
   }

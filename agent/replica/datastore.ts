@@ -58,7 +58,7 @@ export interface ReadOptions {
   readonly level: ReadLevel;
   readonly deadline: Deadline;
   /** Aborts when the caller no longer needs the result. This cancels a local query. */
-  readonly unwanted?: AbortSignal | undefined;
+  readonly signal?: AbortSignal | undefined;
 }
 
 export interface WatchFilter {

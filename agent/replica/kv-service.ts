@@ -6,7 +6,7 @@ export interface KvWritten {
   /** The key space's revision after the write. */
   readonly revision: number;
   /** The protobuf response, without its header. */
-  readonly answer: Uint8Array;
+  readonly response: Uint8Array;
 }
 
 export interface KvChangesOptions {

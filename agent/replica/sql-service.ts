@@ -16,7 +16,7 @@ export interface ExecuteOptions extends SqlOptions {
 export interface QueryOptions extends SqlOptions {
   readonly level: ReadLevel;
   /** Aborts when the caller no longer needs the result. This cancels the query. */
-  readonly unwanted?: AbortSignal | undefined;
+  readonly signal?: AbortSignal | undefined;
 }
 
 /** Runs SQL against the cluster, from any node. */

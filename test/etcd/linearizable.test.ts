@@ -137,8 +137,8 @@ async function send(client: EtcdClient, { method, request }: KvInput): Promise<K
   try {
     const message = await client.call(PATHS[method] ?? method, request);
     const codec = KV_MESSAGES[method]?.[1];
-    const answer = codec?.encode({ ...codec.decode(message), header: null }) ?? new Uint8Array(0);
-    return { revision: revisionOf(HEADER_ONLY.decode(message)), answer };
+    const response = codec?.encode({ ...codec.decode(message), header: null }) ?? new Uint8Array(0);
+    return { revision: revisionOf(HEADER_ONLY.decode(message)), response };
   } catch (error) {
     const status = (error as Error).message;
     if (status === "cut" || status.startsWith("14 ")) return null;

@@ -80,7 +80,7 @@ export function checkKeySpace(record: KeySpaceRecord): {
       client: "watcher",
       input: { method: "end-watch", revision: last },
       called: time,
-      answer: { time, output: { revision: last, answer: NO_BYTES } },
+      answer: { time, output: { revision: last, response: NO_BYTES } },
     },
   ];
   const model = keySpaceModel(record, revisions);
@@ -96,7 +96,7 @@ function leaseEnds({ history, lifeOf }: KeySpaceRecord, revisions: Revisions): H
   for (const { input, called, answer } of history) {
     const isRenewal = input.method === "lease-grant" || input.method === "lease-keep-alive";
     if (!isRenewal || typeof answer?.output !== "object") continue;
-    const { id, ttl } = LEASE_GRANT_RESPONSE.decode(answer.output.answer);
+    const { id, ttl } = LEASE_GRANT_RESPONSE.decode(answer.output.response);
     if (ttl > 0)
       earliest.set(Number(id), Math.max(earliest.get(Number(id)) ?? called, called + lifeOf(Number(ttl))));
   }
@@ -202,7 +202,7 @@ function shownBy(input: Input, output: KvOutput): readonly Trace[] {
   if (output === "kv-compacted") return pastIn(input).map((revision) => pastTrace(revision, false));
   if (typeof output === "string") return [];
   if (!input.method.startsWith("lease-")) return pastIn(input).map((revision) => pastTrace(revision, true));
-  const wasThere = input.method === "lease-revoke" || LEASE_GRANT_RESPONSE.decode(output.answer).ttl > 0;
+  const wasThere = input.method === "lease-revoke" || LEASE_GRANT_RESPONSE.decode(output.response).ttl > 0;
   return leasesIn(input).map((id) => leaseTrace(id, wasThere));
 }
 
@@ -233,8 +233,8 @@ function pastIn(input: Input): readonly number[] {
 function isReadOnly({ method }: Input, output: KvOutput | undefined): boolean {
   if (["range", "lease-keep-alive", "end-watch"].includes(method) || typeof output === "string") return true;
   if (output === undefined) return false;
-  if (method === "delete-range") return DELETE_RANGE_RESPONSE.decode(output.answer).deleted === 0;
-  return method === "txn" && !hasWritten(TXN_RESPONSE.decode(output.answer));
+  if (method === "delete-range") return DELETE_RANGE_RESPONSE.decode(output.response).deleted === 0;
+  return method === "txn" && !hasWritten(TXN_RESPONSE.decode(output.response));
 }
 
 function hasWritten({ responses }: TxnResponse): boolean {
@@ -262,7 +262,7 @@ export function describeOperation(input: Input, output: KvOutput | undefined): s
   const [request, answer] = KV_MESSAGES[input.method] ?? [];
   const gives =
     typeof output === "object"
-      ? describeMessage({ revision: output.revision, ...answer?.decode(output.answer) })
+      ? describeMessage({ revision: output.revision, ...answer?.decode(output.response) })
       : output;
   return `${input.method} ${describeMessage(request?.decode(input.request) ?? {})} -> ${gives ?? "?"}`;
 }

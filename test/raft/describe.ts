@@ -23,7 +23,7 @@ export function describeMessage(message: Message): string {
         ? `${head}, holds ${message.index}`
         : `${head}, rejects ${message.index}, try ${message.hint.index}/${message.hint.term}`;
     case "heartbeat-request":
-      return `${head}, commit ${message.commit}, round ${message.readContext}${message.restMs ? `, rest ${message.restMs}` : ""}`;
+      return `${head}, commit ${message.commit}, round ${message.readContext}${message.pauseMs ? `, rest ${message.pauseMs}` : ""}`;
     case "heartbeat-response":
       return `${head}, round ${message.readContext}${message.isResting ? ", resting" : ""}`;
     case "snapshot-request":

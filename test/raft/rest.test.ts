@@ -1,5 +1,5 @@
 import t from "tap";
-import { REST_MS_MAX } from "../../agent/raft/pace.ts";
+import { PAUSE_MS_MAX } from "../../agent/raft/pace.ts";
 import { Conversation, ELECTION_MS, HEARTBEAT_MS } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
@@ -8,7 +8,7 @@ const AFTER_MS = 1_000;
 const REST_MS = 5_000;
 
 function ledByA(members = ["a", "b", "c"], heartbeatMs = REST_MS): Conversation {
-  const conversation = new Conversation({ members, rest: { afterMs: AFTER_MS, heartbeatMs } });
+  const conversation = new Conversation({ members, quiescence: { afterMs: AFTER_MS, heartbeatMs } });
   conversation.elect("a");
   return conversation;
 }
@@ -137,7 +137,7 @@ t.test("a follower that does not accept a pause gets every heartbeat", async (t)
   conversation.hold({ to: "c" });
   for (let beat = 0; beat < 30; beat++) {
     conversation.run(HEARTBEAT_MS);
-    conversation.release((held) => held.map((message) => ({ ...message, restMs: 0 })));
+    conversation.release((held) => held.map((message) => ({ ...message, pauseMs: 0 })));
   }
   const said = conversation.takeTranscript();
   t.equal(said.match(/^c -> a {2}heartbeat-response 2, round 0$/gm)?.length, 30);
@@ -150,7 +150,7 @@ t.test("a follower that lacks entries is offered no pause, and an overlong pause
   behind.propose("a", "x");
   behind.run(REST_MS);
   t.notMatch(behind.takeTranscript("c"), ", rest");
-  const endless = ledByA(["a", "b"], REST_MS_MAX + 1);
+  const endless = ledByA(["a", "b"], PAUSE_MS_MAX + 1);
   endless.run(REST_MS);
   t.notMatch(endless.takeTranscript(), "resting");
 });

@@ -98,7 +98,7 @@ pin("results", APPLIED, [
       { kind: "error", code: "c", message: "m" },
       { kind: "session", id: 3 },
       { kind: "objects", revision: 4, uids: ["u"] },
-      { kind: "kv", revision: 5, answer: data },
+      { kind: "kv", revision: 5, response: data },
     ],
   },
 ]);
@@ -130,7 +130,7 @@ pin<Message>("Raft messages", { encode: encodeMessage, decode: (bytes) => decode
     sentMs: 3,
     electionMs: 900,
     isForked: false,
-    restMs: 1_000,
+    pauseMs: 1_000,
   },
   { kind: "heartbeat-response", ...header, readContext: 1, sentMs: 3, isResting: true },
   { kind: "timeout-now", ...header },

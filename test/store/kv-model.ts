@@ -44,7 +44,7 @@ export interface KvInput {
   readonly request: Uint8Array;
 }
 
-export type KvOutput = { readonly revision: number; readonly answer: Uint8Array } | KvErrorCode;
+export type KvOutput = { readonly revision: number; readonly response: Uint8Array } | KvErrorCode;
 
 interface Row {
   readonly key: string;
@@ -98,10 +98,10 @@ export interface KvStep {
 export function stepKv(before: KvState, input: KvInput, timeMs = 0): KvStep {
   const run = new Run(before);
   try {
-    const answer = run.answer(input, timeMs);
+    const response = run.respond(input, timeMs);
     const { events } = run;
     const state = events.length === 0 ? run.state : { ...run.state, events: [...before.events, ...events] };
-    return { state, output: { revision: state.revision, answer }, events };
+    return { state, output: { revision: state.revision, response }, events };
   } catch (error) {
     if (!(error instanceof KvError)) throw error;
     return { state: before, output: error.code, events: [] };
@@ -119,7 +119,7 @@ class Run {
     this.state = before;
   }
 
-  answer({ method, request }: KvInput, timeMs: number): Uint8Array {
+  respond({ method, request }: KvInput, timeMs: number): Uint8Array {
     switch (method) {
       case "range":
         return RANGE_RESPONSE.encode(this.#range(RANGE_REQUEST.decode(request)));
@@ -296,7 +296,7 @@ export function modelEventOf({ type, kv, prevKv }: ReturnType<typeof KV_EVENT.de
 
 export function isSameOutput(one: KvOutput, other: KvOutput): boolean {
   if (typeof one === "string" || typeof other === "string") return one === other;
-  return one.revision === other.revision && Buffer.compare(one.answer, other.answer) === 0;
+  return one.revision === other.revision && Buffer.compare(one.response, other.response) === 0;
 }
 
 /** Two results are equal if they have the same events in the same revision order. The keys within a revision may be in any order. */

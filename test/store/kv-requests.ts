@@ -73,7 +73,7 @@ export class KvRequests {
     if (typeof output === "string") return;
     this.#revision = Math.max(this.#revision, output.revision);
     if (method !== "lease-grant") return;
-    const { id } = LEASE_GRANT_RESPONSE.decode(output.answer);
+    const { id } = LEASE_GRANT_RESPONSE.decode(output.response);
     this.#leases = [...this.#leases, Number(id)].slice(-LEASES_IN_USE);
   }
 

@@ -70,7 +70,7 @@ async function range(node: StoreNode, request: Partial<RangeRequest>) {
     LONG_TIMEOUT,
   );
   if (found.kind !== "kv-range") throw new Error("answered as asked");
-  return { ...RANGE_RESPONSE.decode(found.answer), revision: found.revision };
+  return { ...RANGE_RESPONSE.decode(found.response), revision: found.revision };
 }
 
 /** `key=value` with its revisions: `a=1 @3 from 2, version 2`. */
@@ -167,7 +167,7 @@ t.test("a transaction does all of one branch, or nothing", async (t) => {
   t.match(created, { kind: "kv", revision: 2 });
   const lost = await write(node, "txn", txn([putOf("a", "2")], [read]));
   if (lost?.kind !== "kv") throw new Error("carried out");
-  const { succeeded, responses } = TXN_RESPONSE.decode(lost.answer);
+  const { succeeded, responses } = TXN_RESPONSE.decode(lost.response);
   t.strictSame([succeeded, lost.revision, responses[0]?.range?.kvs.length], [false, 2, 2]);
   const endless = { ...NO_OPERATION, range: { ...read.range, limit: 2n ** 63n - 1n } };
   t.match(await write(node, "txn", txn([], [endless])), { kind: "kv", revision: 2 }, "any limit will do");
@@ -383,7 +383,7 @@ t.test("the largest deletion that is allowed is no more work than writing its ke
   // nodes.
   const ratio = process.cpuUsage(before).user / writing;
   t.ok(ratio < 2, `${ratio.toFixed(1)} times the CPU`);
-  t.equal(deleted?.kind === "kv" && DELETE_RANGE_RESPONSE.decode(deleted.answer).deleted, count);
+  t.equal(deleted?.kind === "kv" && DELETE_RANGE_RESPONSE.decode(deleted.response).deleted, count);
 });
 
 t.test("a lease that has lost some of its keys cannot be revived", async (t) => {
@@ -394,7 +394,7 @@ t.test("a lease that has lost some of its keys cannot be revived", async (t) => 
   await expire(node);
   await node.reopen();
   const kept = await write(node, "lease-keep-alive", LEASE_REQUEST.encode({ id: 7 }));
-  t.equal(kept?.kind === "kv" && LEASE_GRANT_RESPONSE.decode(kept.answer).ttl, 0);
+  t.equal(kept?.kind === "kv" && LEASE_GRANT_RESPONSE.decode(kept.response).ttl, 0);
   t.match(await put(node, "lock", "x", 7), { code: "kv-lease-not-found" });
   t.match(await grant(node, 7), { code: "kv-lease-exists" }, "a new lease would inherit the keys");
   const options = { format: "database", leaveBytes: 0 } as const;

@@ -53,10 +53,10 @@ t.test("query deadlines", async (t) => {
   );
 
   t.test("an abandoned query() blocks no other work", async (t) => {
-    const asker = new AbortController();
-    const query = node.store.query(planQuery([ENDLESS]), { timeoutMs: 60_000, unwanted: asker.signal });
+    const caller = new AbortController();
+    const query = node.store.query(planQuery([ENDLESS]), { timeoutMs: 60_000, signal: caller.signal });
     const cut = t.rejects(query, { code: "query-timeout" });
-    asker.abort();
+    caller.abort();
     t.same(await node.rows(COUNT), [[6]]);
     await cut;
   });

@@ -50,12 +50,12 @@ async function stray(node: StoreNode): Promise<void> {
 }
 
 async function contentOf(node: StoreNode) {
-  const { answer } = await node.store.readState(
+  const { response } = await node.store.readState(
     { kind: "kv-range", request: RANGE_REQUEST.encode(ALL_KEYS) },
     LONG_TIMEOUT,
   );
   const { leases } = await node.store.readState({ kind: "kv-leases", id: 0 }, LONG_TIMEOUT);
-  const etcd = { keys: RANGE_RESPONSE.decode(answer).kvs, leases: leases.map(({ id, ttl }) => [id, ttl]) };
+  const etcd = { keys: RANGE_RESPONSE.decode(response).kvs, leases: leases.map(({ id, ttl }) => [id, ttl]) };
   // The schema has page numbers, which may differ.
   const sql = Object.entries(await node.dump()).filter(([table]) => table !== "sqlite_schema");
   return { sql, etcd };

@@ -84,8 +84,8 @@ function read(
   timeoutMs: number,
   client?: Socket,
 ): Promise<CommandResult> {
-  const unwanted = client && disconnectSignal(client);
-  return runRead(api, timeoutMs, () => api.sql.query(statements, { level, timeoutMs, unwanted }));
+  const signal = client && disconnectSignal(client);
+  return runRead(api, timeoutMs, () => api.sql.query(statements, { level, timeoutMs, signal }));
 }
 
 /** One signal is kept per connection, since creating one costs more than a small query. */

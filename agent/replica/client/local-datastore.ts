@@ -86,7 +86,7 @@ export class LocalDatastore implements Datastore {
   ): Promise<ResponseTo<Request, DatastoreResponse>>;
   async read(
     request: DatastoreRequest,
-    { level, deadline, unwanted }: ReadOptions,
+    { level, deadline, signal }: ReadOptions,
   ): Promise<DatastoreResponse> {
     const { store } = this.#options;
     // Do not await anything between this call and the store access, because the replica could leave service in between.
@@ -96,7 +96,7 @@ export class LocalDatastore implements Datastore {
       await this.#parseQueue.wait(request.statements);
       const plan = planQuery(request.statements);
       await catchUp();
-      return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, unwanted }) };
+      return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, signal }) };
     }
     await catchUp();
     switch (kind) {

@@ -63,9 +63,9 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
         actsOnDelete: () => hadMore,
       }).complete(result);
     },
-    async query(statements, { level, timeoutMs, unwanted }) {
+    async query(statements, { level, timeoutMs, signal }) {
       const deadline = new Deadline(clock, timeoutMs);
-      return (await datastore.read({ kind: "query", statements }, { level, deadline, unwanted })).results;
+      return (await datastore.read({ kind: "query", statements }, { level, deadline, signal })).results;
     },
   };
 }

@@ -50,7 +50,7 @@ export const RESULTS = list(
     error: { code: text, message: text },
     session: { id: uint },
     objects: { revision: uint, uids: list(text) },
-    kv: { revision: uint, answer: bytes },
+    kv: { revision: uint, response: bytes },
   }),
 );
 

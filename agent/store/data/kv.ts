@@ -204,7 +204,7 @@ export interface KvLease {
 
 /** `kind` matches the request, and `revision` is the current revision of the key space. */
 export type KvReadResponse =
-  | { readonly kind: "kv-range"; readonly revision: number; readonly answer: Uint8Array }
+  | { readonly kind: "kv-range"; readonly revision: number; readonly response: Uint8Array }
   /** `next` is the first key of the next page, or null after the last page. */
   | (SpaceView & { readonly kind: "kv-hash"; readonly hash: number; readonly next: Uint8Array | null })
   | { readonly kind: "kv-leases"; readonly revision: number; readonly leases: readonly KvLease[] };

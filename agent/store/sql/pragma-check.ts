@@ -207,15 +207,15 @@ const NODE_LOCAL: ReadonlySet<string> = new Set([
 /** Settings that have the same value on every node. */
 const SAME_EVERYWHERE: ReadonlySet<string> = new Set(["encoding", "journal_mode", "page_size"]);
 
-/** "switches" means that the PRAGMA affects the later statements of its request. See `ScopedPragma`. */
-type PragmaUse = "reads" | "writes" | "switches" | "refused";
+/** "scoped" means that the PRAGMA affects the later statements of its request. See `ScopedPragma`. */
+type PragmaUse = "reads" | "writes" | "scoped" | "refused";
 
 /** Classifies `PRAGMA [schema.]name [= value | (value)]`. `tokens` start with PRAGMA. */
 export function classifyPragma(tokens: SqlTokens): PragmaUse {
   const name = readName(tokens);
   const scoped = readScopedPragma(tokens);
   // Setting a PRAGMA to its default changes nothing, so it counts as a read.
-  if (scoped !== null) return scoped.isDefault ? "reads" : "switches";
+  if (scoped !== null) return scoped.isDefault ? "reads" : "scoped";
   if (READING.has(name) || emulatePragma(tokens) !== null) return "reads";
   if (readArgument(tokens) === null) return SUPPORTED.has(name) ? "reads" : "refused";
   // The temp database exists on only one node and is lost when that node restarts.

@@ -104,7 +104,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
     shape.isExplain ||
     (shape.verb === "PRAGMA" && isPragmaNodeLocal(shape.tokens)) ||
     (reads && isSuspect && checkTokens(shape, false) !== null);
-  const isScopedPragma = shape.verb === "PRAGMA" && classifyPragma(shape.tokens) === "switches";
+  const isScopedPragma = shape.verb === "PRAGMA" && classifyPragma(shape.tokens) === "scoped";
   return {
     ok: true,
     sql: reads && !shape.isExplain ? hideIn(sql, shape) : sql,
@@ -168,7 +168,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
   }
   const use = verb === "PRAGMA" ? classifyPragma(tokens) : "reads";
   // SQLite applies these PRAGMAs at compile time, even under EXPLAIN.
-  if (use === "refused" || (use === "switches" && isExplain)) {
+  if (use === "refused" || (use === "scoped" && isExplain)) {
     return refuse("pragma", `This PRAGMA is not supported or cannot be set. Supported: ${ALLOWED_PRAGMAS}.`);
   }
   if (verb === "CREATE" && createsTemporary(tokens)) {

@@ -31,20 +31,20 @@ export class CallTimeouts {
     this.#allowance = new BlockingAllowance(clock.nowMs());
   }
 
-  /** Awaits a cancellable call. Cancels it after `timeoutMs`, or soon after `unwanted` is aborted. */
-  async limit<Result>(call: Call<Result>, { timeoutMs, unwanted }: StoreQueryOptions): Promise<Result> {
+  /** Awaits a cancellable call. Cancels it after `timeoutMs`, or soon after `signal` is aborted. */
+  async limit<Result>(call: Call<Result>, { timeoutMs, signal }: StoreQueryOptions): Promise<Result> {
     const cancel = (): void =>
       this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
     const timer = this.#clock.setTimer(timeoutMs, cancel);
     // Let a short query finish: cancelling it restarts the worker.
     const cancelSoon = (): unknown => this.#clock.setTimer(SLOW_CALL_MS, cancel);
-    if (unwanted?.aborted === true) cancelSoon();
-    unwanted?.addEventListener("abort", cancelSoon);
+    if (signal?.aborted === true) cancelSoon();
+    signal?.addEventListener("abort", cancelSoon);
     try {
       return await call.result;
     } finally {
       timer.cancel();
-      unwanted?.removeEventListener("abort", cancelSoon);
+      signal?.removeEventListener("abort", cancelSoon);
       if (isRead(call.method) && call.ranMs >= SLOW_CALL_MS) this.#charge(this.#blockedMs(call, call.ranMs));
     }
   }

@@ -122,7 +122,7 @@ export function responseBytes(response: StateResponse): number {
     case "list-objects":
       return sum(response.objects, ({ body }) => body.byteLength);
     case "kv-range":
-      return response.answer.byteLength;
+      return response.response.byteLength;
     case "history":
       return sum(response.changes, ({ event }) => event.byteLength);
     case "kv-leases":

@@ -1,4 +1,4 @@
-import type { RestTiming } from "../../../agent/raft/pace.ts";
+import type { QuiescenceTiming } from "../../../agent/raft/pace.ts";
 import { DEFAULT_RAFT_LIMITS, type RaftLimits } from "../../../agent/raft/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
@@ -6,7 +6,7 @@ import type { SimRandom } from "../model/sim-random.ts";
 const USUAL_RATE = 0.4;
 
 /** Drawn per process. Most leaders go quiescent far sooner than an agent does, so that faults hit the pauses between client writes. */
-export function drawRest(random: SimRandom): RestTiming {
+export function drawQuiescence(random: SimRandom): QuiescenceTiming {
   return { afterMs: random.magnitude(10, 3_000), heartbeatMs: Math.round(random.magnitude(300, 3_000)) };
 }
 

@@ -137,7 +137,7 @@ export class KvClients {
     if (typeof output === "string") return;
     this.#acknowledged = Math.max(this.#acknowledged, output.revision);
     if (input.method !== "lease-keep-alive") return;
-    const { id, ttl } = LEASE_GRANT_RESPONSE.decode(output.answer);
+    const { id, ttl } = LEASE_GRANT_RESPONSE.decode(output.response);
     if (ttl > 0) this.#env.kv.leases.keptAlive(Number(id), sentMs);
   }
 

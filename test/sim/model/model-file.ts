@@ -240,7 +240,7 @@ function take(content: Content, entry: StoreEntry, effect: Effect, wrong: Comman
 }
 
 function describeResult(result: CommandResult[number]): string {
-  return result.kind === "kv" ? `${result.revision} ${keyToString(result.answer)}` : JSON.stringify(result);
+  return result.kind === "kv" ? `${result.revision} ${keyToString(result.response)}` : JSON.stringify(result);
 }
 
 function runCommand(content: Content, index: number, command: Command, kind: FileKind): Effect {
@@ -298,7 +298,7 @@ function writeKv(content: Content, command: KvCommand): Effect {
     kvEvents = events;
     if (typeof output === "string")
       return [{ kind: "error", code: output, message: `the model says ${output}` }];
-    return [{ kind: "kv", revision: output.revision, answer: new Uint8Array(output.answer) }];
+    return [{ kind: "kv", revision: output.revision, response: new Uint8Array(output.response) }];
   };
   const result = session === null ? write() : content.sessions.guard(session, timeMs, write);
   return { ...NO_EFFECT, result, kvEvents };

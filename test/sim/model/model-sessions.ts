@@ -60,5 +60,7 @@ function refusal(code: string): CommandResult {
 
 /** JSON has turned the bytes into a plain object. */
 function reviveBytes(result: CommandResult[number]): CommandResult[number] {
-  return result.kind === "kv" ? { ...result, answer: Uint8Array.from(Object.values(result.answer)) } : result;
+  return result.kind === "kv"
+    ? { ...result, response: Uint8Array.from(Object.values(result.response)) }
+    : result;
 }

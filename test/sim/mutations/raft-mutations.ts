@@ -8,11 +8,11 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
   {
     name: "count a duplicated vote twice",
     file: "raft/campaign.ts",
-    find: "if (this.#answers.has(member)) return; this.#answers.set(member, granted);",
+    find: "if (this.#responses.has(member)) return; this.#responses.set(member, granted);",
     replace: `
       const voters = [...votersOf(this.#core.configuration)];
-      const other = this.#answers.has(member) && voters.find((voter) => !this.#answers.has(voter));
-      this.#answers.set(other || member, granted);
+      const other = this.#responses.has(member) && voters.find((voter) => !this.#responses.has(voter));
+      this.#responses.set(other || member, granted);
     `,
     seeds: 250,
   },
