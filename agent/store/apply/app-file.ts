@@ -36,8 +36,8 @@ export class AppFile extends ReplicatedDatabase {
   }
 
   /**
-   * True if a full-text table is buffering writes until the transaction ends. A commit must then come before the next command, which could
-   * otherwise observe the buffering in changes() and the shadow tables. That would diverge, because nodes commit at different entries.
+   * True if a full-text table is buffering writes until the transaction ends. Commit before the next command, which could otherwise see the
+   * buffering in changes() and the shadow tables. Nodes commit at different entries, so their results would then differ.
    */
   get hasVirtualTableOpen(): boolean {
     return this.schema.hasVirtualTable && this.runner.hasVirtualTableOpen();

@@ -20,7 +20,7 @@ function writesTooMuch(bytesMax: number): string {
 }
 
 /**
- * See `Store.dryRun`. If the schema has changed, the caller must commit afterwards: a rollback leaves the planner's statistics in memory.
+ * See `Store.dryRun`. If the schema changed, the caller must then commit, which reloads the planner's statistics. A rollback does not.
  * Throws a `StatementError` if a command must not enter the log. After any other error, such as `too-expensive`, SQLite's transaction has
  * ended and the databases must be reopened.
  */
@@ -56,9 +56,9 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
     if (session !== null && app.hasResponse(session, timeMs)) continue;
     const refusal = runCommand(app, command, limit.mayGrow);
     if (refusal !== null) return refusal;
-    // After a slow or large command, the next one would not get its full limits.
+    // The batch shares its time and disk limits, so stop after a slow or large command. The next one could fail only because of it.
     if (performance.now() > endMs || writes.bytes > writtenBefore) break;
-    // The state machine would commit before the next entry.
+    // A real apply would commit before the next entry. A dry run cannot commit, so it ends the batch here.
     if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;
   }
   return null;
@@ -69,7 +69,7 @@ function runCommand({ file, runner }: AppFile, command: SqlCommand, mayGrow: boo
   runner.run(command);
   if (usedBefore !== null && file.usedBytes > usedBefore) return new StatementError("disk-full", GROWS);
   if (!command.statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
-  // The check changes the schema and rolls that back.
+  // `refuseDoubleQuotedText` changes the schema temporarily, so the cached statements become invalid.
   runner.noteSchemaChange();
   try {
     refuseDoubleQuotedText(file.connection);

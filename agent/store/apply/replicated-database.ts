@@ -7,7 +7,7 @@ import { type CommandResult, type EntryOutcome, NO_OUTCOME, type SessionGuard } 
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 /**
- * `response` is the response to the command with `sequence`. It is NULL if that was too large to keep, or if there was no command yet.
+ * Each row has a session's last sequence and its response. `response` is NULL before the first command, or if it was too large to keep.
  * The table has no index, because every command would have to update it and only opening a session scans the table.
  */
 export const SESSION_SCHEMA = [
@@ -23,8 +23,8 @@ const NOT_KEPT =
  * One of the two databases, as a self-contained part of the state machine. It deduplicates commands by session, executes them and adds
  * their results to its running hash, all in the file's single transaction.
  *
- * Sessions expire by the entries' timestamps and are evicted by their indexes, so their table depends only on the log. It is therefore
- * identical on every node at the same position, as is ANALYZE's row count.
+ * Expiry uses the entries' timestamps and eviction uses their indexes, so the session table depends only on the log. At a given log
+ * position the table is therefore the same on every node. It has to be, because ANALYZE counts its rows.
  */
 export abstract class ReplicatedDatabase {
   readonly file: DatabaseFile;
@@ -69,7 +69,7 @@ export abstract class ReplicatedDatabase {
     return session === null || sequence <= session.sequence;
   }
 
-  /** Calls `run` unless the file already has the entry, or the session determines the response. Errors from `run` propagate. */
+  /** Calls `run`, unless the entry is already applied, is a retry, or has an expired session. Errors from `run` propagate. */
   execute(
     index: number,
     { session, timeMs }: { readonly session: SessionGuard | null; readonly timeMs: number },

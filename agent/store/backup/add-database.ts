@@ -3,7 +3,7 @@ import { requireParents } from "../engine/database-check.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 
-/** The user's tables. The `shadow` tables of a full-text index are created with it, so they come last. */
+/** Selects the user's tables. Shadow tables come last, because they exist only once their full-text index has been created. */
 const TABLES = `SELECT l.name, l.type, l.wr, s.sql FROM pragma_table_list AS l
   JOIN sqlite_schema AS s ON s.name = l.name AND s.type = 'table'
   WHERE l.schema = 'main' AND l.name NOT GLOB 'sqlite_*' AND l.name NOT GLOB '_trivet_*'
@@ -74,7 +74,7 @@ function copyRows(
   const table = quoteName(name);
   const found = source.readRows(`SELECT name FROM pragma_table_xinfo(${quoteText(name)}) WHERE hidden = 0`);
   const names = found.map(([column = ""]) => column);
-  // Use an alias for the rowid that no column shadows.
+  // The rowid has three names. Use one that is not also the name of a column.
   const rowid = ROWIDS.find((each) => !names.some((column) => column.toLowerCase() === each));
   const columns = [...(hasRowid && rowid !== undefined ? [rowid] : []), ...names.map(quoteName)];
   return target.insertRows(

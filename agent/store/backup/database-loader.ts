@@ -53,12 +53,12 @@ export class DatabaseLoader {
 
   /**
    * Runs in the file's open transaction. The final command needs a transaction of its own, because a failed load rolls it back.
-   * `rowsAffected` is the number of loaded rows for the final command. For the first chunk, it is the bytes dropped from earlier loads.
+   * The final command reports the loaded rows in `rowsAffected`. The first chunk reports there how many bytes of earlier loads it dropped.
    */
   run(command: LoadCommand, index: number): StatementResult {
     const { session, chunk, keysChunk } = command;
     this.#waitingBytes = undefined;
-    // A two-file load must finish in both files or in neither, so a one-file load must not cancel it. The sign distinguishes the two.
+    // A load into both files must finish in both or neither, so a one-file load must not cancel it. A negated ID marks a two-file load.
     const owner = keysChunk === undefined ? session.id : -session.id;
     // Allow one load at a time, because the chunks of an earlier attempt would waste space on every node.
     let droppedBytes = 0;

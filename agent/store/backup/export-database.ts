@@ -33,7 +33,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
     if (format === "database" && withUnjournaled(wasm, path, mergeFullText)) {
-      // Copy again, because merging leaves bytes of the old segments between the cells of a page.
+      // Copy again, because merging leaves remnants of the old index, and so of deleted text, in the unused parts of pages.
       withReadOnly(wasm, path, (merged) => copyUserData(merged, tempPath));
       renameSync(tempPath, path);
     }
@@ -76,7 +76,7 @@ function mergeFullText(backup: SqliteConnection): boolean {
     try {
       backup.run(`INSERT INTO ${quoteName(name)} (${quoteName(name)}) VALUES ('optimize')`);
     } catch (error) {
-      // This rethrows a disk error. An index that the user's SQL has broken is saved unchanged.
+      // `toErrorResult` rethrows disk errors. Other errors mean that the user's SQL broke the index, which is then saved unmerged.
       toErrorResult(error);
     }
   }
@@ -129,7 +129,7 @@ function* dumpStatements(connection: SqliteConnection): Generator<string, void, 
     if (refill === "rows") yield* dumpRows(connection, name, isIndex);
     if (refill === "rebuild") yield `INSERT INTO ${quoteName(name)}(${quoteName(name)}) VALUES('rebuild')`;
   }
-  // `sqlite_sequence` outlives the last AUTOINCREMENT table, but would then not exist in the restored database.
+  // Dump `sqlite_sequence` only if an AUTOINCREMENT table still exists. Otherwise the restored database would not have that table.
   const hasCounted = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%AUTOINCREMENT%'";
   if (connection.readValue(hasCounted) !== undefined) {
     yield "DELETE FROM sqlite_sequence";

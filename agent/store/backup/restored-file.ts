@@ -15,7 +15,7 @@ import { listStoredTables } from "./add-database.ts";
  * 2. Adopt: `restored.db` gets the reserved tables of `app.db`, and the state machine switches to it.
  * 3. Swap: after the next commit, `restored.db` is renamed to `app.db`.
  *
- * The rename is the commit point. After an earlier crash, the old `app.db` still has the chunks, and the log replays the entry.
+ * The rename is the commit point. If the node crashes before it, the old `app.db` still has the chunks, and the log replays the entry.
  */
 export const RESTORED_NAME = "restored.db";
 

@@ -36,15 +36,11 @@ export type ValidateResult =
   | { readonly kind: "loadable"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
-/**
- * Selects the schema without SQLite's tables and the reserved tables of an `app.db`, so that a quarantined file can be restored as it is.
- */
+/** Selects the schema, omitting SQLite's and Trivet's own tables so that a quarantined `app.db` can be restored as it is. */
 const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
   OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load')))`;
 
-/**
- * Validates an uploaded database and rewrites it in the layout of `app.db`. Every node will use the file, so the checks must be complete.
- */
+/** Validates an uploaded database and rewrites it in the layout of `app.db`. Any defect that this misses would reach every node. */
 export function validateUpload(
   wasm: SqliteWasm,
   { path, tempPath, keysPath, only }: ValidateOptions,
@@ -57,9 +53,9 @@ export function validateUpload(
       const parts = listParts(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd")) withUnjournaled(wasm, keysPath, (keys) => extractKeySpace(keys, source));
       if (!parts.includes("sql")) return { schema: [], parts };
-      // VACUUM would fail on the same statements, but its error would not name them.
+      // Try the schema on an empty database first. VACUUM would also fail on a bad statement, but would not say which one.
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
-      // VACUUM ignores these PRAGMAs on a read-only connection.
+      // Reopen the file for writing, because VACUUM ignores these PRAGMAs on a read-only connection.
       withUnjournaled(wasm, path, (writable) => {
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);

@@ -53,7 +53,7 @@ export class KvError extends Error {
 
 /**
  * The write methods, each of which carries etcd's protobuf request. Two are internal and have no request: `lease-expire` ends the expired
- * leases, and `raise-revision` serves `recoverCluster`. The log stores indexes into this list, so the order must not change.
+ * leases, and `recoverCluster` uses `raise-revision`. The log stores indexes into this list, so the order must not change.
  */
 export const KV_METHODS = [
   "put",
@@ -131,7 +131,7 @@ export function changeBytes({ event }: KvChange): number {
   return event.byteLength + EVENT_BYTES;
 }
 
-/** A page of changes ends with the revision that reaches either limit. */
+/** The limits of a page of changes. Once either is reached, the page ends after the current revision. */
 export interface PageLimits {
   readonly limit: number;
   /** Measured with `changeBytes`. */
@@ -184,7 +184,7 @@ export interface HistoryRequest {
 
 /** A read request for the key space. */
 export type KvReadRequest =
-  /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response stops with `more` at `pageBytes` of keys and values. */
+  /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response ends after `pageBytes` of data, with `more` set. */
   | { readonly kind: "kv-range"; readonly request: Uint8Array; readonly pageBytes?: number | undefined }
   /** Adds one page of keys, starting at `from` and read at revision `at`, to a running CRC-32. */
   | { readonly kind: "kv-hash"; readonly at: number; readonly from: Uint8Array; readonly hash: number }
@@ -212,7 +212,7 @@ export type KvReadResponse =
 /** This limit and the next are etcd's defaults. */
 const OPERATIONS_MAX = 128;
 const REQUEST_BYTES_MAX = 1.5 * 1024 * 1024;
-/** Enough for a transaction with all its operations. 1.5 MiB of empty fields would block the main thread for seconds. */
+/** The protobuf fields in one request. A full transaction fits. Without a limit, 1.5 MiB of empty fields would take seconds to decode. */
 export const REQUEST_FIELDS_MAX = 4_096;
 const TTL_S_MAX = 9_000_000_000;
 

@@ -8,8 +8,8 @@ export const STATEMENTS_MAX = 4096;
 export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 
 /**
- * SQL tokens in one request. Checking them blocks the main thread and delays heartbeats, by 10 to 30 ms at this limit on a PC (`npm run
- * bench -- check`). This many tokens in a VALUES list take about 750 KB.
+ * SQL tokens in one request, enough for a VALUES list of about 750 KB. Checking this many blocks the main thread, and so delays heartbeats,
+ * for 10 to 30 ms on a PC (`npm run bench -- check`).
  */
 export const TOKENS_MAX = 256 * 1024;
 
@@ -27,7 +27,7 @@ export const OBJECT_BODY_BYTES_MAX = 1024 * 1024;
  * This limit and the next two affect results, so they must never change.
  */
 export const SESSIONS_MAX = 4096;
-/** Measured in log time from a session's last use. A node that was disconnected for a day can still retry safely. */
+/** A session expires this long after its last use, by the entries' timestamps. A node that was offline for a day can still retry safely. */
 export const SESSION_TTL_MS = 24 * 3_600_000;
 /** A session does not keep a response that is larger than this. */
 export const SESSION_RESPONSE_BYTES_MAX = 4096;
@@ -39,7 +39,7 @@ export const HISTORY_BYTES_MAX = 16 * 1024 * 1024;
 export const OBJECTS_READ_MAX = 10_000;
 /** The assumed overhead of an event besides its body, for estimates that do not measure its key. */
 export const EVENT_BYTES = 256;
-/** The total size of the bodies in one list. It is larger than the limit for a single body. */
+/** The total size of the object bodies in one list response. It exceeds `OBJECT_BODY_BYTES_MAX`, so any object fits. */
 export const OBJECTS_READ_BYTES_MAX = 4 * 1024 * 1024;
 
 /**
@@ -54,7 +54,7 @@ export interface ResultLimits {
 }
 
 export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 1024 * 1024 };
-/** Lower than for queries, because many command results are in memory at once. These limits affect results, so they must never change. */
+/** Writes get lower limits than queries, because many of their results are in memory at once. Never change these: they affect results. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
 /** The worker sends its buffered command results once they reach this size. */
 export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
@@ -66,8 +66,8 @@ export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
 export const QUERY_MEMORY_MAX = fitToMemory(256 * 1024 * 1024);
 
 /**
- * The most that one entry may write to `app.db` in its dry run. Every node needs that much disk space for its WAL, and memory for the
- * original pages. The real amount is slightly higher than the measured one, because some pages never leave the cache.
+ * The most that one entry may write to `app.db` in its dry run. To apply the entry, every node needs that much disk space for its WAL, and
+ * memory for the original pages. A dry run measures slightly too little, because it misses pages that stay in the cache.
  */
 export const WRITTEN_BYTES_MAX = 64 * 1024 * 1024;
 /** Commit once the open transaction has spilled this much to disk, so that the WAL stays near `WAL_FRAMES_MAX`. */
@@ -83,7 +83,7 @@ export const STATEMENT_CACHE_BYTES_MAX = 1024 * 1024;
  */
 export const COMMIT_ENTRIES_MAX = 4096;
 export const COMMIT_BYTES_MAX = 1024 * 1024;
-/** Also commit at this size, but only after `COMMIT_DELAY_MS_MIN`. Under load, frequent commits would rewrite the same pages. */
+/** Also commit at this size, but at most once per `COMMIT_DELAY_MS_MIN`, because frequent commits would rewrite the same pages. */
 export const COMMIT_BYTES = 256 * 1024;
 export const COMMIT_DELAY_MS_MIN = 1_000;
 export const COMMIT_DELAY_MS = 60_000;
@@ -155,7 +155,7 @@ export const CLOSE_TIMEOUT_MS = 5_000;
 export const WRITE_WAIT_MS_MAX = 1_000;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const READ_BLOCKING_SHARE = 0.1;
-/** Once queries have used up their share, no query starts until this much of it has built up again. */
+/** Once queries have used up their allowance for blocking writes, no query starts until the allowance has recovered to this much. */
 export const READ_BLOCKING_MS_MIN = 200;
-/** A faster query is neither charged nor cancelled, because short queries and writes interleave well anyway. */
+/** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;

@@ -96,7 +96,7 @@ export interface PinnedState extends Omit<SnapshotManifest, "files"> {
   readonly sums: Readonly<Record<SnapshotFileName, Uint32Array<ArrayBuffer>>>;
 }
 
-/** This error and the following ones fail only the snapshot. The store keeps running. */
+/** The errors from here to the end of this file affect only the snapshot. The store keeps running. */
 
 export function snapshotGone(reason: string): TrivetError {
   return new TrivetError(
@@ -105,7 +105,7 @@ export function snapshotGone(reason: string): TrivetError {
   );
 }
 
-/** Such a snapshot would give its receiver a membership or rows from entries that are not in the receiver's log. */
+/** One database is ahead of the other. A snapshot would contain rows or a membership from entries after its own position. */
 export function snapshotNotReady({ index }: LogPosition): TrivetError {
   return new TrivetError(
     "snapshot-not-ready",

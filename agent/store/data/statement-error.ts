@@ -12,7 +12,7 @@ export class StatementError extends Error {
   }
 }
 
-/** An error result created on this node. A decoded result has a plain string as its code, so that it re-encodes to the same bytes. */
+/** An error result with a known code. `StatementResult` allows any code, so that a decoded result re-encodes to the same bytes. */
 export type ErrorResult = StatementResult & { readonly kind: "error"; readonly code: ErrorCode };
 
 export function errorResult(code: ErrorCode, message: string): ErrorResult {

@@ -30,9 +30,9 @@ export const TIME_ZONE = json(
 
 export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
 
-/** SQLite only asks for 1970 to January 2038. It maps every other year into that range. */
+/** The table of offsets ends in January 2038. SQLite maps any year outside 1970 to 2038 into that range before it looks up an offset. */
 const END_S = 2 ** 31;
-/** No offset in tzdata lasts for a shorter time than this. */
+/** The step of the search for transitions. Every offset in tzdata lasts at least this long, so the search misses none. */
 const STEP_S = 6 * 86_400;
 
 /** Reads a zone from this node's tzdata. Throws a `RangeError` for an unknown name. */

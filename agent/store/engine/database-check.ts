@@ -38,7 +38,7 @@ export function requireIntact(connection: SqliteConnection): void {
   }
 }
 
-/** The common position of all files, or the first problem found. */
+/** The log position at which all the files are, or the first problem found. */
 export type FileCheckResult =
   | { readonly kind: "intact"; readonly position: LogPosition }
   | { readonly kind: "corrupt"; readonly problem: string };
@@ -74,9 +74,7 @@ function readCheckedPosition(connection: SqliteConnection): LogPosition | null {
   return typeof index === "number" && typeof term === "number" ? { index, term } : null;
 }
 
-/**
- * The error names the first table that fails, so the order must be deterministic. A plain PRAGMA foreign_key_check uses in-memory order.
- */
+/** Selects the tables with foreign keys, sorted so that all nodes report the same violation. SQLite's own order can vary by node. */
 const CHILDREN = `SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
   WHERE t.type = 'table' ORDER BY t.name`;
 
@@ -121,8 +119,8 @@ const PROGRAMS =
 const PROBE = ["CREATE TABLE _trivet_probe (a)", "ALTER TABLE _trivet_probe RENAME TO _trivet_probed"];
 
 /**
- * Throws a `StatementError` if a view or trigger has a double-quoted string. Most SQLite builds accept one if no column has that name. This
- * build does not, so every write that fires the trigger would fail. Other errors are ignored, because they are not specific to it.
+ * Throws a `StatementError` if a view or trigger has a double-quoted string. Most SQLite builds accept such a string if no column has that
+ * name. This build does not, so every use of the view or trigger would fail. Errors that any build would report are ignored.
  */
 export function refuseDoubleQuotedText(connection: SqliteConnection): void {
   const programs = connection.readRows(PROGRAMS);

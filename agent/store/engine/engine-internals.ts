@@ -10,8 +10,8 @@ import type { SqliteWasm } from "./sqlite-wasm.ts";
  * memory. At every start, each is located by known values and verified by a test, so the store refuses to open with an incompatible build.
  *
  * - The number of bytes drawn from SQLite's random generator (random.c: ChaCha20, whose state begins with "expand 32-byte k"). Since
- *   random() and randomblob() are replaced, a draw of 8 bytes means that SQLite chose a random rowid. It does so once a table holds the
- *   largest rowid.
+ *   random() and randomblob() are replaced, a draw of 8 bytes means that SQLite chose a random rowid. SQLite does that once a table holds
+ *   the largest possible rowid.
  * - The number of deferred foreign key violations (`sqlite3.nDeferredCons`). One SQLite transaction holds many entries, so each entry must
  *   be checked without waiting for COMMIT.
  * - The values of last_insert_rowid() and changes() (`sqlite3.lastRowid`, `sqlite3.nChange`), which must not depend on a node's history.
@@ -73,8 +73,8 @@ const IMMEDIATE_OFFSET = 8;
 /** An upper bound on the size of struct sqlite3. */
 const CONNECTION_BYTES_MAX = 1024;
 /**
- * Sample statements, each with whether SQLite journals it. SQLite does so if a statement may write several rows and may abort.
- * There are several of each kind, because a bit of some pointer could match a short pattern by coincidence.
+ * Sample statements, marked true if SQLite gives them a journal. It does that if a statement may write several rows and may abort.
+ * The journal flag is found as the bit that follows this pattern. With fewer samples, a bit of some pointer could match by coincidence.
  */
 const JOURNALED_STATEMENTS = [
   ["INSERT INTO lax VALUES (1)", false],

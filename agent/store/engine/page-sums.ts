@@ -129,7 +129,7 @@ export class PageSums {
     });
   }
 
-  /** Keeps the file at about twice the size that it needs. */
+  /** Rewrites the file once the appended changes outgrow the table, so that it stays below about twice its minimum size. */
   maybeCompact(): void {
     const appended = this.#end - this.#tableEnd;
     if (appended > Math.max(APPENDED_BYTES_MIN, this.#tableEnd)) this.save();

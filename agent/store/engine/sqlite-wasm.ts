@@ -131,7 +131,7 @@ export function requirePointer(pointer: number): number {
   return pointer;
 }
 
-/** Copies `bytes` into SQLite's memory, and the caller must free them. Allocates one more byte, because SQLite takes a null pointer as NULL. */
+/** Copies `bytes` into SQLite's memory. The caller must free them. The extra byte keeps an empty value from getting a null pointer. */
 export function copyIn({ api, memory }: SqliteWasm, bytes: Uint8Array): number {
   const pointer = requirePointer(api._malloc(bytes.byteLength + 1));
   memory().set(bytes, pointer);
@@ -271,7 +271,7 @@ function countDiskWrites(): DiskWrites {
     left -= length;
     isExceeded ||= left < 0;
     if (isExceeded) throw new RangeError("SQLite exceeded the write limit");
-    // Only a dry run has a limit, and its pages need never reach the disk.
+    // Do not sync during a dry run, because its pages are discarded. Only a dry run sets a limit.
     const isKept = left === Number.POSITIVE_INFINITY;
     if (isKept && (bytes % UNSYNCED_BYTES_MAX) + length >= UNSYNCED_BYTES_MAX) fs.fdatasyncSync(file);
     bytes += length;

@@ -129,7 +129,7 @@ export class SnapshotSource {
 
   #unpin(): void {
     this.#pins -= 1;
-    // A snapshot that was cancelled while opening unpins late, possibly after the next snapshot has pinned.
+    // Pins are counted, because a snapshot that was cancelled while opening may unpin after the next snapshot has pinned the files.
     if (this.#pins === 0) this.#options.unpin();
   }
 

@@ -50,7 +50,7 @@ export async function recoverInstall(directory: Directory): Promise<LogPosition 
   return marker?.position ?? null;
 }
 
-/** Idempotent, because a database without a staged file has already been replaced. */
+/** Renames the staged files into place. Safe to repeat: if a staged file is missing, that database has already been replaced. */
 async function swapStaged(directory: Directory): Promise<void> {
   const names = await directory.list();
   const staged = SNAPSHOT_FILES.filter((name) => names.includes(stagedName(name)));
@@ -62,7 +62,7 @@ async function swapStaged(directory: Directory): Promise<void> {
   // Sync before the first rename, so that a new database never appears next to the old one's WAL.
   await directory.sync();
   for (const name of staged) {
-    // Rename the checksums first, because recovery resumes only for databases that are still staged.
+    // Rename the checksums first. Once the database is renamed, recovery after a crash would skip it and leave the old checksums.
     const sums = sumsName(stagedName(name));
     if (names.includes(sums)) await directory.rename(sums, sumsName(name));
     await directory.rename(stagedName(name), name);

@@ -95,7 +95,7 @@ export class LeaseTable {
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",
       [timeMs],
     );
-    // Without the mark, a late keep-alive could revive a lease that has already lost some keys, such as a lock.
+    // Set `ttl` to 0. Otherwise a late keep-alive could revive a lease that has already lost some keys, such as a lock.
     this.#file.run("UPDATE _trivet_lease SET ttl = 0 WHERE expires_ms <= ? AND ttl > 0", [timeMs]);
   }
 

@@ -30,7 +30,7 @@ export function mvccSchema(name: string): readonly string[] {
   ];
 }
 
-/** SQLite computes the ids, so they are exact up to revision 2^43. */
+/** The bits of a log row's id that hold its position in the revision. SQLite computes ids in 64 bits, which allows 2^43 revisions. */
 const PLACE_BITS = 20;
 const FIRST_ID = `(? << ${PLACE_BITS})`;
 /** The revision of an empty store, as in etcd. */
@@ -129,7 +129,7 @@ export class MvccStore {
     }
   }
 
-  /** Call this inside `write`. `before` is the result of `find` for the key, and is stored in the history as given. */
+  /** Call this inside `write`. `before` is the key's state from `find`. The history stores it as given, even if its value is truncated. */
   put(key: Uint8Array, value: Uint8Array, lease: Integer, before: KeyValue | null): void {
     const modRevision = this.#writing;
     const createRevision = before?.createRevision ?? modRevision;
@@ -164,7 +164,8 @@ export class MvccStore {
       this.#file.read(`${present} ORDER BY ${order}`, parameters, (row) => visit(readKv(row, 1)));
       return;
     }
-    // Only a key's first change after `at` has `prev_revision <= at`. SQLite sorts these rows, so their values are read separately.
+    // To undo the changes after `at`, take each key's first such change, which is the only one with `prev_revision <= at`. SQLite sorts
+    // these rows in memory, so leave out their values here and read them one by one.
     const undone = `SELECT key, ${columns("prev_", 0)}, id FROM ${this.#log} WHERE ${where} AND id >= ${FIRST_ID} AND prev_revision <= ?`;
     const sql = `${present} AND revision <= ? UNION ALL ${undone} ORDER BY key`;
     const whole = `SELECT key, ${columns("prev_", valueBytesMax)} FROM ${this.#log} WHERE id = ?`;
@@ -255,7 +256,7 @@ export class MvccStore {
     return count;
   }
 
-  /** Deletes one slice of the compacted changes. This affects no result, but must not be rolled back. */
+  /** Deletes one slice of the compacted changes. This affects no result. Do not roll it back, or `hasGarbage` would be wrong. */
   sweep(): void {
     if (!this.#hasGarbage) return;
     this.#hasGarbage = false;

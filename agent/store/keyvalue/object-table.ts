@@ -27,8 +27,8 @@ import { MvccStore, mvccSchema, whereIn } from "./mvcc-store.ts";
 export const OBJECT_SCHEMA = mvccSchema("object");
 
 /**
- * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes, and the history is compacted automatically
- * at its limits. The history keeps only the uid of a previous value, because a small delete could otherwise produce a huge event.
+ * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes, and the history is compacted at its
+ * limits. Of a previous value, the history keeps only the uid, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
   readonly store: MvccStore;
@@ -87,7 +87,7 @@ export class ObjectTable {
     return { objects, isComplete };
   }
 
-  /** See `MvccStore.history`. The last page extends to `index`, the file's last applied entry. */
+  /** See `MvccStore.history`. The last page reports `index`, the file's last applied entry, as its revision. */
   history(range: KeyRange, from: number, limits: PageLimits, index: number): KvPage {
     const page = this.store.history(range, from, limits);
     return page.revision < this.store.revision ? page : { ...page, revision: index };

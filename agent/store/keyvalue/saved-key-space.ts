@@ -56,7 +56,7 @@ export function listParts(backup: SqliteConnection): readonly BackupPart[] {
   return backup.readValue("SELECT has_sql FROM _trivet_etcd") === 0 ? ["etcd"] : ["sql", "etcd"];
 }
 
-/** Copies a backup's key space into an empty database. Validates every row, because the file may have been edited. Throws `StatementError`. */
+/** Copies a backup's key space into an empty database. The file may have been edited, so an invalid row throws a `StatementError`. */
 export function extractKeySpace(target: SqliteConnection, backup: SqliteConnection): void {
   fill(target, backup, selectAll);
   if (target.readValue(IS_CONSISTENT) === 1) return;

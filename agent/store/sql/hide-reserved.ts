@@ -32,7 +32,7 @@ export function hideReserved(sql: string): string {
     const end = findEnd(tokens, at + 1);
     const table = writtenIn(tokens, start, end);
     const list = writtenIn(tokens, start, at + 1);
-    // The pattern is split in two because another node may check the rewritten statement, and would reject the reserved prefix.
+    // Another node may check the rewritten SQL, and would reject the literal `_trivet_`. So the pattern is built from two strings.
     const visible = `SELECT DISTINCT ${column} FROM ${list} WHERE ${column} NOT GLOB '_trivet' || '_*'`;
     text += `${writtenIn(tokens, done, start)} (${table} CROSS JOIN (${visible}) USING (${column})) `;
     done = end;

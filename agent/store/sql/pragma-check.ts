@@ -59,8 +59,8 @@ export function hasScopedPragma({
 }
 
 /**
- * Settings of a node's own connection or file, which most clients send when they connect. A setting that cannot change any result is
- * accepted and ignored, with the response that SQLite would give. For the settings in this list, that response has no rows.
+ * Most clients send some PRAGMAs when they connect, to configure their connection or file. Those that cannot change any result are ignored,
+ * but get the response that SQLite would give. For the PRAGMAs in this list, that response has no rows.
  */
 const SILENT: readonly string[] = [
   "auto_vacuum",
@@ -110,7 +110,7 @@ const FIXED_FLAGS: ReadonlyMap<string, boolean> = new Map([
   ["writable_schema", false],
 ]);
 
-/** Maintenance that every node performs automatically. */
+/** Maintenance PRAGMAs. They are accepted and ignored, because every node maintains its database automatically. */
 const ACTIONS: ReadonlySet<string> = new Set(["incremental_vacuum", "optimize", "shrink_memory"]);
 
 /** All settings that a client may read. */
@@ -187,7 +187,7 @@ const SUPPORTED: ReadonlySet<string> = new Set([
 /** The supported PRAGMAs, formatted for error messages. */
 export const ALLOWED_PRAGMAS: string = [...SUPPORTED].sort().join(", ");
 
-/** PRAGMAs whose results depend on the node's file or SQLite build. They must not feed a write or enter the log. */
+/** PRAGMAs whose results depend on the node's file or SQLite build. They must not enter the log, alone or as part of a write. */
 const NODE_LOCAL: ReadonlySet<string> = new Set([
   "collation_list",
   "compile_options",

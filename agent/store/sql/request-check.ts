@@ -67,7 +67,7 @@ export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const toRun: SqlStatement[] = [];
   for (const [at, { parameters }] of statements.entries()) {
     const check = checks[at];
-    // EXPLAIN keeps SQLite from running an unrecognized statement if it turns out to be valid.
+    // SQLite should report the syntax error of an unrecognized statement. EXPLAIN ensures that it never runs, even if it is valid.
     if (known[at] === null && check?.ok)
       toRun.push({ sql: check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql, parameters });
   }

@@ -167,7 +167,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
     return refuse("vacuum", "VACUUM is not supported: each node reclaims unused space automatically.");
   }
   const use = verb === "PRAGMA" ? classifyPragma(tokens) : "reads";
-  // SQLite applies these PRAGMAs at compile time, even under EXPLAIN.
+  // Also reject EXPLAIN of a scoped PRAGMA, because SQLite applies such a PRAGMA as soon as it compiles it.
   if (use === "refused" || (use === "scoped" && isExplain)) {
     return refuse("pragma", `This PRAGMA is not supported or cannot be set. Supported: ${ALLOWED_PRAGMAS}.`);
   }

@@ -51,7 +51,7 @@ function hasQuery(tokens: SqlTokens): boolean {
   return tokens.findIndex((at) => tokens.keyword(at) === "SELECT" || tokens.keyword(at) === "VALUES") >= 0;
 }
 
-/** SQLite treats Ü and ü as different names. */
+/** Folds only ASCII letters, as SQLite does: Ü and ü are different names. */
 function asciiLowerCase(name: string): string {
   return name.replace(/[A-Z]+/g, (capitals) => capitals.toLowerCase());
 }

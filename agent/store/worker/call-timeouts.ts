@@ -78,7 +78,7 @@ export class CallTimeouts {
     return WRITE_WAIT_MS_MAX;
   }
 
-  /** Returns how much of a call's `ranMs` was spent blocking writes. */
+  /** Returns for how much of its running time, `ranMs`, the call kept writes waiting. */
   #blockedMs(call: Call, ranMs: number): number {
     const waitedMs = (write: Write): number =>
       write.call === call ? write.blockedMs() : this.#clock.nowMs() - write.sinceMs;

@@ -2,8 +2,8 @@ import type { Clock } from "../../platform/clock.ts";
 import { WRITE_WAIT_MS_MAX } from "../data/limits.ts";
 
 /**
- * Measures how long the worker has had work without making progress. Only a report from a worker resets it. A caller's timeout does not,
- * because a thread that is blocked on disk I/O cannot be terminated.
+ * Measures how long the worker has had work without making progress. A report from the worker resets the timer. A caller's timeout does
+ * not, because the worker may still be stuck: a thread that is blocked on disk I/O cannot be terminated.
  */
 export class StallTimer {
   readonly #clock: Pick<Clock, "nowMs">;
@@ -22,7 +22,7 @@ export class StallTimer {
   /** Returns the part of `ms` during which the result of `activity` has not changed. The precision is the interval between calls. */
   hungMs(activity: () => string): number {
     const { ms } = this;
-    // Most calls finish sooner than this, so skip the system calls.
+    // `activity` makes system calls, so skip it until the worker has been silent for unusually long.
     if (ms < WRITE_WAIT_MS_MAX) return 0;
     const [seen, nowMs] = [activity(), this.#clock.nowMs()];
     if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };

@@ -15,8 +15,8 @@ const THREAD_SELF = "/proc/thread-self";
 /**
  * Memory that both threads share, so that they can communicate while the worker is busy.
  *
- * - The running call (0 for none), and a cancellation flag for each call in flight. The worker announces a call and then reads its flag,
- *   and the main thread sets the flag and then reads the running call. So at least one of them notices the other.
+ * - The running call (0 for none), and a cancellation flag for each call in flight. The worker announces a call, then reads its flag. The
+ *   main thread sets the flag, then reads the running call. So either the worker skips the call, or the main thread sees it run.
  * - The bytes of results in transit. The worker is faster than the main thread, so large results would otherwise pile up in memory.
  */
 export class WorkerControl {
@@ -42,7 +42,7 @@ export class WorkerControl {
     const id = Atomics.load(this.#cells, THREAD_ID);
     const read = (name: string): string => readFileSync(`/proc/self/task/${id}/${name}`, "latin1");
     try {
-      // Fields 14 and 15, counted from the end of field 2, which may contain spaces.
+      // The CPU times are fields 14 and 15. Split only the text after field 2, the thread's name, which may contain spaces.
       const ticks = read("stat").split(") ").at(-1)?.split(" ").slice(11, 13);
       return `${id} ${ticks} ${read("status").match(/ctxt_switches.*/g)}`;
     } catch (error) {

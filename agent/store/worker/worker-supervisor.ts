@@ -52,7 +52,7 @@ interface PendingCall extends Call {
 
 /**
  * Runs calls in the database thread, and replaces that thread whenever it exits. Callers do not notice, because the next thread gets the
- * unanswered calls. Replacement is routine: terminating the thread is the only way to interrupt this SQLite build.
+ * unfinished calls. Replacement is routine: terminating the thread is the only way to interrupt this SQLite build.
  *
  * Opening the files has no timeout, because a slow machine that had to start over would never finish.
  */
@@ -66,7 +66,7 @@ export class WorkerSupervisor {
   /** Resolves when the last thread has exited. */
   readonly #stopped: Promise<void>;
   #waiting: PendingCall[] = [];
-  /** Calls that the thread has not answered, by ID. */
+  /** The calls that were sent to the thread and have no response yet, by ID. */
   readonly #sent = new Map<number, PendingCall>();
   #lastId = 0;
   #thread: WorkerThread | null = null;
@@ -132,7 +132,7 @@ export class WorkerSupervisor {
     return call as Call<ReturnType<WorkerMethods[Name]>>;
   }
 
-  /** Rejects a cancellable call, and terminates the thread if the call is running. Does nothing if the call has been answered. */
+  /** Rejects a cancellable call, and terminates the thread if the call is running. Does nothing if the call has finished. */
   cancel(call: Call, createError: (wasRunning: boolean) => TrivetError): void {
     const [id = 0, pending = this.#waiting.find((each) => each === call)] =
       [...this.#sent].find(([, each]) => each === call) ?? [];
@@ -154,7 +154,7 @@ export class WorkerSupervisor {
     this.#send();
   }
 
-  /** Terminates the thread, and runs `swap` before the next one opens the files. Resolves once they are open. If `swap` rejects, the store fails. */
+  /** Restarts the thread, running `swap` while the files are closed. Resolves once they are open. If `swap` rejects, the store fails. */
   replaceFiles(swap: () => Promise<void>): Promise<void> {
     invariant(this.#swapFiles === null, "the files are being replaced already");
     this.#swapFiles = swap;
@@ -195,7 +195,7 @@ export class WorkerSupervisor {
       if (crash !== null && !this.hasEnded) this.#onCrash(crash, this.#sent.get(thread.control.runningCall));
       this.#waiting.unshift(...[...this.#sent.values()].filter(({ isCancelled }) => !isCancelled));
       this.#sent.clear();
-      // Opening the files writes to them, so the next thread finds out whether there is free space again.
+      // On a full disk, wait and retry. Opening the files writes to them, so a new thread opens them only once there is free space.
       if (this.#isDiskFull) await pauseAtMost(clock, DISK_FULL_RETRY_MS, this.#end.signal);
       if (this.#swapFiles !== null && !this.hasEnded) await this.#swap(this.#swapFiles);
     }
@@ -221,7 +221,7 @@ export class WorkerSupervisor {
     }
   }
 
-  /** Reads go after other calls, so they see newer data. Closing goes last, and overrides a pause. */
+  /** Other calls overtake reads, so that reads see newer data. `close` waits for the queued reads, which then run even if paused. */
   #takeNext(): PendingCall | undefined {
     const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
@@ -264,7 +264,7 @@ export class WorkerSupervisor {
     this.#isReady = true;
   }
 
-  /** A full disk fails a store that has never been open. Later, calls wait until there is free space. */
+  /** A full disk is fatal only while the store first opens. After that, calls wait until there is free space. */
   #onFailure({ cause, message }: Extract<WorkerReport, { kind: "failed" }>): void {
     if (cause !== "full" || !this.#hasOpened) {
       this.#fail(cause === "damage" ? "store-damaged" : "store-failed", message);

@@ -11,7 +11,7 @@ import type { FileCheckResult } from "../engine/database-check.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
 
-/** The JavaScript heap holds only results. The native stack holds the frames of deeply nested SQL, which overflow the default on ARM. */
+/** The heap can be small, because it holds only results. The stack is large, because deeply nested SQL overflows the default on ARM. */
 const RESOURCE_LIMITS = { maxYoungGenerationSizeMb: 4, maxOldGenerationSizeMb: 192, stackSizeMb: 8 };
 
 export interface WorkerThread {
