@@ -40,7 +40,7 @@ export interface UnopenedLog {
   readonly content: LogContent;
   /** True if the log ends with a clean close. Its tail is then complete, unless later writes were lost without a trace. */
   readonly wasClosed: boolean;
-  /** Repairs the remains of the previous process and opens the log. Call this at most once, and before the directory changes. */
+  /** Repairs what a crash left behind, and opens the log. Call this at most once, and only if the directory is unchanged since the read. */
   readonly open: () => Promise<OpenedLog>;
 }
 
@@ -67,7 +67,7 @@ export class DurableLog {
     this.#group = new GroupCommit(
       (items) => this.#writer.commit(items),
       () => {
-        // Discard the unwritten hard state, so that it is neither included in a later batch nor assumed to be durable.
+        // A write failed. Revert to the last written hard state, so that the lost one is neither written later nor assumed to be durable.
         this.#hardState = parts.state.hardState;
       },
     );
@@ -85,8 +85,8 @@ export class DurableLog {
   }
 
   /**
-   * The read-only first half of `open`. It lets a caller with outside knowledge check whether the log has lost its tail, before opening the
-   * log makes that loss permanent.
+   * The read-only first half of `open`. The caller can then compare the log with the databases to see whether it has lost its tail, before
+   * opening the log makes that loss permanent.
    */
   static async read(options: DurableLogOptions): Promise<UnopenedLog> {
     const { directory, segmentBytes = SEGMENT_BYTES } = options;

@@ -33,22 +33,24 @@ import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
  *   and numbers become durable in order. A missing number is therefore corruption, unless the segments before the gap were obsolete and
  *   being removed. The first record also holds the file's size, which never shrinks, so a shorter file is corruption too.
  * - W4: Recovery durably wipes a torn batch before any new write. The disk therefore holds at most one incomplete batch, which has the next
- *   sequence number. A wipe can fail without the kernel knowing, so it leaves a recognizable pattern that the next start wipes again.
+ *   sequence number. A wipe whose sync failed can still look complete in the kernel's cache, so it writes a pattern that the next start
+ *   wipes again.
  * - W5: A header is valid only in the segment number that it was written for. Old data in a recycled file is equivalent to zeros.
  * - W6: After a power cut, an overwritten sector has its old or its new content, and other sectors are unchanged (SQLite calls this
  *   powersafe overwrite).
  *
- * Let batch n end the unbroken series of complete batches. Recovery searches the rest of its segment and all later segments for headers, at
- * every offset because a lost header leaves no length to follow. There are three cases:
+ * Let n be the last batch of the unbroken series of complete batches. Recovery searches the rest of its segment and all later segments for
+ * headers. It tries every offset, because a lost header leaves no length to skip by. There are three cases:
  *
  * - There are no headers. The log ends at batch n, and any later files were preallocated but never used.
  * - All headers belong to batch n + 1. This is a torn tail that was never acknowledged, and it is wiped. The case covers a tear in the
  *   middle with later sectors present, a tear in a segment's first batch, and a crash during an earlier wipe.
  * - A header belongs to a later batch. By W2, batch n + 1 was durable, so it is corrupt. By W4, an older batch here is also corruption.
  *
- * No log can detect two faults by itself (Alagappan et al., Protocol-Aware Recovery, FAST 2018). Corruption of the very last batch looks
- * like a torn write, and a disk that loses all batches after some point looks like a shorter log. Only the databases can reveal these, if
- * they are ahead of the log (`assertOneHistory`). A clean close appends a batch of its own, so that the last real batch is protected.
+ * There are two faults that no log can detect by itself (Alagappan et al., Protocol-Aware Recovery, FAST 2018). Corruption of the very last
+ * batch looks like a torn write, and a disk that loses all batches after some point looks like a shorter log. Only databases that are ahead
+ * of the log can reveal them (`assertOneHistory`). A clean close appends an extra batch, so that the last batch with data is not the very
+ * last.
  * If a torn batch has lost a header, its payload is searched too. A copy of a segment inside that payload could be mistaken for corruption,
  * but never for valid entries.
  */
@@ -115,7 +117,7 @@ class Replay {
   /** The wiped ranges after the last complete batch. */
   #wiped: TornBatch[] = [];
   #unused: Segment[] = [];
-  /** Describes the data at which the most recent segment's batches ended, for error messages. */
+  /** Describes what was found after the last complete batch of the most recent segment, for error messages. */
   #ended = "a different batch";
 
   constructor(firstSegment: number) {

@@ -43,7 +43,7 @@ export interface LogWriterOptions {
 /**
  * Appends to the log, with one write and one sync per group of items.
  * The end of each segment is reserved for the small records that a node needs on a full disk. Entries never use this reserve, and start a
- * new segment instead. Only a base may use its last part, so that compaction can free segments after any number of elections.
+ * new segment instead. The last part of the reserve is only for a base record, so that compaction works even after many elections.
  */
 export class LogWriter {
   readonly #options: LogWriterOptions;

@@ -24,7 +24,7 @@ const MAGIC = Buffer.from("TVL1", "latin1");
 const MAGIC_NUMBER = MAGIC.readUInt32LE(0);
 const UINT32_END = 2 ** 32;
 
-/** The largest payload of one record. The header could encode more, but a segment must fit into one buffer. */
+/** The largest payload of one record. The length field allows more, but recovery reads each segment into one buffer. */
 const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
 
 /** The uninterpreted fields of a frame. */

@@ -10,7 +10,7 @@ import { messageOf } from "../platform/trivet-error.ts";
 import { diskError, segmentName, UNFINISHED_SEGMENT_NAME } from "./log-types.ts";
 import type { Segment } from "./segment-set.ts";
 
-/** One spare segment is needed next. Keeping a second avoids removing a file only to zero-fill a new one soon after. */
+/** The most spare segments to keep. The log needs only one, but a second avoids removing a file and zero-filling a new one soon after. */
 const PREPARED_MAX = 2;
 /** Sync after filling this much, because the log's own syncs have to wait for these writes on the same disk. */
 const FILL_BYTES = 256 * 1024;
@@ -163,7 +163,7 @@ export class SegmentPool {
       }
     } catch (error) {
       // mark: log: a segment could not be made
-      // Remove the partial segment, because its disk space may be needed elsewhere. It is missing if creating it failed.
+      // Remove the partial segment, because its disk space may be needed elsewhere. The file may not exist, if creating it failed.
       const next = "The next segment will overwrite the unfinished one.";
       await this.#attempt("remove an unfinished segment", next, () =>
         unlessMissing(this.#directory.remove(UNFINISHED_SEGMENT_NAME)),

@@ -90,9 +90,9 @@ export class Campaign implements Role {
   }
 
   /**
-   * Shortens the timeout, because two candidates in one term may split the vote. The candidate with the lower id retries early
-   * and the other waits as usual. The rival's rejection shows how long a vote takes. The other voters get twice that time, so
-   * that the retry does not depose a leader they are about to elect.
+   * Shortens the timeout, because two candidates in one term may split the vote. Only the candidate with the lower id retries early. The
+   * other candidate's rejection has just arrived, which shows how long a vote takes. Wait twice that long, so that the retry does not
+   * depose a leader that the voters are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;
@@ -100,7 +100,7 @@ export class Campaign implements Role {
     this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
   }
 
-  /** Backs off at most once per campaign, since the network may duplicate a vote. */
+  /** A vote arrived after its election timed out, so lengthen the timeout. Only once per campaign, since votes may be duplicated. */
   #backOff(): void {
     if (!this.#hasBackedOff) this.#core.pace.backOff();
     this.#hasBackedOff = true;

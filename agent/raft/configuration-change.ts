@@ -58,7 +58,7 @@ export function isSameSet(one: readonly MemberId[], other: readonly MemberId[]):
  *
  *     base (applied)   [ configuration, configuration ]   the last one is active
  *
- * `base` has been applied by the state machine, so it is never rolled back. It outlives its log entry.
+ * `base` has been applied by the state machine, so it is never rolled back. It is kept after its log entry is compacted.
  */
 export class ConfigurationHistory {
   #base: PlacedConfiguration;

@@ -24,7 +24,7 @@ export interface RaftOptions {
   readonly limits: RaftLimits;
   /** Returns a float in [0, 1). This is the only source of randomness. */
   readonly random: () => number;
-  /** See `Core.freshTerm`. Tests that count terms pass 0. */
+  /** The largest random jump of the term after a start (see `Core.freshTerm`). Tests that count terms pass 0. */
   readonly termLeapMax: number;
   /** `base`, `entries` and `hardState` are the contents of the durable log. */
   readonly base: LogPosition;
@@ -66,13 +66,13 @@ export class Core {
   /** The highest commit index that a leader has reported. It may be far ahead of the log. */
   #leaderCommit = 0;
   /**
-   * The minimum term of the next campaign. In any lower term, a voter may have cast a vote that its disk lost despite a
-   * successful sync. Reusing such a term could elect two leaders whose entries are indistinguishable.
+   * The minimum term of the next campaign. It starts a random distance above the stored term, because the disk may have lost a vote in a
+   * later term despite a successful sync. Reusing that term could elect two leaders whose entries are indistinguishable.
    */
   freshTerm: number;
   /** The leader that has asked this member to fetch a snapshot since the last `takeEffects`. */
   snapshotFrom: MemberId | null = null;
-  /** The term whose leader lacked entries that this member has committed. Reset to null once a leader has those entries. */
+  /** This member is forked if a leader lacks entries that it has committed. This is that leader's term, or null once a leader has them. */
   forkedTerm: number | null = null;
   /** The position of an installed snapshot that has not been passed to the durable log yet. */
   #restored: LogPosition | null = null;
@@ -161,10 +161,10 @@ export class Core {
    * A member may campaign if its disk can store its vote and it is a voter. Entries that wait for free space do not prevent a
    * campaign, because this member may be the only survivor whose log can win an election.
    *
-   * A member that was removed by a possibly uncommitted entry may campaign too. Among the members needed to commit that entry, it
-   * may be the only one that has it (Raft thesis 4.2.2).
+   * A removed member may also campaign until it knows that its removal is committed. The remaining voters may not have that entry yet, and
+   * may be unable to elect a leader among themselves (Raft thesis 4.2.2).
    *
-   * A forked member needs the vote of another member. If it elected itself alone, it would end the others' history.
+   * A forked member (see `forkedTerm`) must not win by its own vote alone, because it would then overwrite the others' history.
    */
   get mayCampaign(): boolean {
     if (this.nowMs >= this.#hangsMs(this.outbox.hardStateDurableUpTo)) return false;
@@ -261,7 +261,7 @@ export class Core {
    */
   restore({ index, term, configuration }: RestoredSnapshot): boolean {
     if (index <= this.applicable) {
-      // Still adopt the configuration: this member may have lost its state machine, and the log may no longer contain that entry.
+      // Still adopt the snapshot's configuration. If this member lost its state machine and compacted that entry, it has no other copy.
       this.#configurations.rebase(index, configuration);
       return false;
     }

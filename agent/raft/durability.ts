@@ -48,9 +48,9 @@ export class Durability {
   }
 
   /**
-   * Call when a snapshot durably covers the entries up to `index` and the log keeps its later entries. Those that are not durable
-   * yet are written again together with the snapshot. The pending writes may be waiting for disk space that only the snapshot
-   * frees, and can now be skipped.
+   * Call when a snapshot durably covers the entries up to `index` and the log keeps its later entries. Later entries that are not durable
+   * yet are written again, together with the snapshot's position. The pending writes can then be skipped, which matters because they may be
+   * waiting for disk space that only the snapshot frees.
    */
   covered(index: number): void {
     this.#persisted = Math.max(this.#persisted, index);
@@ -83,9 +83,9 @@ export class Durability {
   }
 
   /**
-   * Stops pending writes from advancing `persisted` beyond `index`, even if the same entries are appended again. Another pending
-   * write truncates those entries, and a crash could leave the disk in that state (the ABA problem). Only the write that stores
-   * them again counts.
+   * Stops the pending writes from advancing `persisted` beyond `index`. This holds even if identical entries are appended again (the ABA
+   * problem): a write in between truncates them on disk, and a crash could happen right after it. They count as durable only once the write
+   * that stores them again has finished.
    */
   #disown(index: number): void {
     for (const write of this.#openWrites) {

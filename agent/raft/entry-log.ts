@@ -121,8 +121,8 @@ export class EntryLog {
   }
 
   /**
-   * Returns the highest index at or below `index` whose term is at most `term`. A log that has `term` at `index` cannot match
-   * this log beyond that point. The result is below the base if no retained entry can match.
+   * Returns the highest index at or below `index` whose term is at most `term`. If another log has `term` at `index`, the two logs cannot
+   * match beyond the result. The result is below the base if no retained entry can match.
    */
   lastIndexWithin(index: number, term: number): number {
     let candidate = Math.min(index, this.lastIndex);

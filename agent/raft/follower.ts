@@ -78,7 +78,7 @@ export class Follower implements Role {
         this.#considerSnapshot(message);
         return;
       case "timeout-now":
-        // With a stalled disk, the vote request would be sent at some later time and depose the leader of that moment.
+        // Do not campaign with a stalled disk. The vote requests would go out much later, and depose whichever member leads by then.
         if (this.#core.isVoter && this.#core.mayCampaign) this.#transitions.becomeCandidate(true);
         return;
       default:
@@ -154,8 +154,8 @@ function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[
 }
 
 /**
- * Reports a fork that no snapshot from this leader can repair. The leader must not count this member, and must step down unless a
- * majority shares its history.
+ * Tells the leader that even its snapshot lacks entries that this member has committed. The leader must then stop counting this member, and
+ * must step down unless a majority shares its history.
  */
 function reportForked(core: Core, to: MemberId): void {
   // mark: raft: a leader's snapshot does not have what is committed here

@@ -224,7 +224,7 @@ export class Leader implements Role {
       this.#handover.maybeFinish(from);
       return;
     }
-    // The peer cannot match entries whose term is higher than the hint's, so skip them all at once.
+    // Up to the hint's index, the peer has no term above the hint's. This log's entries of higher terms cannot match, so skip them all.
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
@@ -273,7 +273,7 @@ export class Leader implements Role {
     } else if (!configuration.voters.includes(id) && !this.#handover.isFinal) {
       // mark: raft: a leader that is voted out hands over
       this.#handover.beginFinal();
-      // The heartbeats announce the commit index. The successor's response shows this leader that it has been replaced.
+      // Send heartbeats to announce the commit index. Once a successor is elected, its response carries the term that ends this leadership.
       this.#sendHeartbeats();
     }
   }
@@ -324,7 +324,7 @@ export class Leader implements Role {
     return this.#uncommittedBytes > this.#core.limits.uncommittedBytesMax ? "overloaded" : null;
   }
 
-  /** The time at which the leader gives up on its disk. Infinity if no transfer can begin. */
+  /** The time at which a pending disk write makes the leader transfer leadership. Infinity if no transfer can begin. */
   get #diskHangsMs(): number {
     return this.#handover.canBegin ? this.#core.diskHangsMs : Number.POSITIVE_INFINITY;
   }

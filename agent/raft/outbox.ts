@@ -19,8 +19,8 @@ export interface LogWrite {
 /**
  * Holds each message until the log writes it depends on are durable, so that a crash cannot invalidate a message that was sent.
  *
- * Peers keep retrying while a disk is stalled. If two messages wait for the same write and one supersedes the other, only that
- * one is kept. The queue is therefore bounded by the number of members, message kinds and pending writes.
+ * Peers keep retrying while a disk is stalled. If two messages wait for the same write and one makes the other redundant, the redundant one
+ * is dropped. The queue is therefore bounded by the number of members, message kinds and pending writes.
  *
  * Writes are numbered. `#issued` is the last write issued and `#durable` the last write finished. A change made now goes into
  * write `#issued + 1`.
@@ -128,7 +128,7 @@ interface Held {
   readonly message: Message;
 }
 
-/** Whether `message` makes `other` redundant. Within a term, only append and heartbeat responses to one peer differ in what matters. */
+/** Whether `message` makes `other` redundant. Except for append and heartbeat responses, one per kind, peer and term is enough. */
 function covers(message: Message, other: Message): boolean {
   if (message.kind !== other.kind || message.to !== other.to) return false;
   if (message.term !== other.term) return message.term > other.term;

@@ -8,7 +8,7 @@ export interface Timing {
   readonly quiescence?: QuiescenceTiming;
 }
 
-/** T is at least this many round trips and at least this many disk writes. */
+/** The election timeout T is at least this multiple of the round-trip time, and of the time that a disk write takes. */
 const ELECTION_PER_MEASURED = 10;
 
 /**
@@ -123,8 +123,8 @@ export class Quiescence {
   }
 
   /**
-   * Records an outgoing heartbeat and returns the pause that it may offer. A pause is offered only if the previous heartbeat was
-   * answered and had an earlier `sentMs`, so that the two responses can be distinguished.
+   * Records an outgoing heartbeat and returns the pause that it may offer. A pause is offered only if the follower responded to the
+   * previous heartbeat. That one must also have an earlier `sentMs`, or the two responses would be indistinguishable.
    */
   sent(sentMs: number, pause: Pause | null): Pause | null {
     const mayOffer = this.#newest?.hasResponse === true && sentMs > this.#newest.sentMs;
@@ -142,7 +142,7 @@ export class Quiescence {
     this.#endMs = newest.offered.endMs;
   }
 
-  /** Ends the pause and withdraws any offer that has not been answered yet. */
+  /** Ends the pause and withdraws any offer that the follower has not accepted yet. */
   end(nowMs: number): void {
     this.#endMs = Math.min(this.#endMs, nowMs);
     if (this.#newest !== null) this.#newest.offered = null;

@@ -6,7 +6,7 @@ import { Progress, type ProgressState } from "./progress.ts";
 import { hasQuorum, membersOf, quorumWatermark, votersOf } from "./quorum.ts";
 import type { MemberId } from "./types.ts";
 
-/** This many election timeouts is longer than any delay caused by load alone. */
+/** A peer counts as silent after this many election timeouts without a response. Load alone never causes such a long delay. */
 const SILENT_TIMEOUTS = 8;
 const LATE_TIMEOUTS = 0.25;
 
@@ -36,7 +36,7 @@ export interface PeerStatus {
 export class Peers {
   readonly #core: Core;
   readonly #progress = new Map<MemberId, Progress>();
-  /** Removed members. `index` is the entry that removed the member. `untilMs` is when to forget it, set once that entry commits. */
+  /** The removed members, each with the index of the entry that removed it. Once that commits, `untilMs` says when to forget the member. */
   readonly #departing = new Map<MemberId, { readonly index: number; readonly untilMs: number | null }>();
 
   constructor(core: Core) {

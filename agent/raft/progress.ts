@@ -37,7 +37,7 @@ export class Progress {
   #readContext = 0;
   #retriedMs: number;
   #rttMs: number | null = null;
-  /** The send time of the newest heartbeat that has been answered. */
+  /** The send time of the newest heartbeat that this peer has responded to. */
   #echoedMs = 0;
   heardMs: number;
   readonly quiescence = new Quiescence();

@@ -125,7 +125,7 @@ export class Raft {
     return this.#core.forkedTerm !== null;
   }
 
-  /** Call when the leader's snapshot lacks entries that this member has committed. Its compacted log cannot show that. See `isForked`. */
+  /** Call when the leader's snapshot lacks entries committed here. Raft cannot detect that from a compacted log. See `isForked`. */
   foundForked(): void {
     this.#core.forkedTerm = this.#core.term;
   }

@@ -51,7 +51,7 @@ export class Roles {
   }
 
   step(message: Message): void {
-    // The sender knows no leader. It may have restarted during a pause.
+    // A pre-vote request shows that its sender knows no leader, perhaps after a restart. End its pause, so that it gets a heartbeat.
     if (message.kind === "pre-vote-request") this.leader?.wake(message.from);
     if (message.term > this.#core.term && !this.#meetHigherTerm(message)) return;
     if (message.term < this.#core.term) {
@@ -119,15 +119,15 @@ export class Roles {
 /** The responses below do not depend on the role. */
 
 /**
- * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). A member responds even if it does not yet know that it or the
- * candidate is a voter, because the candidate's configuration decides that.
+ * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). A member responds even if its own configuration does not list it or the
+ * candidate as a voter, because only the candidate's configuration counts.
  *
  * Returns true if a real vote was granted. A pre-vote is not binding, so a later request is evaluated from scratch.
  */
 function handleVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
   const { from: to } = request;
   const isFree = core.vote === to || (core.vote === null && !hasLeader);
-  // A candidate that lacks locally committed entries could only win if a disk has lost synced data.
+  // Also refuse a candidate that lacks entries committed here. Its log can look up-to-date only if some disk has lost synced data.
   const isComplete =
     core.log.isCoveredBy(request.lastTerm, request.lastIndex) &&
     request.lastIndex >= core.commit &&
