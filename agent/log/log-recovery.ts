@@ -49,8 +49,7 @@ import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
  *
  * There are two faults that no log can detect by itself (Alagappan et al., Protocol-Aware Recovery, FAST 2018). Corruption of the very last
  * batch looks like a torn write, and a disk that loses all batches after some point looks like a shorter log. Only databases that are ahead
- * of the log can reveal them (`assertOneHistory`). A clean close appends an extra batch, so that the last batch with data is not the very
- * last.
+ * of the log can reveal them (`assertOneHistory`). A clean close appends an extra batch, which protects the last batch with data.
  * If a torn batch has lost a header, its payload is searched too. A copy of a segment inside that payload could be mistaken for corruption,
  * but never for valid entries.
  */
