@@ -1,5 +1,6 @@
 import { isIP, isIPv4 } from "node:net";
-import { TrivetError } from "../platform/trivet-error.ts";
+import { bool, type Codec, checked, list, nullable, object, where } from "../platform/codec.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { STATE_DIRECTORY } from "./installation.ts";
 
 /**
@@ -105,69 +106,56 @@ export const NODE_NAME = /^[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?$/;
 const CERTIFICATE = /^-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n$/;
 const ENDPOINT = /^(?:https?:\/\/[\w.:[\]-]+|unix:\/\/\/[\w./-]+)$/;
 
-/** Throws `bad-request`, and names the field. */
-export function parseBoxSpec(value: unknown): BoxSpec {
-  const fields = fieldsOf(value);
-  const { root, frontProxy, crossSigned } = fieldsOf(fields["certificates"]);
-  return {
-    ...parsePlace(value),
-    // The id gets longer with each `trivet recover`.
-    clusterId: parseText("clusterId", fields["clusterId"], /^[0-9a-f]{32,}$/),
-    secret: parseText("secret", fields["secret"], /^[0-9a-f]{64}$/),
-    certificates: {
-      root: parseText("root", root, CERTIFICATE),
-      frontProxy: parseText("frontProxy", frontProxy, CERTIFICATE),
-      crossSigned: parseList("crossSigned", crossSigned).map((one) =>
-        parseText("crossSigned", one, CERTIFICATE),
-      ),
-    },
-    datastore: parseList("datastore", fields["datastore"]).map((one) =>
-      parseText("datastore", one, ENDPOINT),
-    ),
-    nameservers: parseList("nameservers", fields["nameservers"]).map((one) =>
-      parseText("nameservers", one, { test: isNameserver }),
-    ),
-    hasApiServed: fields["hasApiServed"] === true,
-    runsControllers: fields["runsControllers"] === true,
-    siteAddress: fields["siteAddress"]
-      ? parseText("siteAddress", fields["siteAddress"], { test: isIPv4 })
-      : null,
-    others: parseList("others", fields["others"]).map(parsePlace),
-  };
-}
+const PLACE = {
+  name: matching("name", NODE_NAME),
+  address: matching("address", { test: isIPv4 }),
+  subnet: checked<number>(
+    "a valid subnet",
+    (n) => Number.isInteger(n) && Number(n) >= 1 && Number(n) <= SUBNET_MAX,
+  ),
+};
 
-/** The name of a volume's directory, which has the UID of its claim. Throws `bad-request`. */
-export function parseVolumeName(value: unknown): string {
-  return parseText("volume", value, /^pvc-[0-9a-f-]{36}$/);
-}
+const BOX_SPEC = object<BoxSpec>({
+  ...PLACE,
+  // The id gets longer with each `trivet recover`.
+  clusterId: matching("clusterId", /^[0-9a-f]{32,}$/),
+  secret: matching("secret", /^[0-9a-f]{64}$/),
+  certificates: object({
+    root: matching("root", CERTIFICATE),
+    frontProxy: matching("frontProxy", CERTIFICATE),
+    crossSigned: shortList(matching("crossSigned", CERTIFICATE)),
+  }),
+  datastore: shortList(matching("datastore", ENDPOINT)),
+  nameservers: shortList(matching("nameserver", { test: isNameserver })),
+  hasApiServed: bool,
+  runsControllers: bool,
+  siteAddress: nullable(matching("siteAddress", { test: isIPv4 })),
+  others: shortList(object(PLACE)),
+});
+
+/** Both throw `bad-request`. A volume's directory is named after the UID of its claim. */
+export const parseBoxSpec = parser(BOX_SPEC);
+export const parseVolumeName = parser(matching("volume", /^pvc-[0-9a-f-]{36}$/));
 
 /** True for an IP address without a zone. `fe80::1%eth0`, for example, is not accepted. */
 export function isNameserver(text: string): boolean {
   return isIP(text) !== 0 && !text.includes("%");
 }
 
-function parsePlace(value: unknown): BoxPlace {
-  const { name, address, subnet } = fieldsOf(value);
-  if (typeof address !== "string" || !isIPv4(address)) throw badField("address");
-  if (typeof subnet !== "number" || !Number.isInteger(subnet) || subnet < 1 || subnet > SUBNET_MAX)
-    throw badField("subnet");
-  return { name: parseText("name", name, NODE_NAME), address, subnet };
+function matching(field: string, form: Pick<RegExp, "test">): Codec<string> {
+  return checked(`a valid ${field}`, (value) => typeof value === "string" && form.test(value));
 }
 
-function parseText(field: string, value: unknown, form: Pick<RegExp, "test">): string {
-  if (typeof value !== "string" || !form.test(value)) throw badField(field);
-  return value;
+function shortList<T>(item: Codec<T>): Codec<readonly T[]> {
+  return where(list(item), `at most ${SUBNET_MAX} items`, ({ length }) => length <= SUBNET_MAX);
 }
 
-function parseList(field: string, value: unknown): readonly unknown[] {
-  if (!Array.isArray(value) || value.length > SUBNET_MAX) throw badField(field);
-  return value;
-}
-
-function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
-  return { ...(typeof value === "object" && value) };
-}
-
-function badField(field: string): TrivetError {
-  return new TrivetError("bad-request", `The field ${field} is missing or malformed. Nothing was changed.`);
+function parser<T>(codec: Codec<T>): (value: unknown) => T {
+  return (value) => {
+    try {
+      return codec.read(value);
+    } catch (cause) {
+      throw new TrivetError("bad-request", `${messageOf(cause)} Nothing was changed.`, { cause });
+    }
+  };
 }
