@@ -1,19 +1,10 @@
 import { createHash } from "node:crypto";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Context } from "../platform/async/context.ts";
+import { Semaphore } from "../platform/async/semaphore.ts";
 import type { Scratch } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
-import {
-  bool,
-  bytes,
-  type Integer,
-  int,
-  type Message,
-  message,
-  nested,
-  repeated,
-  text,
-} from "../platform/protobuf.ts";
+import { bool, bytes, int, type Message, message, nested, repeated, text } from "../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService } from "../replica/kv-service.ts";
@@ -21,7 +12,7 @@ import { overloaded, readTimeout } from "../replica/sql-errors.ts";
 import type { DatabaseService } from "../replica/sql-service.ts";
 import { ALL_KEYS } from "../store/data/kv.ts";
 import type { GrpcCall, GrpcMethod, MessageStream } from "./grpc.ts";
-import { toEtcdId } from "./messages.ts";
+import { type Decoded, toEtcdId } from "./messages.ts";
 
 /** Clients use the version to detect which features the server supports. */
 export const ETCD_VERSION = "3.6.0";
@@ -49,17 +40,12 @@ interface Options extends MaintenanceOptions {
 /** Returns the methods of etcd's Maintenance service, each with its path. */
 export function maintenanceMethods(options: Options): readonly (readonly [string, GrpcMethod])[] {
   const { status, respond } = options;
-  let snapshots = 0;
+  const snapshots = new Semaphore(SNAPSHOTS_MAX);
   const snapshot = async (stream: MessageStream, call: GrpcCall): Promise<void> => {
     // Read the request although it is empty. Otherwise the stream would be reset when the response ends.
     for await (const _ of stream.requests);
-    if (snapshots >= SNAPSHOTS_MAX) throw overloaded();
-    snapshots += 1;
-    try {
-      await sendSnapshot(options, stream, call);
-    } finally {
-      snapshots -= 1;
-    }
+    if (snapshots.isFull) throw overloaded();
+    await snapshots.run(() => sendSnapshot(options, stream, call));
   };
   const methods: Readonly<Record<string, GrpcMethod>> = {
     Status: { unary: (_, call) => respond(STATUS_RESPONSE, describeStatus(status()), call) },
@@ -165,28 +151,15 @@ async function sendSnapshot(
   }
 }
 
-interface Alarm {
-  readonly memberId: Integer;
-  readonly alarm: Integer;
-}
-
-const ALARM = message<Alarm>({ memberId: int(1), alarm: int(2) });
+const ALARM = message({ memberId: int(1), alarm: int(2) });
+type Alarm = Decoded<typeof ALARM>;
 const ALARM_REQUEST = message({ action: int(1) });
-const ALARM_RESPONSE = message({
-  alarms: repeated(nested(2, () => ALARM)),
-});
+const ALARM_RESPONSE = message({ alarms: repeated(nested(2, () => ALARM)) });
 
 const HASH_REQUEST = message({ revision: int(1) });
-const HASH_RESPONSE = message({
-  hash: int(2),
-  compactedRevision: int(3),
-  at: int(4),
-});
+const HASH_RESPONSE = message({ hash: int(2), compactedRevision: int(3), at: int(4) });
 
-const SNAPSHOT_RESPONSE = message({
-  remainingBytes: int(2),
-  blob: bytes(3),
-});
+const SNAPSHOT_RESPONSE = message({ remainingBytes: int(2), blob: bytes(3) });
 
 const STATUS_RESPONSE = message({
   version: text(2),

@@ -1,4 +1,4 @@
-import { bool, bytes, type Integer, int, message, nested, repeated, text } from "../platform/protobuf.ts";
+import { bool, bytes, int, message, nested, repeated, text } from "../platform/protobuf.ts";
 
 /** The etcd protocol messages other than key-value requests (api/etcdserverpb/rpc.proto of etcd 3.6). */
 
@@ -7,47 +7,28 @@ export function toEtcdId(hex: string): bigint {
   return BigInt(`0x${hex.slice(0, 16) || "0"}`);
 }
 
-export interface Header {
-  readonly clusterId: Integer;
-  readonly memberId: Integer;
-  readonly revision: Integer;
-  readonly raftTerm: Integer;
-}
+export type Decoded<Of extends { decode(bytes: Uint8Array): unknown }> = ReturnType<Of["decode"]>;
 
-const HEADER = message<Header>({
-  clusterId: int(1),
-  memberId: int(2),
-  revision: int(3),
-  raftTerm: int(4),
-});
+const HEADER = message({ clusterId: int(1), memberId: int(2), revision: int(3), raftTerm: int(4) });
+export type Header = Decoded<typeof HEADER>;
 
 /** The header is the first field of every response, so it can be prepended to a response that was encoded without it. */
 export const HEADER_ONLY = message({ header: nested(1, () => HEADER) });
 
-export interface WatchCreateRequest {
-  readonly key: Uint8Array;
-  readonly rangeEnd: Uint8Array;
-  /** 0 starts the watch at the next revision. */
-  readonly startRevision: Integer;
-  readonly progressNotify: boolean;
-  /** 0: no puts, 1: no deletes. */
-  readonly filters: readonly Integer[];
-  readonly prevKv: boolean;
-  /** 0 lets this node choose the id. */
-  readonly watchId: Integer;
-  readonly fragment: boolean;
-}
-
-const WATCH_CREATE_REQUEST = message<WatchCreateRequest>({
+const WATCH_CREATE_REQUEST = message({
   key: bytes(1),
   rangeEnd: bytes(2),
+  /** 0 starts the watch at the next revision. */
   startRevision: int(3),
   progressNotify: bool(4),
+  /** 0: no puts, 1: no deletes. */
   filters: repeated(int(5)),
   prevKv: bool(6),
+  /** 0 lets this node choose the id. */
   watchId: int(7),
   fragment: bool(8),
 });
+export type WatchCreateRequest = Decoded<typeof WATCH_CREATE_REQUEST>;
 
 /** Exactly one of the fields is set. */
 export const WATCH_REQUEST = message({
@@ -56,26 +37,17 @@ export const WATCH_REQUEST = message({
   progress: nested(3, () => message<object>({})),
 });
 
-export interface WatchResponse {
-  readonly header: Header | null;
-  readonly watchId: Integer;
-  readonly created: boolean;
-  readonly canceled: boolean;
-  readonly compactRevision: Integer;
-  readonly cancelReason: string;
-  /** Each item is an encoded `KV_EVENT`. */
-  readonly events: readonly Uint8Array[];
-}
-
-export const WATCH_RESPONSE = message<WatchResponse>({
+export const WATCH_RESPONSE = message({
   header: nested(1, () => HEADER),
   watchId: int(2),
   created: bool(3),
   canceled: bool(4),
   compactRevision: int(5),
   cancelReason: text(6),
+  /** Each item is an encoded `KV_EVENT`. */
   events: repeated(bytes(11)),
 });
+export type WatchResponse = Decoded<typeof WATCH_RESPONSE>;
 
 export const LEASE_TIME_TO_LIVE_REQUEST = message({ id: int(1), keys: bool(2) });
 
@@ -90,21 +62,14 @@ export const LEASE_TIME_TO_LIVE_RESPONSE = message({
 const LEASE_STATUS = message({ id: int(1) });
 export const LEASE_LEASES_RESPONSE = message({ leases: repeated(nested(2, () => LEASE_STATUS)) });
 
-export interface EtcdMember {
-  readonly id: Integer;
-  readonly name: string;
-  readonly peerUrls: readonly string[];
-  readonly clientUrls: readonly string[];
-  readonly isLearner: boolean;
-}
-
-const MEMBER = message<EtcdMember>({
+const MEMBER = message({
   id: int(1),
   name: text(2),
   peerUrls: repeated(text(3)),
   clientUrls: repeated(text(4)),
   isLearner: bool(5),
 });
+export type EtcdMember = Decoded<typeof MEMBER>;
 
 export const MEMBER_LIST_RESPONSE = message({ members: repeated(nested(2, () => MEMBER)) });
 
