@@ -1,6 +1,4 @@
 import { execFile } from "node:child_process";
-import { once } from "node:events";
-import type { Server } from "node:http";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
@@ -11,17 +9,13 @@ import { lockDirectory } from "../../membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
-import { listenOnPath } from "../../platform/listen.ts";
-import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
-import { passedFd } from "../../platform/service-manager.ts";
-import { type Command, type FlagSpec, type ParsedArguments, UsageError } from "../command.ts";
+import type { Command, FlagSpec } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
+import { serveUntilIdle, startHelper } from "../root-helper.ts";
 
-/** Must match the descriptor name in `systemd/trivet-firmware.socket`. */
-const FD_NAME = "firmware";
-/** The installer exits after this idle time. systemd restarts it on the next connection. */
-const IDLE_MS = 30_000;
+/** `fdName` must match `systemd/trivet-firmware.socket`. */
+const SOCKET = { fdName: "firmware", flag: "--socket PATH", idleMs: 30_000 };
 const STOP_MS = 100;
 const REBOOT_MS = 60_000;
 const BOOT_ID = "proc/sys/kernel/random/boot_id";
@@ -67,13 +61,7 @@ export const installerCommand: Command = {
   flags: Object.values(FLAGS),
   examples: { "trivet firmware install app-12.tvt": "sends an artifact to the installer" },
   async run(args) {
-    const stop = new AbortController();
-    for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
-    const logger = createLineLogger({
-      level: () => "info",
-      journal: process.env["JOURNAL_STREAM"] !== undefined,
-      write: (line) => process.stderr.write(`${line}\n`),
-    });
+    const { logger, signal } = startHelper();
     const directory = await NodeDirectory.open(args.text("state") ?? "/var/lib/trivet-firmware");
     const lock = await lockDirectory(directory.path, { program: "installer", flag: "--state" });
     const hooks = args.list("hooks").map((path) => resolve(path));
@@ -83,7 +71,7 @@ export const installerCommand: Command = {
       directory,
       clock,
       logger,
-      signal: stop.signal,
+      signal,
       places: {
         hooks: hooks.length > 0 ? hooks : [SHIPPED_HOOKS, "/etc/trivet/firmware-hooks"],
         files: join(directory.path, "files"),
@@ -101,10 +89,8 @@ export const installerCommand: Command = {
       logger,
       trustedKeys: args.text("keys") ?? "/etc/trivet/artifact-keys",
     });
-    const isPassed = await listen(server, args);
-    const end = AbortSignal.any([stop.signal, failed.signal]);
-    do await pauseAtMost(clock, IDLE_MS, end);
-    while (!end.aborted && !(isPassed && (await isIdle(server, installer))));
+    const socket = { ...SOCKET, path: args.text("socket"), isBusy: () => installer.isRunning };
+    await serveUntilIdle(server, AbortSignal.any([signal, failed.signal]), socket);
     server.close();
     // Otherwise a slow upload could delay the shutdown indefinitely.
     server.closeAllConnections();
@@ -113,24 +99,6 @@ export const installerCommand: Command = {
     await lock.release();
   },
 };
-
-/** Returns true if the socket came from systemd, which then starts this program on demand. */
-async function listen(server: Server, args: ParsedArguments): Promise<boolean> {
-  const fd = passedFd(process.env, process.pid, FD_NAME);
-  const path = args.text("socket");
-  if (path !== undefined) await listenOnPath(server, path);
-  else if (fd !== null) await once(server.listen({ fd }), "listening");
-  else
-    throw new UsageError(
-      "No socket to listen on. Start the installer through systemd, or pass --socket PATH",
-    );
-  return path === undefined;
-}
-
-async function isIdle(server: Server, installer: Installer): Promise<boolean> {
-  const connections = await promisify(server.getConnections.bind(server))();
-  return connections === 0 && !installer.isRunning;
-}
 
 async function thisBox(): Promise<Box> {
   return {

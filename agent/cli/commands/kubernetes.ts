@@ -3,7 +3,6 @@ import { once } from "node:events";
 import { copyFile, open, readFile, rename, rm } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, join } from "node:path";
-import { promisify } from "node:util";
 import { dump } from "js-yaml";
 import { isArchiveName } from "../../kubernetes/archives.ts";
 import { buildKubeconfig, groupOf, KubernetesAuthority, ROLES } from "../../kubernetes/authority.ts";
@@ -19,13 +18,10 @@ import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
 import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
 import { callHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
-import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { listenOnPath } from "../../platform/listen.ts";
-import { createLineLogger } from "../../platform/logger.ts";
-import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
+import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
 
 export const kubectlCommand: Command = {
@@ -119,10 +115,8 @@ export const imageCommand: CommandGroup = {
   subcommands: [importImages],
 };
 
-/** Must match the descriptor name in `systemd/kubernetes/trivet-kubernetes.socket`. */
-const FD_NAME = "kubernetes";
-/** The helper exits after this idle time. systemd restarts it on the next connection. */
-const IDLE_MS = 20_000;
+/** `fdName` must match `systemd/kubernetes/trivet-kubernetes.socket`. */
+const SOCKET = { fdName: "kubernetes", flag: "--standalone", idleMs: 20_000 };
 
 export const kubernetesHostCommand: Command = {
   name: "kubernetes-host",
@@ -139,25 +133,12 @@ export const kubernetesHostCommand: Command = {
   ],
   examples: { "journalctl -u trivet-kubernetes": "shows the helper's log" },
   async run(args) {
-    const journal = process.env["JOURNAL_STREAM"] !== undefined;
-    const logger = createLineLogger({
-      level: () => "info",
-      journal,
-      write: (line) => process.stderr.write(`${line}\n`),
-    });
-    const stop = new AbortController();
-    for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
+    const { logger, signal } = startHelper();
     const isStandalone = args.has("standalone");
     const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
     if (args.has("stop")) return stopKubernetes(host);
     const { server, isBusy } = createHostServer(host);
-    const fd = passedFd(process.env, process.pid, FD_NAME);
-    if (isStandalone) await listenOnPath(server, HOST_SOCKET);
-    else if (fd !== null) await once(server.listen({ fd }), "listening");
-    else throw new UsageError("trivet kubernetes-host needs a socket from systemd, or --standalone");
-    const connections = promisify(server.getConnections.bind(server));
-    do await pauseAtMost(clock, IDLE_MS, stop.signal);
-    while (!stop.signal.aborted && (isStandalone || isBusy() || (await connections()) > 0));
+    await serveUntilIdle(server, signal, { ...SOCKET, path: isStandalone ? HOST_SOCKET : undefined, isBusy });
   },
 };
 
