@@ -1,4 +1,4 @@
-import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
@@ -6,6 +6,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { replaceTable, runIp, setForwarding, setMasquerading } from "../../kubernetes/host/pod-network.ts";
 import { runTool } from "../../kubernetes/host/run-tool.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
 import type { DevNodePlan } from "./dev-plan.ts";
@@ -27,101 +28,67 @@ const RELAY = `process.on("disconnect", process.exit).on("message", (_, server) 
   stream.pipeline(outer, inner, outer, () => outer.destroy());
 }));`;
 
-export class DevBoxes {
-  readonly #plans: readonly DevNodePlan[];
-  readonly #directory: string;
-  readonly #relays: ChildProcess[] = [];
-  #forwarding = "1";
+/**
+ * Creates the boxes' network, and removes it when `scope` closes. All boxes must have ended by then. Rejects with `command-failed` if a
+ * prerequisite is missing or another such cluster is running.
+ */
+export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[]): Promise<void> {
+  const missing = missingForBoxes();
+  if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
+  const namespaces = (await runTool("ip", ["netns", "list"])).match(new RegExp(`^${NAME}-\\d+`, "gm")) ?? [];
+  for (const namespace of namespaces)
+    if ((await runTool("ip", ["netns", "pids", namespace])) !== "")
+      throw new TrivetError(
+        "command-failed",
+        "`trivet dev --kubernetes` is already running on this machine. Stop it first.",
+      );
+  // Remove the namespaces that a killed run has left.
+  await tearDown(namespaces);
 
-  /** Rejects with `command-failed` if a prerequisite is missing or another such cluster is running. */
-  static async open(plans: readonly DevNodePlan[], directory: string): Promise<DevBoxes> {
-    const missing = missingForBoxes();
-    if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
-    const namespaces =
-      (await runTool("ip", ["netns", "list"])).match(new RegExp(`^${NAME}-\\d+`, "gm")) ?? [];
-    for (const namespace of namespaces)
-      if ((await runTool("ip", ["netns", "pids", namespace])) !== "")
-        throw new TrivetError(
-          "command-failed",
-          "`trivet dev --kubernetes` is already running on this machine. Stop it first.",
-        );
-    // Remove the namespaces that a killed run has left.
-    await tearDown(namespaces);
-    const boxes = new DevBoxes(plans, directory);
-    await boxes.#setUp().catch(async (error: unknown) => {
-      await boxes.close();
-      throw error;
-    });
-    return boxes;
+  const forwarding = (await readFile(FORWARDING, "latin1")).trim();
+  if (forwarding !== "1") scope.defer(() => writeFile(FORWARDING, forwarding));
+  scope.defer(() => tearDown(plans.map((plan) => locateBox(plan, plans).namespace)));
+  await runIp([`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
+  await writeFile(FORWARDING, "1");
+  await setMasquerading(NAME, `ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`);
+  await setForwarding(NAME, true);
+  for (const plan of plans) {
+    const { namespace, address } = locateBox(plan, plans);
+    const cable = `link add ${namespace} master ${NAME} up type veth peer name eth0 netns ${namespace}`;
+    await runIp([`netns add ${namespace}`, cable]);
+    const up = ["link set lo up", "link set eth0 up", `address add ${address}/24 dev eth0`];
+    await runIp([...up, `route add default via ${ROUTER}`], ["-netns", namespace]);
+    await startRelay(scope, namespace, plan.http);
   }
+}
 
-  private constructor(plans: readonly DevNodePlan[], directory: string) {
-    this.#plans = plans;
-    this.#directory = directory;
-  }
+/** Returns the command prefix that boots this node's box, and the flags for the agent in it. */
+export function inBox(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string) {
+  const box = { ...locateBox(plan, plans), name: plan.name, directory: join(directory, plan.name) };
+  const others = plans.filter((other) => other !== plan).map((other) => locateBox(other, plans));
+  const flags = [
+    ...["--kubernetes", "on", "--http", `127.0.0.1:${plan.http}`, "--mqtt", `0.0.0.0:${MQTT_PORT}`],
+    ...["--socket", "/run/trivet/api.sock"],
+    ...others.flatMap(({ address }) => ["--peer", `mqtts://${address}:${MQTT_PORT}`]),
+  ];
+  return { prefix: bootCommand(box, process.argv[1] ?? ""), flags };
+}
 
-  /** Returns the flags for the agent in this node's box. */
-  flagsOf(plan: DevNodePlan): readonly string[] {
-    const others = this.#plans.filter((other) => other !== plan);
-    return [
-      ...["--kubernetes", "on", "--http", `127.0.0.1:${plan.http}`, "--mqtt", `0.0.0.0:${MQTT_PORT}`],
-      ...["--socket", "/run/trivet/api.sock"],
-      ...others.flatMap((other) => ["--peer", `mqtts://${this.#addressOf(other)}:${MQTT_PORT}`]),
-    ];
-  }
+function locateBox(plan: DevNodePlan, plans: readonly DevNodePlan[]) {
+  const number = plans.indexOf(plan) + 1;
+  return { namespace: `${NAME}-${number}`, address: `${SUBNET}.${number}` };
+}
 
-  /** Returns the command prefix that boots this node's box. */
-  bootCommandOf(plan: DevNodePlan): readonly string[] {
-    const box = {
-      name: plan.name,
-      directory: join(this.#directory, plan.name),
-      namespace: this.#namespaceOf(plan),
-    };
-    return bootCommand(box, process.argv[1] ?? "");
-  }
-
-  /** Call after all boxes have ended. */
-  async close(): Promise<void> {
-    await Promise.all(this.#relays.map((relay) => relay.kill() && once(relay, "exit")));
-    await tearDown(this.#plans.map((plan) => this.#namespaceOf(plan)));
-    if (this.#forwarding !== "1") await writeFile(FORWARDING, this.#forwarding);
-  }
-
-  #addressOf(plan: DevNodePlan): string {
-    return `${SUBNET}.${this.#plans.indexOf(plan) + 1}`;
-  }
-
-  #namespaceOf(plan: DevNodePlan): string {
-    return `${NAME}-${this.#plans.indexOf(plan) + 1}`;
-  }
-
-  async #setUp(): Promise<void> {
-    await runIp([`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
-    this.#forwarding = (await readFile(FORWARDING, "latin1")).trim();
-    await writeFile(FORWARDING, "1");
-    await setMasquerading(NAME, `ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`);
-    await setForwarding(NAME, true);
-    for (const plan of this.#plans) {
-      const namespace = this.#namespaceOf(plan);
-      const cable = `link add ${namespace} master ${NAME} up type veth peer name eth0 netns ${namespace}`;
-      await runIp([`netns add ${namespace}`, cable]);
-      const up = ["link set lo up", "link set eth0 up", `address add ${this.#addressOf(plan)}/24 dev eth0`];
-      await runIp([...up, `route add default via ${ROUTER}`], ["-netns", namespace]);
-      await this.#relay(namespace, plan.http);
-    }
-  }
-
-  async #relay(namespace: string, port: number): Promise<void> {
-    const server = createServer();
-    await once(server.listen(port, "127.0.0.1"), "listening");
-    const relay = spawn("nsenter", [`--net=/run/netns/${namespace}`, process.execPath, "-e", RELAY], {
-      detached: true,
-      stdio: ["ignore", "ignore", "inherit", "ipc"],
-    });
-    this.#relays.push(relay);
-    await new Promise((resolve) => relay.send("listen", server, resolve));
-    server.close();
-  }
+async function startRelay(scope: Scope, namespace: string, port: number): Promise<void> {
+  const server = createServer();
+  await once(server.listen(port, "127.0.0.1"), "listening");
+  const relay = spawn("nsenter", [`--net=/run/netns/${namespace}`, process.execPath, "-e", RELAY], {
+    detached: true,
+    stdio: ["ignore", "ignore", "inherit", "ipc"],
+  });
+  scope.defer(() => relay.kill() && once(relay, "exit"));
+  await new Promise((resolve) => relay.send("listen", server, resolve));
+  server.close();
 }
 
 async function tearDown(namespaces: readonly string[]): Promise<void> {

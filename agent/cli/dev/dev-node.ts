@@ -3,6 +3,7 @@ import { appendFileSync, renameSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
 import { readStatus } from "./dev-plan.ts";
 
 const POLL_EVERY_MS = 250;
@@ -31,11 +32,11 @@ export interface DevNodeView {
 }
 
 interface DevNodeOptions {
+  readonly scope: Scope;
   readonly name: string;
   readonly api: string;
   /** The program followed by its arguments. */
   readonly command: readonly string[];
-  readonly env: NodeJS.ProcessEnv;
   /** The directory for `<name>.log`. */
   readonly directory: string;
   readonly onChange: () => void;
@@ -47,23 +48,23 @@ interface DevNodeOptions {
  */
 export class DevNode {
   readonly #options: DevNodeOptions;
+  readonly #restart: Timeout;
+  readonly #polling: Task;
   #child: ChildProcess | undefined;
   #view: DevNodeView;
   #startedMs = 0;
   #restartMs = RESTART_MS_MIN;
   #lastError = "";
-  #isStopping = false;
   /** True after `killOrStart` has killed the process. It is then not restarted automatically. */
   #isKilled = false;
   #hasServed = false;
   #watchEndMs = 0;
-  #timer: NodeJS.Timeout | undefined;
-  /** Triggers the next poll immediately. */
-  #wake: () => void = () => undefined;
 
   constructor(options: DevNodeOptions) {
-    const { name, api } = options;
+    const { name, api, scope } = options;
     this.#options = options;
+    this.#restart = scope.timeout();
+    this.#polling = scope.every(POLL_EVERY_MS, () => this.#poll());
     this.#view = { name, api, state: "new", pid: undefined, status: undefined, reason: "" };
   }
 
@@ -73,22 +74,19 @@ export class DevNode {
 
   /** Kills the process with SIGKILL to simulate a power cut, or starts it if it is down. */
   killOrStart(): void {
-    clearTimeout(this.#timer);
-    if (this.#child === undefined) {
-      this.start();
-      return;
-    }
     this.#isKilled = true;
-    this.#child.kill("SIGKILL");
+    if (this.#child) this.#child.kill("SIGKILL");
+    else this.start();
   }
 
   /** Polls rapidly for a few seconds, because an election is shorter than the normal polling interval. */
   watch(): void {
     this.#watchEndMs = performance.now() + WATCH_MS;
-    this.#wake();
+    this.#polling.wake();
   }
 
   start(): void {
+    this.#restart.cancel();
     this.#isKilled = false;
     this.#startedMs = performance.now();
     this.#lastError = "";
@@ -98,7 +96,8 @@ export class DevNode {
     const child = spawn(program, args, {
       detached: true,
       windowsHide: true,
-      env: this.#options.env,
+      // The `TRIVET_*` variables are meant for a real agent on this machine.
+      env: Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TRIVET_"))),
       stdio: ["ignore", "pipe", "pipe", "ipc"],
     });
     this.#child = child;
@@ -110,13 +109,11 @@ export class DevNode {
       this.#onEnd(signal ? `killed by ${signal}` : `exited with code ${code}`, signal === null),
     );
     this.#change({ state: "starting", pid: child.pid, status: undefined, reason: "starting" });
-    void this.#poll(child);
+    this.#polling.wake();
   }
 
-  /** Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. */
+  /** Call this once the scope is closing. Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. */
   async stop(deadlineMs: number): Promise<void> {
-    this.#isStopping = true;
-    clearTimeout(this.#timer);
     const child = this.#child;
     if (child) {
       const killer = setTimeout(() => child.kill("SIGKILL"), deadlineMs);
@@ -141,7 +138,7 @@ export class DevNode {
   /** `byItself` is true unless a signal ended the process. An agent that exits by itself before it ever serves would fail again. */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
-    if (this.#isStopping) return;
+    if (this.#options.scope.isClosed) return;
     const reason = this.#lastError === "" ? how : `${how}: ${this.#lastError}`;
     if (byItself && !this.#hasServed) this.#exited("failed", reason);
     else if (this.#isKilled) this.#exited("killed", "");
@@ -153,24 +150,19 @@ export class DevNode {
     const delayMs = isHealthy ? RESTART_MS_MIN : this.#restartMs;
     this.#restartMs = Math.min(delayMs * 2, RESTART_MS_MAX);
     this.#exited("down", `${reason}; restarting in ${delayMs} ms`);
-    this.#timer = setTimeout(() => this.start(), delayMs);
+    this.#restart.set(delayMs, () => this.start());
   }
 
-  async #poll(child: ChildProcess): Promise<void> {
-    const { api } = this.#view;
-    while (this.#child === child && !this.#isStopping) {
-      const status = await readStatus(api).catch(() => undefined);
-      if (this.#child !== child || this.#isStopping) return;
-      this.#hasServed ||= status !== undefined;
-      // Without a response, the agent is still starting or too busy, so its last status is stale.
-      if (status !== undefined || this.#view.state === "up")
-        this.#change({ state: "up", pid: child.pid, status, reason: status ? "" : "is not responding" });
-      await new Promise<void>((resolve) => {
-        this.#wake = resolve;
-        const isWatched = performance.now() < this.#watchEndMs;
-        this.#timer = setTimeout(resolve, isWatched ? POLL_SOON_MS : POLL_EVERY_MS);
-      });
-    }
+  /** Returns the time until the next poll. */
+  async #poll(): Promise<number> {
+    const child = this.#child;
+    const status = child && (await readStatus(this.#view.api).catch(() => undefined));
+    if (!child || this.#child !== child || this.#options.scope.isClosed) return POLL_EVERY_MS;
+    this.#hasServed ||= status !== undefined;
+    // Without a response, the agent is still starting or too busy, so its last status is stale.
+    if (status !== undefined || this.#view.state === "up")
+      this.#change({ state: "up", pid: child.pid, status, reason: status ? "" : "is not responding" });
+    return performance.now() < this.#watchEndMs ? POLL_SOON_MS : POLL_EVERY_MS;
   }
 
   #exited(state: DevNodeView["state"], reason: string): void {

@@ -2,13 +2,15 @@ import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { basename, dirname, join, relative, resolve } from "node:path";
 import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
+import { Scope } from "../../platform/async/scope.ts";
+import { systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_API } from "../api-flags.ts";
 import { type Command, printLines, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
 import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
-import { DevBoxes } from "./dev-kubernetes.ts";
+import { inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
 import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";
 
@@ -73,41 +75,51 @@ export const devCommand: Command = {
       ...plan.notices,
       "",
     ];
-    const boxes = hasKubernetes ? await DevBoxes.open(plan.nodes, directory) : null;
+    const failures: unknown[] = [];
+    const scope = new Scope(systemClock, (error) => failures.push(error));
     try {
+      if (hasKubernetes) await setUpBoxNetwork(scope, plan.nodes);
       const view = isLive ? liveView(intro) : lineView([about, ...plan.notices], hint);
       const flags = [
         ...(site === undefined ? [] : ["--site-file", resolve(site)]),
         ...args.list("http-origin").map((origin) => `--http-origin=${origin}`),
       ];
-      return await superviseNodes(plan.nodes, directory, flags, boxes, view);
+      await superviseNodes(scope, { plans: plan.nodes, directory, flags, hasKubernetes }, view);
     } finally {
-      await boxes?.close();
+      await scope.close();
     }
+    if (failures.length > 0) throw failures[0];
   },
 };
 
 type ShowNodes = (nodes: readonly DevNode[]) => void;
 
-/** Runs the nodes until a signal arrives or a node fails to start. */
-async function superviseNodes(
-  plans: readonly DevNodePlan[],
-  directory: string,
-  flags: readonly string[],
-  boxes: DevBoxes | null,
-  show: ShowNodes,
-): Promise<void> {
+interface DevCluster {
+  readonly plans: readonly DevNodePlan[];
+  readonly directory: string;
+  /** Extra flags for every agent. */
+  readonly flags: readonly string[];
+  readonly hasKubernetes: boolean;
+}
+
+/** Starts the nodes, which run until `scope` closes. Resolves when the user asks to quit, and rejects if a node cannot start. */
+async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes): Promise<void> {
+  const { plans, directory, flags, hasKubernetes } = cluster;
+  const nodes: DevNode[] = [];
+  // The scope's timers do not keep the process alive, and all nodes may be waiting for a restart.
+  const alive = setInterval(() => undefined, 60_000);
+  scope.defer(() => clearInterval(alive));
+  scope.defer(() => Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS))));
   let end: (failure?: DevNode) => void = () => undefined;
   const ended = new Promise<DevNode | undefined>((resolve) => {
     end = resolve;
   });
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) process.on(signal, () => end());
-  const stopReading = readKeys((key) => {
+  readKeys(scope, (key) => {
     if (key === CTRL_C || key === "q") end();
     else if (/^[1-9]$/.test(key)) nodes[Number(key) - 1]?.killOrStart();
   });
 
-  const nodes: DevNode[] = [];
   const onChange = (): void => {
     show(nodes);
     const failed = nodes.find(({ view }) => view.state === "failed");
@@ -118,65 +130,47 @@ async function superviseNodes(
   if (!existsSync(keyFile)) await replaceFileAt(keyFile, `${newClusterKey()}\n`, 0o600);
   for (const plan of plans) {
     await mkdir(join(directory, plan.name), { recursive: true });
+    const placed = (hasKubernetes ? inBox : onLoopback)(plan, plans, directory);
     const command = [
-      ...(boxes?.bootCommandOf(plan) ?? []),
+      ...placed.prefix,
       ...[process.execPath, ...process.execArgv, process.argv[1] ?? "", "agent"],
       ...["--name", plan.name, "--cluster", "dev", "--key", keyFile, "--bootstrap-expect", `${plans.length}`],
       // Discovery is off because dev clusters in other directories have the same cluster name.
       ...["--discovery", "off", "--app-dir", join(directory, plan.name, "apps")],
       ...["--http-admin", "on"],
-      ...(boxes?.flagsOf(plan) ?? loopbackFlags(plan, plans, directory)),
+      ...placed.flags,
       ...flags,
     ];
     const api = `http://127.0.0.1:${plan.http}`;
-    nodes.push(
-      new DevNode({ name: plan.name, api, command, env: childEnv(process.env), directory, onChange }),
-    );
+    nodes.push(new DevNode({ scope, name: plan.name, api, command, directory, onChange }));
   }
   for (const node of nodes) node.start();
 
   const failed = await ended;
-  stopReading();
-  // Save the reason now, because stopping the node clears it.
-  const reason = failed?.view.reason;
-  await Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS)));
-  if (failed) throw new TrivetError("command-failed", `${failed.view.name} cannot start: ${reason}`);
+  if (failed)
+    throw new TrivetError("command-failed", `${failed.view.name} cannot start: ${failed.view.reason}`);
 }
 
-function loopbackFlags(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string): string[] {
-  const peers = plans
-    .filter((other) => other !== plan)
-    .flatMap(({ mqtt }) => ["--peer", `mqtts://127.0.0.1:${mqtt}`]);
-  return [
-    ...["--data", join(directory, plan.name)],
-    ...["--http", `127.0.0.1:${plan.http}`],
-    ...["--mqtt", `127.0.0.1:${plan.mqtt}`],
-    ...["--etcd", `127.0.0.1:${plan.etcd}`],
-    ...peers,
+function onLoopback(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string) {
+  const others = plans.filter((other) => other !== plan);
+  const flags = [
+    ...["--data", join(directory, plan.name), "--http", `127.0.0.1:${plan.http}`],
+    ...["--mqtt", `127.0.0.1:${plan.mqtt}`, "--etcd", `127.0.0.1:${plan.etcd}`],
+    ...others.flatMap(({ mqtt }) => ["--peer", `mqtts://127.0.0.1:${mqtt}`]),
   ];
-}
-
-/** Drops the `TRIVET_*` variables, which are meant for a real agent on this machine. */
-function childEnv(env: NodeJS.ProcessEnv): NodeJS.ProcessEnv {
-  return Object.fromEntries(Object.entries(env).filter(([name]) => !name.startsWith("TRIVET_")));
+  return { prefix: [], flags };
 }
 
 const CTRL_C = "\u0003";
 
-/** Calls `onKey` for each key press on a terminal. Returns a function that stops reading. */
-function readKeys(onKey: (key: string) => void): () => void {
+/** Calls `onKey` for each key press on a terminal. */
+function readKeys(scope: Scope, onKey: (key: string) => void): void {
   const { stdin, stdout } = process;
-  if (!("setRawMode" in stdin) || !stdin.isTTY || !stdout.isTTY) return () => undefined;
-  const onData = (keys: Buffer): void => {
+  if (!("setRawMode" in stdin) || !stdin.isTTY || !stdout.isTTY) return;
+  stdin.setRawMode(true).on("data", (keys: Buffer) => {
     for (const key of keys.toString()) onKey(key);
-  };
-  stdin.setRawMode(true);
-  stdin.on("data", onData);
-  return () => {
-    stdin.off("data", onData);
-    stdin.setRawMode(false);
-    stdin.pause();
-  };
+  });
+  scope.defer(() => stdin.setRawMode(false).pause());
 }
 
 function liveView(intro: readonly string[]): ShowNodes {
