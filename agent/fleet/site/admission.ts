@@ -47,7 +47,7 @@ export interface StoredFleet {
  */
 export function parseStoredFleet(
   enrolmentText: string,
-  stored: Documents,
+  stored: { readonly [Name in DocumentName]?: Uint8Array | undefined },
   before?: StoredFleet,
 ): StoredFleet {
   const enrolment = parseEnrolment(enrolmentText);

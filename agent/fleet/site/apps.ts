@@ -2,7 +2,7 @@ import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
-import { ObjectMirror } from "../../replica/object-mirror.ts";
+import type { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { type JsonObject, openSealedValues, refused } from "../document/fleet-document.ts";
@@ -83,8 +83,6 @@ export async function storeApps(
     await objects.write(writes.slice(at, at + WRITES_MAX), { timeoutMs: TIMEOUT_MS });
 }
 
-const HEALTH_KIND = "app-health";
-const HEALTH_OBJECTS_MAX = 1_000;
 const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
@@ -99,16 +97,14 @@ export type OutdatedHealth = Readonly<Record<string, number>>;
  */
 export type AppHealth = ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
 
-export function watchAppHealth(
-  options: Omit<ConstructorParameters<typeof ObjectMirror>[0], "kind" | "limit" | "read">,
-): AppHealth {
-  return new ObjectMirror({
-    ...options,
-    kind: HEALTH_KIND,
-    limit: HEALTH_OBJECTS_MAX,
-    read: ({ revision, body }) => ({ revision, fault: parseFault(body) }),
-  });
-}
+export const APP_HEALTH_OBJECTS = {
+  kind: "app-health",
+  limit: 1_000,
+  read: ({ revision, body }: { revision: number; body: Uint8Array }) => ({
+    revision,
+    fault: parseFault(body),
+  }),
+};
 
 /** Returns a note for each of `apps` that is unhealthy or has an outdated report. Other apps may be uninstalled and are ignored. */
 export function appHealthNotes(

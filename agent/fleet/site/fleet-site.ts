@@ -16,6 +16,7 @@ import {
   type StoredFleet,
 } from "./admission.ts";
 import {
+  APP_HEALTH_OBJECTS,
   type AppHealth,
   appHealthNotes,
   appTexts,
@@ -23,7 +24,6 @@ import {
   outdateHealth,
   storeApps,
   unsealApp,
-  watchAppHealth,
   writeAppFiles,
 } from "./apps.ts";
 import { parseEnrolment } from "./enrolment.ts";
@@ -183,10 +183,7 @@ export class FleetSite {
     if (objects === null) return this.#known;
     const [enrolment, fleet, site] = [ENROLMENT, "fleet", "site"].map((name) => objects.get(name)?.body);
     if (enrolment === undefined) return null;
-    return parseStoredFleet(Buffer.from(enrolment).toString(), {
-      ...(fleet && { fleet }),
-      ...(site && { site }),
-    });
+    return parseStoredFleet(Buffer.from(enrolment).toString(), { fleet, site });
   }
 
   store(known: StoredFleet, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
@@ -227,19 +224,18 @@ export class FleetSite {
         await this.#link.drop(true);
       }
       if (known === null) return;
-      this.#appHealth ??= watchAppHealth(this.#options);
+      this.#appHealth ??= new ObjectMirror({ ...this.#options, ...APP_HEALTH_OBJECTS });
       if (known.fault !== null) throw new Error(known.fault);
-      if (known.etag === this.#applied) {
-        this.#fault = null;
-        return;
+      if (known.etag !== this.#applied) {
+        const { enrolment, etag } = known;
+        const documents = documentContents(known);
+        this.#waiting = await apply(desiredState(documents, { ...enrolment, node: nodeName }).settings);
+        if (appDirectory !== null)
+          await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
+        this.#applied = etag;
+        logger.log("info", "Applied the fleet documents.", { etag });
       }
-      const documents = documentContents(known);
-      this.#waiting = await apply(desiredState(documents, { ...known.enrolment, node: nodeName }).settings);
-      if (appDirectory !== null)
-        await writeAppFiles(appDirectory, appTexts(documents, known.enrolment), known.enrolment);
-      this.#applied = known.etag;
       this.#fault = null;
-      logger.log("info", "Applied the fleet documents.", { etag: known.etag });
     } catch (error) {
       const isNew = this.#fault !== messageOf(error);
       this.#fault = messageOf(error);

@@ -204,7 +204,7 @@ export class SiteLink {
     try {
       const known = this.#site.readStore();
       if (known === null) return;
-      const { broker: _, isFromFile: __, ...rest } = JSON.parse(known.enrolmentText);
+      const { isFromFile: _, ...rest } = JSON.parse(known.enrolmentText);
       const enrolmentText = JSON.stringify({ ...rest, broker, authorities });
       await this.#site.store(known, { documents: {}, enrolmentText });
       logger.log("info", "Switched to a new fleet broker.", { broker });
