@@ -1,6 +1,6 @@
 import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
-import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
 import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
@@ -61,7 +61,9 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
     ...drawTable(
       ["NODE", "STATE", "ADDRESS", "PODS", "RUNS"],
       report.boxes.map((box) =>
-        [box.name, stateOf(box), box.address, `${box.pods}`, programsOf(box) || "-"].map(printable),
+        [box.name, describeBoxState(box), box.address, `${box.pods}`, formatPrograms(box) || "-"].map(
+          printable,
+        ),
       ),
     ),
     ...[...ties, ...report.problems].map(printable),

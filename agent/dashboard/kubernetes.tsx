@@ -1,4 +1,4 @@
-import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
 
 /** The pods, programs and volumes of each Kubernetes node. */
 export function Kubernetes({
@@ -34,9 +34,9 @@ export function Kubernetes({
                   <span class={`dot ${box.isReady ? "" : "down"}`} />
                   {box.name}
                 </th>
-                <td class={box.isReady ? "" : "bad"}>{stateOf(box)}</td>
+                <td class={box.isReady ? "" : "bad"}>{describeBoxState(box)}</td>
                 <td class="number">{box.isUp ? box.pods : "–"}</td>
-                <td class="rest">{programsOf(box) || "–"}</td>
+                <td class="rest">{formatPrograms(box) || "–"}</td>
                 <td class="rest">{box.volumes.join(", ") || "–"}</td>
               </tr>
             ))}

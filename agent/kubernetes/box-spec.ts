@@ -93,7 +93,7 @@ export interface BoxSpec extends BoxPlace {
 }
 
 /** Returns the API server URLs by box name. This box comes first, and all IP addresses come before the multicast DNS names. */
-export function apiServersOf(spec: BoxSpec): ReadonlyMap<string, string> {
+export function apiServerUrls(spec: BoxSpec): ReadonlyMap<string, string> {
   const boxes = [spec, ...spec.others];
   return new Map([
     ...boxes.map(({ name, address }) => [name, `https://${address}:${PORTS.api}`] as const),

@@ -37,13 +37,13 @@ export interface KubernetesReport {
   readonly problems: readonly string[];
 }
 
-export function stateOf({ isUp, isReady, out }: BoxReport): string {
+export function describeBoxState({ isUp, isReady, out }: BoxReport): string {
   if (out) return "out of service";
   if (!isUp) return "unreachable";
   return isReady ? "ready" : "not ready";
 }
 
 /** Such as "apiserver, containerd, kubelet". */
-export function programsOf({ running }: BoxReport): string {
+export function formatPrograms({ running }: BoxReport): string {
   return running.map((name) => name.replace("kube-", "")).join(", ");
 }

@@ -2,7 +2,7 @@ import { chmodSync, mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { pathOfTool } from "../../agent/kubernetes/host/run-tool.ts";
+import { requireTool } from "../../agent/kubernetes/host/run-tool.ts";
 import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "../failover/scene.ts";
 import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
 import { listOf } from "../kubernetes/workloads.ts";
@@ -137,7 +137,7 @@ function useDefaultTimeouts(): void {
     "kube-controller-manager": 'exec PROGRAM "$@" --node-monitor-grace-period=50s',
   };
   for (const [name, script] of Object.entries(scripts)) {
-    writeFileSync(join(directory, name), `#!/bin/sh\n${script.replace("PROGRAM", pathOfTool(name))}\n`);
+    writeFileSync(join(directory, name), `#!/bin/sh\n${script.replace("PROGRAM", requireTool(name))}\n`);
     chmodSync(join(directory, name), 0o755);
   }
   process.env["PATH"] = `${directory}:${process.env["PATH"]}`;

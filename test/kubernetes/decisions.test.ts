@@ -137,7 +137,7 @@ t.test("KnownSecrets settles on a new key only when the old one is gone, and rem
   t.equal(secrets.settled(), null);
   keys.ring.keys = [next];
   t.equal(secrets.settled(), deriveSecret(next.secret));
-  t.equal(secrets.of(new KubernetesAuthority(deriveSecret(old.secret)).id), deriveSecret(old.secret));
+  t.equal(secrets.find(new KubernetesAuthority(deriveSecret(old.secret)).id), deriveSecret(old.secret));
   t.ok(
     secrets.all.includes(new KnownSecrets(privateKey, null).settled() ?? ""),
     "and what it had without a key",

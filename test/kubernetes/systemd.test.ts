@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { t } from "tap";
 import { deriveSecret, KubernetesAuthority } from "../../agent/kubernetes/authority.ts";
-import { pathOfTool } from "../../agent/kubernetes/host/run-tool.ts";
+import { requireTool } from "../../agent/kubernetes/host/run-tool.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { needPrograms } from "../network/need-programs.ts";
@@ -21,7 +21,7 @@ const UNPRIVILEGED = ["kube-apiserver", "kube-controller-manager", "kube-schedul
 /** Builds the Kubernetes package from this machine's binaries. Returns its path and that of the agent's package. */
 function makePackages(directory: string): readonly string[] {
   const { gitVersion } = JSON.parse(
-    execFileSync(pathOfTool("kubectl"), ["version", "--client", "-o", "json"], { encoding: "utf8" }),
+    execFileSync(requireTool("kubectl"), ["version", "--client", "-o", "json"], { encoding: "utf8" }),
   ).clientVersion;
   const sums = join(directory, "sums");
   writeFileSync(
@@ -30,7 +30,7 @@ function makePackages(directory: string): readonly string[] {
       directory,
       process.arch.replace("x64", "amd64"),
       /^v[\d.]+/.exec(gitVersion)?.[0] ?? "",
-      pathOfTool,
+      requireTool,
     ),
   );
   execFileSync(process.execPath, [MAKE_DEB, "--from", directory, "--sums", sums, "--to", directory]);

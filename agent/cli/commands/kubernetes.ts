@@ -7,14 +7,14 @@ import { dump } from "js-yaml";
 import { isArchiveName } from "../../kubernetes/archives.ts";
 import { buildKubeconfig, groupOf, KubernetesAuthority, ROLES } from "../../kubernetes/authority.ts";
 import {
-  apiServersOf,
+  apiServerUrls,
   type BoxSpec,
   IMAGES_DIRECTORY,
   PORTS,
   parseBoxSpec,
 } from "../../kubernetes/box-spec.ts";
 import { ADMIN_KUBECONFIG, createHostServer, SPEC_FILE, stopKubernetes } from "../../kubernetes/host/host.ts";
-import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
+import { requireTool } from "../../kubernetes/host/run-tool.ts";
 import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
 import { callHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
@@ -32,7 +32,7 @@ export const kubectlCommand: Command = {
   examples: { "trivet kubectl get nodes": "runs as the cluster admin, unless KUBECONFIG is set" },
   async run({ operands }) {
     const { env } = process;
-    const path = pathOfTool("kubectl");
+    const path = requireTool("kubectl");
     if (!env["KUBECONFIG"] && !operands.some((word) => word.startsWith("--kubeconfig"))) await readSpec();
     const child = spawn(path, operands, {
       env: { ...env, KUBECONFIG: env["KUBECONFIG"] || ADMIN_KUBECONFIG },
@@ -76,7 +76,7 @@ export const kubeconfigCommand: Command = {
       spec.siteAddress === null
         ? []
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
-    const servers = new Map([...site, ...apiServersOf(spec)]);
+    const servers = new Map([...site, ...apiServerUrls(spec)]);
     process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
   },
 };

@@ -54,7 +54,7 @@ export async function loadDevPlan(directory: string, count: number, site: string
         `Use --nodes ${remembered.length}, or create a new cluster with --data DIR.`,
     );
   }
-  const first = site === null ? 0 : offsetOf(site);
+  const first = site === null ? 0 : portOffset(site);
   const wanted = remembered ?? Array.from({ length: count }, (_, index) => freshNode(first + index, index));
   for (const node of remembered ?? []) await refuseIfRunning(node, directory);
 
@@ -122,7 +122,7 @@ function freshNode(offset: number, index: number): DevNodePlan {
   };
 }
 
-function offsetOf(site: string): number {
+function portOffset(site: string): number {
   const digest = createHash("sha256").update(site).digest();
   return PORTS_PER_CLUSTER * (1 + (digest.readUInt32BE() % CLUSTERS));
 }

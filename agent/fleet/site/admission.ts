@@ -118,7 +118,7 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
         // Test that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
         // tested together with the fleet's, unless the current pair already fails: after a key change, neither must block the other's fix.
         const isPaired =
-          name === "site" && canUnseal({ fleet, site: stored?.content ?? null }, known.enrolment);
+          name === "site" && canDecrypt({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
         if (name === "fleet") fleet = content;
         documents[name] = body;
@@ -133,7 +133,7 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
   return { documents, enrolmentText, faults };
 }
 
-function canUnseal(documents: SiteDocuments, enrolment: Enrolment): boolean {
+function canDecrypt(documents: SiteDocuments, enrolment: Enrolment): boolean {
   try {
     appTexts(documents, enrolment);
     return true;

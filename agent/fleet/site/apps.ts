@@ -32,7 +32,7 @@ export function appTexts(documents: SiteDocuments, enrolment: Enrolment): Readon
 }
 
 /** Decrypts the sealed values in an app's JSON, or returns null if it has none. Throws `document-refused` if one is for another site. */
-export function unsealApp(text: string, enrolment: Enrolment): string | null {
+export function decryptApp(text: string, enrolment: Enrolment): string | null {
   const content: unknown = JSON.parse(text);
   const opened = formatApp(openSealedValues(content, enrolment));
   return opened === formatApp(content) ? null : opened;
@@ -55,7 +55,7 @@ export async function writeAppFiles(
     if (name.endsWith(".json") && !wanted.has(name)) await rm(join(directory, name));
   for (const [name, stored] of wanted) {
     const path = join(directory, name);
-    const opened = unsealApp(stored, enrolment);
+    const opened = decryptApp(stored, enrolment);
     const [text, mode] = opened === null ? [stored, FILE_MODE] : [opened, SECRET_MODE];
     const isSame = (await readFile(path, "utf8").catch(() => null)) === text;
     if (!isSame || ((await stat(path)).mode & 0o777) !== mode) await replaceFileAt(path, text, mode);

@@ -64,11 +64,11 @@ export class FleetService implements Service {
     this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
   }
 
-  /** Throws `busy` until this node has read the enrolment, and as `unsealApp` does. */
+  /** Throws `busy` until this node has read the enrolment, and as `decryptApp` does. */
   decrypt(kind: string, body: Uint8Array): string | null {
     const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;
-    if (this.#site?.isEnrolled) return this.#site.unseal(text);
+    if (this.#site?.isEnrolled) return this.#site.decryptApp(text);
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 

@@ -20,10 +20,10 @@ import {
   type AppHealth,
   appHealthNotes,
   appTexts,
+  decryptApp,
   type OutdatedHealth,
   outdateHealth,
   storeApps,
-  unsealApp,
   writeAppFiles,
 } from "./apps.ts";
 import { parseEnrolment } from "./enrolment.ts";
@@ -155,10 +155,10 @@ export class FleetSite {
     return `timed out after ${LINK_TIMEOUT_MS / 1_000} s`;
   }
 
-  /** Calls `unsealApp` with the key of this site, which must be enrolled. */
-  unseal(text: string): string | null {
+  /** Calls `decryptApp` with the key of this site, which must be enrolled. */
+  decryptApp(text: string): string | null {
     invariant(this.#known !== null, "only an enrolled site has a key");
-    return unsealApp(text, this.#known.enrolment);
+    return decryptApp(text, this.#known.enrolment);
   }
 
   onStatus(view: SiteView): void {

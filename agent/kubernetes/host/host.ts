@@ -13,7 +13,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { buildKubeconfig, deriveServiceAccountKey, KubernetesAuthority } from "../authority.ts";
 import {
-  apiServersOf,
+  apiServerUrls,
   type BoxSpec,
   CONTROLLERS,
   IMAGES_DIRECTORY,
@@ -45,7 +45,7 @@ import {
   type Program,
   type ProgramFile,
 } from "./programs.ts";
-import { pathOfTool } from "./run-tool.ts";
+import { requireTool } from "./run-tool.ts";
 import { type Supervisor, SYSTEMD } from "./supervisor.ts";
 
 /** The `BoxSpec` in force, for `trivet kubeconfig`. */
@@ -71,7 +71,7 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   await mkdir(IMAGES_DIRECTORY, { recursive: true });
   await replaceFileAt(SPEC_FILE, JSON.stringify(spec), 0o600);
   const admin = new KubernetesAuthority(spec.secret).issue({ user: "root", group: "system:masters" });
-  const kubeconfig = buildKubeconfig(apiServersOf(spec), spec.certificates.root, admin);
+  const kubeconfig = buildKubeconfig(apiServerUrls(spec), spec.certificates.root, admin);
   await replaceFileAt(ADMIN_KUBECONFIG, JSON.stringify(kubeconfig), 0o600);
 
   const failures: unknown[] = [];
@@ -122,7 +122,7 @@ async function runProgram(
   spec: BoxSpec,
 ): Promise<void> {
   const directory = directoryOf(name);
-  const { size, mtimeMs } = await stat(pathOfTool(name));
+  const { size, mtimeMs } = await stat(requireTool(name));
   const hasKeys = Object.values(program.files).some((file) => typeof file !== "string");
   const inputs = [program, size, mtimeMs, hasKeys && [spec.clusterId, spec.certificates]];
   const digest = createHash("sha256").update(JSON.stringify(inputs)).digest("hex");

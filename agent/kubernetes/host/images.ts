@@ -17,7 +17,7 @@ import { isArchiveName, listArchives } from "../archives.ts";
 import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../box-spec.ts";
 import { IMPORT_MS, type Image } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
-import { pathOfTool, runTool } from "./run-tool.ts";
+import { requireTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
 /** This image holds a pod's namespaces. It is built on the box from Debian's catatonit, so a shop needs no registry. */
@@ -101,7 +101,7 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
 export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
   if (typeof name !== "string" || !/^\w[\w.:/@-]*$/.test(name))
     throw new TrivetError("bad-request", "Invalid image name.");
-  const child = spawn(pathOfTool("ctr"), [...CTR_FLAGS, "images", "export", "-", name], {
+  const child = spawn(requireTool("ctr"), [...CTR_FLAGS, "images", "export", "-", name], {
     timeout: IMPORT_MS,
   });
   const ended = Promise.all([once(child, "close"), text(child.stderr)]);
@@ -112,8 +112,8 @@ export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
     child.stdout.destroy();
     await ended;
   }
-  const [[code], complaint] = await ended;
-  if (code !== 0) throw new TrivetError("kubernetes-host", `ctr failed: ${complaint.trim()}`);
+  const [[code], stderr] = await ended;
+  if (code !== 0) throw new TrivetError("kubernetes-host", `ctr failed: ${stderr.trim()}`);
 }
 
 /** See `HostVerbs`. */
@@ -213,7 +213,7 @@ async function pin(wanted: readonly string[]): Promise<readonly string[]> {
 
 /** Builds the pause image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
 async function* pauseImage(): AsyncIterable<Uint8Array> {
-  const layer = await packFiles({ pause: await readFile(pathOfTool("catatonit")) });
+  const layer = await packFiles({ pause: await readFile(requireTool("catatonit")) });
   const config = {
     architecture: ARCHITECTURES[process.arch] ?? process.arch,
     os: "linux",

@@ -40,7 +40,7 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
     ...staleAddresses.map(({ local }) => `address delete ${local}/24 dev ${POD_BRIDGE}`),
     `address replace ${address}/24 dev ${POD_BRIDGE}`,
     `link set ${POD_BRIDGE} up`,
-    ...[...routes].map(([network, way]) => `route replace ${network} ${way} proto ${PROTOCOL}`),
+    ...[...routes].map(([network, nextHop]) => `route replace ${network} ${nextHop} proto ${PROTOCOL}`),
   ]);
   await setMasquerading(TABLE, `ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`);
   await setForwarding(POD_BRIDGE, true);

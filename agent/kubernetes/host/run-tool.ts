@@ -17,7 +17,7 @@ export function findTool(name: string): string | null {
 }
 
 /** As `findTool`, but throws `kubernetes-host`. */
-export function pathOfTool(name: string): string {
+export function requireTool(name: string): string {
   const path = findTool(name);
   if (path !== null) return path;
   throw new TrivetError(
@@ -33,7 +33,7 @@ export async function runTool(
   input?: string | Readable,
   timeoutMs = DEADLINE_MS,
 ): Promise<string> {
-  const running = promisify(execFile)(pathOfTool(name), args, { timeout: timeoutMs });
+  const running = promisify(execFile)(requireTool(name), args, { timeout: timeoutMs });
   const { stdin } = running.child;
   const source = input instanceof Readable ? input : Readable.from(input ?? []);
   const [ran, fed] = await Promise.allSettled([running, stdin && pipeline(source, stdin)]);

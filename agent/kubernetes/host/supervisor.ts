@@ -6,7 +6,7 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ProgramName } from "../box-spec.ts";
 import { directoryOf } from "./programs.ts";
-import { pathOfTool, runTool } from "./run-tool.ts";
+import { requireTool, runTool } from "./run-tool.ts";
 
 /** Keeps programs running: it starts each again whenever it ends. None of its methods waits until a program is ready. */
 export interface Supervisor {
@@ -50,8 +50,8 @@ export class Children implements Supervisor {
 
   async start(name: ProgramName, args: readonly string[]): Promise<void> {
     if (this.#wanted.has(name)) return;
-    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, pathOfTool(name), ...args]);
-    else this.#spawn(name, pathOfTool(name), args);
+    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, requireTool(name), ...args]);
+    else this.#spawn(name, requireTool(name), args);
   }
 
   async stop(names: readonly ProgramName[]): Promise<void> {

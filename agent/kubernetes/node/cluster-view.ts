@@ -5,7 +5,7 @@ import type { MetricsText, Sample } from "../../platform/metrics-text.ts";
 import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
 import type { LocalVolume } from "./local-path.ts";
-import { podNameOf } from "./move-pods.ts";
+import { formatPodName } from "./move-pods.ts";
 import type { Roster } from "./roster.ts";
 
 /** Pure functions of the roster and of the states that the boxes announce. */
@@ -101,7 +101,7 @@ function describeMoves({ mark, waitMs }: Outage): string {
   const moved = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
   const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
   const formatPods = (pods: readonly PodId[]): string =>
-    pods.slice(0, PODS_SHOWN).map(podNameOf).join(", ") +
+    pods.slice(0, PODS_SHOWN).map(formatPodName).join(", ") +
     (pods.length > PODS_SHOWN ? ` and ${pods.length - PODS_SHOWN} more` : "");
   return [
     moved.length > 0 ? ` Moved: ${formatPods(moved)}.` : "",

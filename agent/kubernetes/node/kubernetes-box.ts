@@ -253,7 +253,7 @@ export class KubernetesBox implements Service {
     const secrets = this.#secrets;
     const secret = secrets.settled();
     const isEnrolled = known?.address === addressOr(address, known?.subnet ?? 0) && !known.isRetired;
-    const isCertified = secret === null || secrets.of(roster.authority?.id) === secret;
+    const isCertified = secret === null || secrets.find(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
       reconciler.ensure("register this box for Kubernetes", [address, secret, roster], () =>
         changeRoster(objects, (newest) => {
@@ -261,7 +261,7 @@ export class KubernetesBox implements Service {
           return secret === null ? entered : withAuthority(entered, secret, secrets.all);
         }),
       );
-    const active = secrets.of(roster.authority?.id);
+    const active = secrets.find(roster.authority?.id);
     if (known === undefined || known.isRetired || roster.authority === null || active === null) return null;
     const { id: _, ...certificates } = roster.authority;
     const { name, subnet } = known;

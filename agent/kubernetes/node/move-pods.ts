@@ -160,8 +160,8 @@ async function reportMove(move: Move, moved: readonly PodId[], waiting: readonly
     move.logger.log("info", "Moving pods to other boxes.", {
       from: move.name,
       reason: move.mark.reason,
-      moved: moved.map(podNameOf).join(" "),
-      waitingForFence: waiting.map(podNameOf).join(" "),
+      moved: moved.map(formatPodName).join(" "),
+      waitingForFence: waiting.map(formatPodName).join(" "),
     });
   const write = (pod: PodId, reason: string, fate: string): Promise<void> =>
     writeEvent(move, { kind: "Pod", ...pod }, reason, `${explain(move)} This pod ${fate}.`);
@@ -206,7 +206,7 @@ export async function deletePods(client: KubeClient, pods: readonly PodId[]): Pr
   await Promise.all(deleting);
 }
 
-export function podNameOf({ namespace, name }: PodId): string {
+export function formatPodName({ namespace, name }: PodId): string {
   return `${namespace}/${name}`;
 }
 

@@ -40,9 +40,9 @@ export function reconcileCluster(cluster: Cluster): void {
   const { client, installation } = local;
   const boxes = serving.flatMap((nodeId) => roster.boxes[nodeId] ?? []);
   const objects = [
-    ...endpointsOfApi(boxes),
+    ...apiEndpoints(boxes),
     ...baseObjects(),
-    endpointsOfSql(Object.values(roster.boxes)),
+    sqlEndpoints(Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
   const setUp = async (): Promise<void> => {
@@ -136,7 +136,7 @@ function storageClass(): Manifest {
 }
 
 /** `serving`: the boxes whose API server is ready. */
-function endpointsOfApi(serving: readonly BoxPlace[]): readonly Manifest[] {
+function apiEndpoints(serving: readonly BoxPlace[]): readonly Manifest[] {
   const ports = [{ name: "https", port: PORTS.api }];
   const labels = { "endpointslice.kubernetes.io/skip-mirror": "true" };
   return [
@@ -149,7 +149,7 @@ function endpointsOfApi(serving: readonly BoxPlace[]): readonly Manifest[] {
   ];
 }
 
-function endpointsOfSql(boxes: readonly BoxPlace[]): Manifest {
+function sqlEndpoints(boxes: readonly BoxPlace[]): Manifest {
   const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
   return slice(NAMESPACE, "sql", PORTS.sql, bridges);
 }

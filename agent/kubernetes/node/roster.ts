@@ -136,7 +136,7 @@ export class KnownSecrets {
   }
 
   /** Returns the secret of an authority, or null if this box does not know it. */
-  of(authorityId: string | undefined): string | null {
+  find(authorityId: string | undefined): string | null {
     return this.#known.find(({ id }) => id === authorityId)?.secret ?? null;
   }
 
