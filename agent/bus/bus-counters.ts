@@ -17,7 +17,7 @@ export function newBusCounters() {
     /** Datagrams that are duplicates, or too old for the replay window. */
     droppedReplayed: 0,
     /** Datagrams from an earlier process of the sender. */
-    droppedOldSession: 0,
+    droppedOldEpoch: 0,
     /** Fragments that were invalid or over a limit, or whose message was never completed. */
     droppedFragments: 0,
     /** Datagrams of a kind that has no handler. */

@@ -47,7 +47,7 @@ export const DEFAULT_BUS_LIMITS = {
   reconnectLateAfterMs: 60_000,
   /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   redundantRetryMs: 60_000,
-  /** The minimum interval between reclaiming the session from another agent with this identity, if it is alive and if it has stopped. */
+  /** The minimum interval between reclaiming the epoch from another agent with this identity, if it is alive and if it has stopped. */
   retakeMs: 60_000,
   retakeAfterEndMs: 1_000,
   /** The size of the peer table, and how long a node that is down stays in it. */

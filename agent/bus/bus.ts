@@ -61,10 +61,10 @@ export interface BusOptions extends Context {
   readonly cluster: string;
   /** 32 lower-case hexadecimal digits. */
   readonly nodeId: string;
-  /** Must be newer at each start of this node; see `Session`. */
-  readonly session: number;
-  /** Persists a newer session. The bus takes one when another process has used this node's session or a later one. */
-  readonly keepSession: (session: number) => Promise<void>;
+  /** Must be newer at each start of this node; see `CurrentEpoch`. */
+  readonly epoch: number;
+  /** Persists a newer epoch. The bus takes one when another process has used this node's epoch or a later one. */
+  readonly keepEpoch: (epoch: number) => Promise<void>;
   /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
   readonly listen: ListenAddress | null;
   /** With a certificate, the embedded broker uses TLS and accepts only this cluster's nodes. Otherwise it accepts any plain MQTT client. */
@@ -97,7 +97,7 @@ export class Bus {
   readonly #options: BusOptions;
   readonly #broker: EmbeddedBroker | null;
   readonly #cipher: ClusterCipher;
-  readonly #session: Epoch;
+  readonly #epoch: Epoch;
   readonly #announcer: Announcer;
   readonly #peers: PeerTable;
   readonly #mesh: BrokerMesh;
@@ -133,7 +133,7 @@ export class Bus {
     const { scope, clock, random, ring = KEYLESS_RING } = options;
     this.#options = options;
     this.#broker = broker;
-    this.#session = new Epoch({
+    this.#epoch = new Epoch({
       ...options,
       limits,
       isMember: () => this.#announcer.isMember,
@@ -146,7 +146,7 @@ export class Bus {
     const shared = {
       ...options,
       limits,
-      session: this.#session,
+      epoch: this.#epoch,
       cipher: this.#cipher,
       peers: this.#peers,
       health: this.#health,
@@ -170,7 +170,7 @@ export class Bus {
     this.#datagrams = new Datagrams({
       ...shared,
       routesTo: (to) => this.#mesh.routesTo(to),
-      onHeard: (from, session) => this.#peers.heardFrom(from, session, clock.nowMs()),
+      onHeard: (from, epoch) => this.#peers.heardFrom(from, epoch, clock.nowMs()),
     });
     this.#probes = new PresenceProbes({
       ...shared,
@@ -187,14 +187,14 @@ export class Bus {
       ...shared,
       send,
       requester: Math.floor(random.float() * REQUESTERS),
-      newestSession: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
+      newestEpoch: (nodeId) => this.#peers.peers.get(nodeId)?.epoch ?? null,
     });
     this.#server = new RequestServer({ ...shared, send });
     this.#datagrams.handle(REQUEST_KIND, (from, body) =>
       this.#takeEach(body, (message) => this.#server.receive(from, message)),
     );
-    this.#datagrams.handle(REPLY_KIND, (from, body, session) =>
-      this.#takeEach(body, (message) => this.#client.receive(from, message, session)),
+    this.#datagrams.handle(REPLY_KIND, (from, body, epoch) =>
+      this.#takeEach(body, (message) => this.#client.receive(from, message, epoch)),
     );
     scope.defer(() => this.#listeners.clear());
   }
@@ -206,7 +206,7 @@ export class Bus {
 
   /** Another running agent with this node's identity; null if none has been detected. */
   get duplicate(): DuplicateIdentity | null {
-    return this.#session.duplicate;
+    return this.#epoch.duplicate;
   }
 
   /** Sets this node's presence. It is safe to call often, because only changes are sent, at a limited rate. */

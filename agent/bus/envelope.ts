@@ -1,14 +1,14 @@
 import { list, nullable, struct, text, uint, view, where } from "../platform/codec.ts";
-import { SESSION } from "./presence.ts";
+import { EPOCH } from "./presence.ts";
 
 /**
  * One datagram, before encryption. It names no cluster, sender or receiver, because the channel proves all three (see `ClusterCipher`).
  * `body` may be a view of the receive buffer: copy it to keep it.
  */
 export interface Envelope {
-  /** The sender's session; see `Session`. */
-  readonly session: number;
-  /** Unique and increasing within the session. */
+  /** The sender's epoch; see `CurrentEpoch`. */
+  readonly epoch: number;
+  /** Unique and increasing within the epoch. */
   readonly seq: number;
   /** The sender's number for the path that this copy takes. Other copies have the same `seq`. Null if it wants no confirmation. */
   readonly path: number | null;
@@ -22,7 +22,7 @@ export interface Envelope {
 
 /** The position of a fragment in a larger body. All fragments but the last have `ceil(totalBytes / count)` bytes. */
 export interface Fragment {
-  /** Unique within the sender's session. */
+  /** Unique within the sender's epoch. */
   readonly messageId: number;
   /** From 0 to `count - 1`. */
   readonly index: number;
@@ -34,7 +34,7 @@ const KIND_LENGTH_MAX = 32;
 const HEARD_MAX = 64;
 
 export const ENVELOPE = struct<Envelope>({
-  session: SESSION,
+  epoch: EPOCH,
   seq: uint,
   path: nullable(uint),
   heard: where(list(uint), `at most ${HEARD_MAX} paths`, ({ length }) => length <= HEARD_MAX),

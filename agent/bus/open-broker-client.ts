@@ -6,7 +6,7 @@ import { systemErrorCode } from "../platform/files/directory.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { dropLargePackets } from "./mqtt-frames.ts";
-import type { Session } from "./presence.ts";
+import type { CurrentEpoch } from "./presence.ts";
 
 /** 64 bits are too many to guess over a network. */
 const CLIENT_DIGITS = 16;
@@ -25,7 +25,7 @@ export interface BrokerClientOptions {
   /** Null if the broker needs no credentials. */
   readonly login: BrokerLogin | null;
   readonly nodeId: string;
-  readonly session: Session;
+  readonly epoch: CurrentEpoch;
   /** A secret of this process; see `linkClientId`. */
   readonly clientSecret: string;
   readonly tls: TlsClient;
@@ -84,11 +84,11 @@ export function formatEndpoint(address: string | undefined, port: number | undef
 }
 
 /**
- * The client ID is unique per broker URL and session. A connection therefore replaces only its own predecessor, and two agents with one
+ * The client ID is unique per broker URL and epoch. A connection therefore replaces only its own predecessor, and two agents with one
  * identity do not keep disconnecting each other. An attacker would have to guess the secret to take over the connection.
  */
-function linkClientId({ nodeId, url, session, clientSecret }: BrokerClientOptions): string {
-  const digest = createHash("sha256").update(`${clientSecret} ${session.current} ${url}`).digest("hex");
+function linkClientId({ nodeId, url, epoch, clientSecret }: BrokerClientOptions): string {
+  const digest = createHash("sha256").update(`${clientSecret} ${epoch.current} ${url}`).digest("hex");
   return `${nodeId}-${digest.slice(0, CLIENT_DIGITS)}`;
 }
 

@@ -1,10 +1,10 @@
 /**
  * All topics are under `trivet/1`, so that an incompatible future version can share a broker with this one.
- * - `trivet/1/hub`: the ID of the node that runs the embedded broker; absent on a site broker
+ * - `trivet/1/broker`: the ID of the node that runs the embedded broker; absent on a site broker
  * - `trivet/1/cluster/<cluster>/presence/<node>`: the node's retained `PresenceMessage`
  * - `trivet/1/cluster/<cluster>/inbox/<node>`: datagrams for the node
  */
-export const BROKER_ID_TOPIC = "trivet/1/hub";
+export const BROKER_ID_TOPIC = "trivet/1/broker";
 
 const CLUSTER_NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}";
 const NODE_ID = "[0-9a-f]{32}";

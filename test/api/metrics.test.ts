@@ -69,7 +69,7 @@ t.test("/metrics has help, a type and a unit for everything, by Prometheus' conv
   t.equal(figure("trivet_raft_role", 'role="leader"'), 1);
   t.equal(figure("trivet_raft_role", 'role="follower"'), 0);
   t.equal(figure("trivet_raft_unapplied_entries"), 1);
-  t.equal(figure("trivet_bus_datagrams_dropped_total", 'reason="old-session"'), 3);
+  t.equal(figure("trivet_bus_datagrams_dropped_total", 'reason="old-epoch"'), 3);
   t.equal(figure("trivet_data_bytes", 'file="app.db"'), 4_096);
   t.equal(figure("trivet_sample_total"), 2, "a service adds its own");
   const startedMs = 1_000 * (figure("process_start_time_seconds") ?? 0);

@@ -13,7 +13,7 @@ export function sampleObserver(): Observer {
     nodes: async () => [],
     journal: { events: [], leaderChanges: 2 },
     page: async () => gzipSync("<p>page</p>"),
-    bus: () => ({ sent: 5, received: 4, detoured: 0, droppedOldSession: 3 }),
+    bus: () => ({ sent: 5, received: 4, detoured: 0, droppedOldEpoch: 3 }),
     disk: async () => ({ freeBytes: 7_000, files: { "app.db": 4_096 } }),
     services: { status: () => ({}), metrics: (text) => text.counter("trivet_sample_total", "Samples.", 2) },
     clock: systemClock,

@@ -1,8 +1,8 @@
 import { nodeIdOf, openBus } from "./bus-fixture.ts";
 
-/** A node for tests to kill: `node bus-child.js DIGIT SESSION SEED...` prints its broker's URL. */
-const [digit = "f", session = "1", ...seeds] = process.argv.slice(2);
-const bus = await openBus(digit, { session: Number(session), seeds });
+/** A node for tests to kill: `node bus-child.js DIGIT EPOCH SEED...` prints its broker's URL. */
+const [digit = "f", epoch = "1", ...seeds] = process.argv.slice(2);
+const bus = await openBus(digit, { epoch: Number(epoch), seeds });
 bus.handle("echo", (_from, body) => body);
 bus.handle("hang", () => new Promise(() => undefined));
 bus.onDatagram("ping", (from, body) => {

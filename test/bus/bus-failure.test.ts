@@ -59,18 +59,18 @@ t.test("a node killed with SIGKILL", async (t) => {
     },
   );
 
-  await t.test("is up again, and linked, when it restarts with a higher session", async (t) => {
+  await t.test("is up again, and linked, when it restarts with a higher epoch", async (t) => {
     const up = nextPeerEvent(a, (event) => event.kind === "up" && event.nodeId === F);
     const startMs = performance.now();
     child = await ChildNode.start("f", 2, [urlOf(a)]);
-    t.equal((await up).peer.session, 2);
+    t.equal((await up).peer.epoch, 2);
     await eventually("linked again", linkedToChild);
     t.comment(`process start to linked everywhere: ${(performance.now() - startMs).toFixed(0)} ms`);
     const answer = await b.request(F, "echo", Buffer.from("back"), { timeoutMs: 5_000 });
     t.equal(Buffer.from(answer).toString(), "back");
   });
 
-  await t.test("is not taken down by a late will of its older session", async (t) => {
+  await t.test("is not taken down by a late will of its older epoch", async (t) => {
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-late` });
     const cipher = cipherOf("f");
     const late = cipher.encryptPresence({ ...presenceMessageOf("f"), revision: 9, up: false });
@@ -84,17 +84,17 @@ t.test("a node killed with SIGKILL", async (t) => {
       retained = typeof opened === "string" ? null : opened;
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, F));
-    await eventually("the node has corrected it", () => retained?.up === true && retained.session === 2);
+    await eventually("the node has corrected it", () => retained?.up === true && retained.epoch === 2);
     stop();
     t.notOk(events.includes("down"));
     t.notOk(events.includes("suspect"));
-    t.equal(a.peers().get(F)?.session, 2);
+    t.equal(a.peers().get(F)?.epoch, 2);
     client.end(true);
   });
 
   await t.test("that restarts before its death is noticed goes down and up", async (t) => {
     const kinds: string[] = [];
-    const stop = a.onPeer((event) => event.nodeId === F && kinds.push(`${event.kind} ${event.peer.session}`));
+    const stop = a.onPeer((event) => event.nodeId === F && kinds.push(`${event.kind} ${event.peer.epoch}`));
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-early` });
     const early = cipherOf("f").encryptPresence(presenceMessageOf("f", 3));
     const up = nextPeerEvent(a, (event) => event.kind === "up" && event.nodeId === F);
@@ -141,10 +141,10 @@ t.test("a link to a broker that goes away and comes back is restored quickly", a
   const b = await openBus("b", { seeds: [urlOf(first)] });
   await meshed(first, b);
   await first.close();
-  const second = await openBus("a", { session: 2, listen: { host: "127.0.0.1", port } });
+  const second = await openBus("a", { epoch: 2, listen: { host: "127.0.0.1", port } });
   const startMs = performance.now();
   t.teardown(() => Promise.all([second.close(), b.close()]));
   await meshed(second, b);
   t.comment(`linked again after ${(performance.now() - startMs).toFixed(0)} ms`);
-  t.equal(b.peers().get(nodeIdOf("a"))?.session, 2);
+  t.equal(b.peers().get(nodeIdOf("a"))?.epoch, 2);
 });

@@ -49,10 +49,10 @@ export function cipherOf(digit: string, options: Partial<ClusterCipherOptions> =
 }
 
 /** The presence of a node that is up. */
-export function presenceMessageOf(digit: string, session = 1): PresenceMessage {
+export function presenceMessageOf(digit: string, epoch = 1): PresenceMessage {
   return {
     nodeId: nodeIdOf(digit),
-    session,
+    epoch,
     revision: 1,
     connection: 1,
     up: true,
@@ -82,13 +82,13 @@ export function presenceOf(name: string, broker: string | null, commit = 0): Pre
 
 /** A datagram on the first path, from a sender that has nothing to acknowledge. */
 export function encodePlain(
-  session: number,
+  epoch: number,
   seq: number,
   kind: string,
   body: Uint8Array,
   fragment: Fragment | null,
 ): Buffer {
-  return ENVELOPE.encode({ session, seq, path: 0, heard: [], kind, body, fragment });
+  return ENVELOPE.encode({ epoch, seq, path: 0, heard: [], kind, body, fragment });
 }
 
 export type TestBus = Bus & { close(): Promise<void> };
@@ -104,8 +104,8 @@ export async function openBus(digit: string, options: Partial<BusOptions> = {}):
   const bus = await openTestBus({
     cluster: CLUSTER,
     ...identityOf(digit),
-    session: 1,
-    keepSession: async () => undefined,
+    epoch: 1,
+    keepEpoch: async () => undefined,
     listen: { host: "127.0.0.1", port: 0 },
     seeds: [],
     clock: systemClock,
@@ -260,9 +260,9 @@ export class ChildNode {
   readonly process: ChildProcess;
   readonly brokerUrl: string;
 
-  static async start(digit: string, session: number, seeds: readonly string[]): Promise<ChildNode> {
+  static async start(digit: string, epoch: number, seeds: readonly string[]): Promise<ChildNode> {
     const script = join(import.meta.dirname, "bus-child.js");
-    const child = spawn(process.execPath, [script, digit, String(session), ...seeds], {
+    const child = spawn(process.execPath, [script, digit, String(epoch), ...seeds], {
       stdio: ["ignore", "pipe", "inherit"],
     });
     const lines = createInterface({ input: child.stdout });

@@ -155,12 +155,12 @@ t.test("three nodes with one seed", async (t) => {
 t.test("datagrams that a Bus would not send", async (t) => {
   const a = await openBus("a");
   /** A raw client that has exchanged presence with a, so that it can encrypt any bytes for a. */
-  const meet = async (digit: string, session: number) => {
+  const meet = async (digit: string, epoch: number) => {
     const [nodeId, cipher] = [nodeIdOf(digit), cipherOf(digit)];
     const { client } = await rawClient(urlOf(a), { clientId: `${nodeId}-raw` });
     client.on("message", (_topic, payload) => cipher.decryptPresence(nodeIdOf("a"), payload));
     await client.subscribeAsync(presenceFilter(CLUSTER));
-    client.publish(presenceTopic(CLUSTER, nodeId), cipher.encryptPresence(presenceMessageOf(digit, session)));
+    client.publish(presenceTopic(CLUSTER, nodeId), cipher.encryptPresence(presenceMessageOf(digit, epoch)));
     await eventually(
       "they have met",
       () => a.peers().has(nodeId) && cipher.publicKeyOf(nodeIdOf("a")) !== null,
@@ -202,9 +202,9 @@ t.test("datagrams that a Bus would not send", async (t) => {
     t.strictSame(received, ["d once", "d end"]);
   });
 
-  await t.test("an older session is dropped after a newer one", async (t) => {
+  await t.test("an older epoch is dropped after a newer one", async (t) => {
     const payload = encodePlain(4, 10_000, "x", Buffer.from("late"), null);
-    t.strictSame(await publish(payload), { droppedOldSession: 1 });
+    t.strictSame(await publish(payload), { droppedOldEpoch: 1 });
   });
 
   await t.test("garbage and truncated envelopes are dropped", async (t) => {
@@ -252,9 +252,9 @@ t.test("datagrams that a Bus would not send", async (t) => {
       const asks = REQUEST.tryDecode(BATCH.decode(await request)[0] ?? Buffer.alloc(0));
       if (asks === null) throw new Error("that was no request");
       const { requester, id } = asks;
-      const reply = (session: number, body: string, to = requester) => {
+      const reply = (epoch: number, body: string, to = requester) => {
         const bytes = REPLY.encode({ kind: "result", requester: to, id, body: Buffer.from(body) });
-        return encodePlain(session, seq++, "$reply", BATCH.encode([bytes]), null);
+        return encodePlain(epoch, seq++, "$reply", BATCH.encode([bytes]), null);
       };
       const dropped = await publishPackets(
         encrypted(e.cipher, nodeIdOf("a"), reply(1, "forged")),

@@ -6,7 +6,7 @@ import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-wind
 import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
-import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
+import { EPOCHS, PRESENCE, withSeenAddress } from "../../agent/bus/presence.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
@@ -17,7 +17,7 @@ const fragment = fc.record({ messageId: count, index: count, count, totalBytes: 
 
 t.test("ENVELOPE", async (t) => {
   const envelope: fc.Arbitrary<Envelope> = fc.record({
-    session: fc.nat({ max: SESSIONS - 1 }),
+    epoch: fc.nat({ max: EPOCHS - 1 }),
     seq: count,
     path: fc.option(count),
     heard: fc.array(count, { maxLength: 64 }),
@@ -96,7 +96,7 @@ t.test("ReplayWindow accepts each number once, like a set that forgets old numbe
 });
 
 t.test("ReplayGuard", async (t) => {
-  await t.test("check() keeps the newest session of each sender", async (t) => {
+  await t.test("check() keeps the newest epoch of each sender", async (t) => {
     const guard = new ReplayGuard({ replayWindow: 64, sendersMax: 8 });
     const verdicts = [
       guard.check("a", 5, 1),
@@ -105,7 +105,7 @@ t.test("ReplayGuard", async (t) => {
       guard.check("a", 6, 1),
       guard.check("a", 5, 2),
     ];
-    t.strictSame(verdicts, ["fresh", "duplicate", "fresh", "fresh", "old-session"]);
+    t.strictSame(verdicts, ["fresh", "duplicate", "fresh", "fresh", "old-epoch"]);
   });
   await t.test("check() evicts the sender that has been silent longest", async (t) => {
     const guard = new ReplayGuard({ replayWindow: 64, sendersMax: 2 });
@@ -181,7 +181,7 @@ t.test("FrameGuard take() detects a packet above the limit however the stream is
 });
 
 t.test("presence", async (t) => {
-  const about = { nodeId: nodeIdOf("a"), session: 3, revision: 4, connection: 5 };
+  const about = { nodeId: nodeIdOf("a"), epoch: 3, revision: 4, connection: 5 };
   const message = { ...about, up: true, body: presenceOf("a", null) };
 
   await t.test("PRESENCE.tryDecode() returns what PRESENCE.encode() was given", async (t) => {
@@ -195,9 +195,9 @@ t.test("presence", async (t) => {
     const wrong: Record<string, unknown>[] = [
       { format: 2 },
       { nodeId: "A".repeat(32) },
-      { session: -1 },
-      { session: 1.5 },
-      { session: SESSIONS },
+      { epoch: -1 },
+      { epoch: 1.5 },
+      { epoch: EPOCHS },
       { revision: "1" },
       { connection: -1 },
       { up: 1 },
@@ -242,7 +242,7 @@ t.test("presence", async (t) => {
 t.test("parseNodeTopic() and parseBrokerUrl() accept only their own formats", async (t) => {
   const topic = `trivet/1/cluster/shop-1/inbox/${nodeIdOf("a")}`;
   t.strictSame(parseNodeTopic(topic), { kind: "inbox", cluster: "shop-1", nodeId: nodeIdOf("a") });
-  for (const wrong of [`${topic}/x`, topic.slice(0, -1), topic.replace("shop-1", "+"), "trivet/1/hub"]) {
+  for (const wrong of [`${topic}/x`, topic.slice(0, -1), topic.replace("shop-1", "+"), "trivet/1/broker"]) {
     t.equal(parseNodeTopic(wrong), null, wrong);
   }
   t.strictSame(parseBrokerUrl("mqtt://box:1884"), { host: "box", port: 1884, isSecure: false });

@@ -44,12 +44,12 @@ const cipherOf = (digit: string, over: { readonly cluster?: string; readonly rin
 
 const said = (nodeId: string, over: Partial<PresenceMessage> = {}): PresenceMessage => {
   const body = presenceOf("a name that nobody is to see", null);
-  return { nodeId, session: 1, revision: 1, connection: 1, up: true, body, ...over };
+  return { nodeId, epoch: 1, revision: 1, connection: 1, up: true, body, ...over };
 };
 
 /** Gives `one` the presence of `other`, which every node needs before it can send to another. */
-function introduce(one: ClusterCipher, other: ClusterCipher, otherId: string, session = 1): void {
-  const opened = one.decryptPresence(otherId, other.encryptPresence(said(otherId, { session })));
+function introduce(one: ClusterCipher, other: ClusterCipher, otherId: string, epoch = 1): void {
+  const opened = one.decryptPresence(otherId, other.encryptPresence(said(otherId, { epoch })));
   if (typeof opened === "string") throw new Error(`it does not open: ${opened}`);
 }
 

@@ -2,7 +2,7 @@ import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { Epoch } from "../../agent/bus/mesh/epoch.ts";
-import { isNewerSession, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
+import { EPOCHS, isNewerEpoch, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { until } from "../cluster/until.ts";
@@ -39,8 +39,8 @@ function hearEachOther(a: Bus, b: Bus): Promise<true> {
 t.test("a node that another agent has impersonated is heard again", { timeout: 60_000 }, async (t) => {
   const kept: number[] = [];
   const a = await openBus("a", {
-    keepSession: async (session) => {
-      kept.push(session);
+    keepEpoch: async (epoch) => {
+      kept.push(epoch);
     },
   });
   const b = await openBus("b", { seeds: [urlOf(a)] });
@@ -51,7 +51,7 @@ t.test("a node that another agent has impersonated is heard again", { timeout: 6
   await hearEachOther(a, b);
 
   await t.test("after a clone of it has run for a while", async () => {
-    const copy = await openBus("a", { session: 1_000, seeds: [urlOf(b)] });
+    const copy = await openBus("a", { epoch: 1_000, seeds: [urlOf(b)] });
     copy.announce(presenceOf("copy", copy.brokerUrl));
     // Wait until the clone is heard. Otherwise it would leave without announcing it.
     await eventually("each knows of the other, and the copy is heard", () => {
@@ -62,11 +62,11 @@ t.test("a node that another agent has impersonated is heard again", { timeout: 6
     await eventually("the other one is known to have ended", () => a.duplicate === null);
   });
 
-  await t.test("when a broker retains a process with a newer session", async (t) => {
+  await t.test("when a broker retains a process with a newer epoch", async (t) => {
     await a.close();
-    const session = b.peers().get(A)?.session ?? 0;
+    const epoch = b.peers().get(A)?.epoch ?? 0;
     const { client } = await rawClient(urlOf(b), { clientId: `${A}-old` });
-    const old = cipherOf("a").encryptPresence(presenceMessageOf("a", session + 1_000_000));
+    const old = cipherOf("a").encryptPresence(presenceMessageOf("a", epoch + 1_000_000));
     await client.publishAsync(presenceTopic(CLUSTER, A), old, { qos: 1, retain: true });
     client.end(true);
     const next = await openBus("a", { seeds: [urlOf(b)] });
@@ -78,21 +78,21 @@ t.test("a node that another agent has impersonated is heard again", { timeout: 6
 });
 
 t.test("Epoch", async (t) => {
-  const start = (session: number, isMember = true) => {
+  const start = (epoch: number, isMember = true) => {
     const clock = new ManualClock();
     const kept: number[] = [];
     const scope = testScope(clock);
     const own: Epoch = new Epoch({
       scope,
       ...{
-        session,
+        epoch,
         limits: { retakeMs, retakeAfterEndMs },
         clock,
         random: systemRandom,
         logger: quietLogger,
       },
-      keepSession: async (next) => {
-        t.not(own.current, next, "the session is not used before it is durable");
+      keepEpoch: async (next) => {
+        t.not(own.current, next, "the epoch is not used before it is durable");
         kept.push(next);
       },
       isMember: () => isMember,
@@ -100,7 +100,7 @@ t.test("Epoch", async (t) => {
     });
     const body = { ...presenceOf("copy", "mqtt://10.0.0.8:1883"), clusterId: "c" };
     const say = async (of: number, up = true, isLive = true): Promise<void> => {
-      const message: PresenceMessage = { nodeId: A, session: of, revision: 1, connection: 1, up, body };
+      const message: PresenceMessage = { nodeId: A, epoch: of, revision: 1, connection: 1, up, body };
       own.hear(message, isLive);
       await pass(0);
     };
@@ -112,11 +112,11 @@ t.test("Epoch", async (t) => {
     return { own, kept, say, pass, clock };
   };
 
-  await t.test("overtakes a newer session immediately, and then at a limited rate", async (t) => {
+  await t.test("overtakes a newer epoch immediately, and then at a limited rate", async (t) => {
     const { own, kept, say, pass } = start(5);
     await say(9);
     t.equal(kept.length, 1);
-    t.ok(isNewerSession(own.current, 9));
+    t.ok(isNewerEpoch(own.current, 9));
     t.strictSame(own.duplicate, { name: "copy", address: "mqtt://10.0.0.8:1883" });
     for (let second = 0; second < 600; second++) {
       if (!own.isOvertaken) await say(own.current + 1);
@@ -137,7 +137,7 @@ t.test("Epoch", async (t) => {
     t.equal(own.duplicate, null);
   });
 
-  await t.test("detects that the duplicate has exited, whatever session it has taken since", async (t) => {
+  await t.test("detects that the duplicate has exited, whatever epoch it has taken since", async (t) => {
     const { own, say } = start(5);
     await say(9);
     t.not(own.duplicate, null);
@@ -164,35 +164,35 @@ t.test("Epoch", async (t) => {
     t.equal(own.duplicate, null);
   });
 
-  await t.test("a stranger cannot announce a session that has no successor", async (t) => {
-    const { own, say } = start(SESSIONS - 2);
-    await say(SESSIONS - 1);
-    t.ok(own.current < SESSIONS / 2);
+  await t.test("a stranger cannot announce an epoch that has no successor", async (t) => {
+    const { own, say } = start(EPOCHS - 2);
+    await say(EPOCHS - 1);
+    t.ok(own.current < EPOCHS / 2);
     t.equal(own.isOvertaken, false);
-    t.ok(isNewerSession(own.current, SESSIONS - 1));
+    t.ok(isNewerEpoch(own.current, EPOCHS - 1));
   });
 
-  await t.test("retries if the session cannot be persisted", async (t) => {
+  await t.test("retries if the epoch cannot be persisted", async (t) => {
     const clock = new ManualClock();
     let tries = 0;
     const scope = testScope(clock);
     const own = new Epoch({
       scope,
       ...{
-        session: 5,
+        epoch: 5,
         limits: { retakeMs, retakeAfterEndMs },
         clock,
         random: systemRandom,
         logger: quietLogger,
       },
-      keepSession: async () => {
+      keepEpoch: async () => {
         tries += 1;
         if (tries === 1) throw new Error("ENOSPC");
       },
       isMember: () => true,
       onTaken: () => undefined,
     });
-    own.hear({ nodeId: A, session: 9, revision: 1, connection: 1, up: false, body: null }, false);
+    own.hear({ nodeId: A, epoch: 9, revision: 1, connection: 1, up: false, body: null }, false);
     for (const ms of [0, retakeMs]) {
       clock.advance(ms);
       await new Promise((resolve) => setImmediate(resolve));

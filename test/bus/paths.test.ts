@@ -194,7 +194,7 @@ t.test(
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
+      ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
       counters: newBusCounters(),
       routesTo: () => routes,
       health: new PathHealth(DEFAULT_BUS_LIMITS),
@@ -211,7 +211,7 @@ t.test(
     clock.advance(silenceMs + 1);
     t.strictSame(routesOf(copyBytesMax), [1, 2]);
     t.strictSame(routesOf(copyBytesMax + 1), [2]);
-    const common = { session: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
+    const common = { epoch: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
     datagrams.receive(encrypted(cipherOfB, A, ENVELOPE.encode({ ...common, heard: [1] })));
     t.strictSame(routesOf(copyBytesMax), [1], "proven");
     t.strictSame(routesOf(copyBytesMax + 1), [1]);
@@ -225,7 +225,7 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+      ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
       routesTo: () =>
         [0, 1].map(
           (path): Route => ({ path, send: (_, packet) => deliver(packet, path), backlogBytes: () => 0 }),
@@ -261,14 +261,14 @@ t.test("Datagrams count no drop when there is no path for a confirmation", async
   const scope = testScope(clock);
   const datagrams = new Datagrams({
     scope,
-    ...{ cluster: CLUSTER, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+    ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
     ...ofA,
   });
   t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
-  const common = { session: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
+  const common = { epoch: 1, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
   datagrams.receive(encrypted(cipherOfB, A, ENVELOPE.encode({ ...common, heard: [] })));
   clock.advance(DEFAULT_BUS_LIMITS.confirmDelayMs + 1);
   t.strictSame(counters, { ...newBusCounters(), received: 1 });
@@ -282,7 +282,7 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
     scope,
     ...ofA,
     cluster: CLUSTER,
-    session: { current: 1 },
+    epoch: { current: 1 },
     limits: DEFAULT_BUS_LIMITS,
     clock: new ManualClock(),
     counters,

@@ -20,8 +20,8 @@ const A = nodeIdOf("a");
 
 type Presence = Omit<PresenceMessage, "connection">;
 
-function says(up: boolean, session = 1, revision = 1, nodeId = A): Presence {
-  return { nodeId, session, revision, up, body: presenceOf(`r${revision}`, null) };
+function says(up: boolean, epoch = 1, revision = 1, nodeId = A): Presence {
+  return { nodeId, epoch, revision, up, body: presenceOf(`r${revision}`, null) };
 }
 
 /** Observes a presence that the node sent over `connection`, or else over its only connection to the broker. */
@@ -83,7 +83,7 @@ t.test("PeerTable", async (t) => {
     },
   );
 
-  await t.test("observe() ignores an older session, and ends it when a newer one appears", async (t) => {
+  await t.test("observe() ignores an older epoch, and ends it when a newer one appears", async (t) => {
     const { table, events } = tableWithEvents();
     observe(table, "h1", says(true, 5), 0);
     observe(table, "h1", says(false, 4), 0);
@@ -105,35 +105,35 @@ t.test("PeerTable", async (t) => {
   });
 
   await t.test(
-    "a node is up exactly while some broker's last message about its newest session says so",
+    "a node is up exactly while some broker's last message about its newest epoch says so",
     async () => {
       const broker = fc.constantFrom("h1", "h2", "h3");
       const step = fc.record({
         broker,
         up: fc.boolean(),
-        session: fc.integer({ min: 1, max: 3 }),
+        epoch: fc.integer({ min: 1, max: 3 }),
         lost: fc.boolean(),
       });
       fc.assert(
         fc.property(fc.array(step, { maxLength: 40 }), (steps) => {
           const { table, events } = tableWithEvents();
-          const lastMessages = new Map<string, { up: boolean; session: number }>();
+          const lastMessages = new Map<string, { up: boolean; epoch: number }>();
           const connections = new Map<string, number>();
           let newest = 0;
           let made = 0;
-          for (const { broker, up, session, lost } of steps) {
+          for (const { broker, up, epoch, lost } of steps) {
             if (lost) {
               table.forgetBroker(broker, 0);
               lastMessages.delete(broker);
             } else {
               // A node that returns to a broker uses a new connection.
               if (up && lastMessages.get(broker)?.up !== true) connections.set(broker, ++made);
-              observe(table, broker, says(up, session), 0, connections.get(broker) ?? 0);
-              newest = Math.max(newest, session);
-              if (session === newest) lastMessages.set(broker, { up, session });
+              observe(table, broker, says(up, epoch), 0, connections.get(broker) ?? 0);
+              newest = Math.max(newest, epoch);
+              if (epoch === newest) lastMessages.set(broker, { up, epoch });
             }
             const expected = [...lastMessages.values()].some(
-              (presence) => presence.up && presence.session === newest,
+              (presence) => presence.up && presence.epoch === newest,
             );
             if ((table.peers.get(A)?.up ?? false) !== expected) return false;
           }
@@ -156,28 +156,25 @@ t.test("PeerTable", async (t) => {
     t.strictSame(events, ["up", "down"], "the last one");
   });
 
-  await t.test(
-    "observe() does not revive an ended session, whatever is replayed on any broker",
-    async (t) => {
-      const { table, events } = tableWithEvents();
-      observe(table, "h1", says(true), 0, 1);
-      observe(table, "h2", says(true), 0, 2);
-      observe(table, "h1", says(true), 0, 2);
-      for (const connection of [1, 2]) observe(table, `h${connection}`, says(false), 0, connection);
-      t.equal(table.peers.get(A)?.up, false);
-      for (const broker of ["h1", "h2", "h3"])
-        for (const connection of [1, 2]) observe(table, broker, says(true), 0, connection);
-      t.equal(table.peers.get(A)?.up, false);
-      observe(table, "h1", says(true), 0, 3);
-      t.equal(table.peers.get(A)?.up, true, "it comes back");
-      t.equal(events.at(-1), "up");
-    },
-  );
-
-  await t.test("a claim counts once it is repeated, or confirmed by a response in its session", async (t) => {
+  await t.test("observe() does not revive an ended epoch, whatever is replayed on any broker", async (t) => {
     const { table, events } = tableWithEvents();
-    const claim = (broker: string, session = 1) =>
-      table.observe(broker, { ...says(true, session), connection: broker.charCodeAt(1) }, 0, true);
+    observe(table, "h1", says(true), 0, 1);
+    observe(table, "h2", says(true), 0, 2);
+    observe(table, "h1", says(true), 0, 2);
+    for (const connection of [1, 2]) observe(table, `h${connection}`, says(false), 0, connection);
+    t.equal(table.peers.get(A)?.up, false);
+    for (const broker of ["h1", "h2", "h3"])
+      for (const connection of [1, 2]) observe(table, broker, says(true), 0, connection);
+    t.equal(table.peers.get(A)?.up, false);
+    observe(table, "h1", says(true), 0, 3);
+    t.equal(table.peers.get(A)?.up, true, "it comes back");
+    t.equal(events.at(-1), "up");
+  });
+
+  await t.test("a claim counts once it is repeated, or confirmed by a response in its epoch", async (t) => {
+    const { table, events } = tableWithEvents();
+    const claim = (broker: string, epoch = 1) =>
+      table.observe(broker, { ...says(true, epoch), connection: broker.charCodeAt(1) }, 0, true);
     claim("h1");
     claim("h2");
     t.strictSame(events, []);
@@ -237,7 +234,7 @@ t.test(
     const { table } = tableWithEvents();
     const seen = (digit: string, up: boolean, over: object, nowMs = 0) => {
       const body = { ...presenceOf(digit, `mqtt://${digit}`), ...over };
-      observe(table, "h", { nodeId: nodeIdOf(digit), session: 1, revision: 1, up: true, body }, nowMs);
+      observe(table, "h", { nodeId: nodeIdOf(digit), epoch: 1, revision: 1, up: true, body }, nowMs);
       if (!up) table.forgetBroker("h", nowMs);
     };
     seen("5", false, {}, 50);
@@ -285,7 +282,7 @@ t.test("Announcer publishes a change at once, then rate-limits, and a new commit
       commit: message.body?.raft.commit ?? -1,
     });
   };
-  const announcer = new Announcer({ nodeId: A, session: { current: 1 }, limits, scope, clock, publish });
+  const announcer = new Announcer({ nodeId: A, epoch: { current: 1 }, limits, scope, clock, publish });
   announcer.announce(presenceOf("one", null, 1));
   for (let commit = 2; commit < 1_002; commit++) {
     clock.advance(10);
@@ -345,7 +342,7 @@ t.test("FragmentAssembler", async (t) => {
   const first = (from: string, totalBytes: number) => {
     const count = totalBytes / 1024;
     const fragment = { messageId: messageId++, index: 0, count, totalBytes };
-    return assembler.add(from, { session: 1, body: Buffer.alloc(1024) }, fragment);
+    return assembler.add(from, { epoch: 1, body: Buffer.alloc(1024) }, fragment);
   };
   await t.test("add() enforces the limit per sender and the total limit", async (t) => {
     first("s1", 8 * 1024);

@@ -43,8 +43,8 @@ t.test("nodes whose presence a site broker retains", async (t) => {
       ...{
         cluster: CLUSTER,
         nodeId,
-        session: 1,
-        keepSession: async () => undefined,
+        epoch: 1,
+        keepEpoch: async () => undefined,
         ...onSite,
         identity,
         ring: ringOf(clusterKey),
@@ -72,9 +72,9 @@ t.test("nodes whose presence a site broker retains", async (t) => {
     const packet = cipherOf("c").encryptPresence(presenceMessageOf("c"));
     const say = () => client.publishAsync(presenceTopic(CLUSTER, C), packet, { qos: 1, retain: true });
     await say();
-    // The broker still holds the last wills of session 1.
-    const b = await openBus("b", { ...onSite, session: 2 });
-    const a = await openBus("a", { ...onSite, session: 2 });
+    // The broker still holds the last wills of epoch 1.
+    const b = await openBus("b", { ...onSite, epoch: 2 });
+    const a = await openBus("a", { ...onSite, epoch: 2 });
     t.teardown(() => Promise.all([a.close(), b.close()]));
     await eventually(
       "a and b have met",
@@ -90,7 +90,7 @@ t.test("nodes whose presence a site broker retains", async (t) => {
     await say();
     await isAsked;
     t.match([a.peers().get(C), b.peers().get(C)], [{ up: false }, { up: false }]);
-    const c = await openBus("c", { ...onSite, session: 2 });
+    const c = await openBus("c", { ...onSite, epoch: 2 });
     t.teardown(() => c.close());
     await eventually("c is up", () => a.peers().get(C)?.up === true && b.peers().get(C)?.up === true);
   });

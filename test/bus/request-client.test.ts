@@ -18,7 +18,7 @@ t.test("RequestClient accepts a refusal only from the process that it sent the r
     requester: OURS,
     limits: { requestsMax: 4 },
     clock,
-    newestSession: () => known,
+    newestEpoch: () => known,
     send: (_to, _kind, body) => {
       ids.push(REQUEST.tryDecode(body)?.id ?? -1);
       return "sent";
@@ -46,7 +46,7 @@ t.test("RequestClient accepts a refusal only from the process that it sent the r
   await t.rejects(done, { code: "not-leader" });
   const stranger = ask();
   t.ok(client.receive(B, refusalOf(ids[4]), 3));
-  await t.rejects(stranger, { code: "not-leader" }, "if no session was known, there is nothing to compare");
+  await t.rejects(stranger, { code: "not-leader" }, "if no epoch was known, there is nothing to compare");
   t.equal(clock.timers, 0);
 });
 
@@ -61,7 +61,7 @@ t.test(
       requester: OURS,
       limits: { requestsMax: 4 },
       clock,
-      newestSession: () => 7,
+      newestEpoch: () => 7,
       send: (_to, _kind, body) => {
         id = REQUEST.tryDecode(body)?.id ?? -1;
         return "sent";

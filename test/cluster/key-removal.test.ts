@@ -87,7 +87,7 @@ t.test("an attacker with all the data of a removed node", { timeout: 270_000 }, 
     const { term, leader } = await statusOf();
     const { client: forger } = await rawClient(node.broker ?? "", { clientId: `${removed.id}-forger` });
     const message = {
-      session: 2 ** 50,
+      epoch: 2 ** 50,
       revision: 1,
       connection: 1,
       up: true,

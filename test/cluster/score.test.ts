@@ -44,8 +44,8 @@ t.test("three agents measure their boxes and announce their scores", { timeout: 
       ...{
         cluster: "trivet",
         ...identityOf("f"),
-        session: 1,
-        keepSession: async () => undefined,
+        epoch: 1,
+        keepEpoch: async () => undefined,
         listen: null,
         seeds: [node.broker ?? ""],
       },

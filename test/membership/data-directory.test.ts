@@ -31,7 +31,7 @@ async function loseRecord(path: string): Promise<void> {
   for (const name of ["node.json", "node.json.copy"]) await rm(join(path, name));
 }
 
-t.test("open() creates the identity once, and a new session each time", async (t) => {
+t.test("open() creates the identity once, and a new epoch each time", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -42,7 +42,7 @@ t.test("open() creates the identity once, and a new session each time", async (t
   t.match(first.identity.nodeId, /^[0-9a-f]{32}$/);
   t.equal(second.memberId, first.memberId);
   t.equal(second.clusterId, "c");
-  t.ok(second.session > first.session);
+  t.ok(second.epoch > first.epoch);
   const { mode } = await stat(join(path, "identity.key"));
   t.equal(mode & 0o777, 0o600, "only the owner may read the key");
   await second.close();
@@ -219,20 +219,20 @@ t.test("an unfinished founding is forgotten, because it was never announced", as
 });
 
 t.test(
-  "a node that has lost all but its key is accepted again, because its session number still increases",
+  "a node that has lost all but its key is accepted again, because its epoch number still increases",
   async (t) => {
     const path = await newPath(t);
     const first = await open(path);
     await first.close();
     await loseRecord(path);
-    const clock = { ...systemClock, wallMs: () => first.session + 5_000 };
+    const clock = { ...systemClock, wallMs: () => first.epoch + 5_000 };
     const second = await DataDirectory.open(path, systemRandom, clock);
     t.equal(second.identity.nodeId, first.identity.nodeId);
-    t.ok(second.session > first.session);
+    t.ok(second.epoch > first.epoch);
     await second.close();
     // If node.json exists, even a clock that went back by years does no harm.
     const third = await DataDirectory.open(path, systemRandom, { ...systemClock, wallMs: () => 0 });
-    t.ok(third.session > second.session);
+    t.ok(third.epoch > second.epoch);
     await third.close();
   },
 );
@@ -252,14 +252,14 @@ t.test("bindTo() keeps the name of the cluster, and refuses another one", async 
   await second.close();
 });
 
-t.test("takeSession() is durable: the next start gets an even newer session", async (t) => {
+t.test("takeEpoch() is durable: the next start gets an even newer epoch", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
-  const taken = first.session + 1_000_000_000;
-  await first.takeSession(taken);
+  const taken = first.epoch + 1_000_000_000;
+  await first.takeEpoch(taken);
   await first.close();
   const second = await open(path);
-  t.ok(second.session > taken);
+  t.ok(second.epoch > taken);
   await second.close();
 });
 
@@ -375,7 +375,7 @@ t.test("openIdentity() finds the right key whichever byte of its file or backup 
 t.test("if node.json is in an unreadable block, its backup is used", async (t) => {
   const record: NodeRecord = {
     ...{ nodeId: "n", incarnation: "00000001", clusterId: "c", follows: null, promisedTo: null },
-    ...{ session: 1, clusterName: null, hasOtherMembers: true, isRecovering: false, rejoin: null },
+    ...{ epoch: 1, clusterName: null, hasOtherMembers: true, isRecovering: false, rejoin: null },
   };
   const lost = async (...names: readonly string[]): Promise<NodeRecord | null> => {
     const directory = new MemoryDirectory();

@@ -39,8 +39,8 @@ class Newcomer {
     const bus = await openTestBus({
       cluster: "founding",
       ...identityOf(letter),
-      session: 1,
-      keepSession: async () => undefined,
+      epoch: 1,
+      keepEpoch: async () => undefined,
       listen: { host: "127.0.0.1", port: 0 },
       seeds: seeds.map((seed) => seed.bus.brokerUrl ?? ""),
       clock: systemClock,

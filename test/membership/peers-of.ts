@@ -20,7 +20,7 @@ export function peersOf(overrides: Readonly<Record<string, PeerOverrides>>): Rea
     const raft = { term, commit: 1, leader };
     const memberId = memberIdOf(nodeId, "00000001");
     const presence = { ...known, memberId, ...body, raft, ...(extra && { extra }) };
-    return [nodeId, { nodeId, session: 1, presence, up, suspect: false }];
+    return [nodeId, { nodeId, epoch: 1, presence, up, suspect: false }];
   });
   return new Map(peers);
 }

@@ -11,7 +11,7 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
   const memberId = memberIdOf(A, "00000001");
   const members = { voters: [memberId], outgoing: [], learners: [] };
   const replica = { memberId, ...members, peers: [], commitIndex: 1 } as Partial<PlannerViewInput["replica"]>;
-  const gone: Peer = { nodeId: B, session: 1, presence: null, up: false, suspect: false };
+  const gone: Peer = { nodeId: B, epoch: 1, presence: null, up: false, suspect: false };
   const nodes = [A, B].map((nodeId) => ({ nodeId, name: "", seenDay: 1, isLeaving: false, revision: 1 }));
   const input: PlannerViewInput = {
     format: 0,

@@ -31,8 +31,8 @@ async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Pro
     ...{
       cluster: "rejoin",
       ...identityOf(nodeId.slice(0, 1)),
-      session: 1,
-      keepSession: async () => undefined,
+      epoch: 1,
+      keepEpoch: async () => undefined,
       listen: { host: "127.0.0.1", port: 0 },
     },
     seeds: seeds.map((seed) => seed.brokerUrl ?? ""),
@@ -172,7 +172,7 @@ t.test("announcedLeaders() only considers nodes that are up and in the cluster",
     const presence = {
       ...{ name: "", version: "1", memberId: "", clusterId, api: null, broker: null, role: "voter", raft },
     };
-    return [nodeId, { nodeId, session: 1, presence, up, suspect: false }] as const;
+    return [nodeId, { nodeId, epoch: 1, presence, up, suspect: false }] as const;
   };
   const peers = new Map([
     peer(A, 4, A, "one"),

@@ -19,7 +19,7 @@ function peer(nodeId: string, memberId: string, options: { readonly up?: boolean
   const raft = { term: 1, commit: 1, leader: A };
   const known = { version: "1", clusterId: "one", broker: null, role: "voter", raft };
   const presence = { ...known, name: `name-${nodeId[0]}`, memberId, api: `http://${nodeId[0]}` };
-  return [nodeId, { nodeId, session: 1, presence, up: options.up ?? true, suspect: false }];
+  return [nodeId, { nodeId, epoch: 1, presence, up: options.up ?? true, suspect: false }];
 }
 
 function input(peers: readonly [string, Peer][]): StatusInput {

@@ -45,7 +45,7 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
       });
       const { client: writer } = await rawClient(broker.url, { username: A, password: PASSWORD });
       const topics = [
-        ...[presenceTopic(CLUSTER, A), presenceTopic(CLUSTER, B), "trivet/1/hub", "shop/light"],
+        ...[presenceTopic(CLUSTER, A), presenceTopic(CLUSTER, B), "trivet/1/broker", "shop/light"],
         ...[inboxTopic(CLUSTER, A), inboxTopic(CLUSTER, B)],
       ];
       for (const topic of topics) await writer.publishAsync(topic, "x", { qos: 1, retain: false });

@@ -35,7 +35,7 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
   const up = new Set(["b", "c"]);
   let changed = (): void => undefined;
   const neighbours: Neighbours = {
-    reachable: () => [...up].map((nodeId) => ({ nodeId, session: 1 })),
+    reachable: () => [...up].map((nodeId) => ({ nodeId, epoch: 1 })),
     onChange: (listener) => {
       changed = listener;
       return () => {

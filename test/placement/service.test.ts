@@ -108,7 +108,7 @@ t.test("LostLinks counts when this node was cut off, but not when others went do
   const run = (...steps: readonly (readonly [string, number])[]): number => {
     const links = new LostLinks();
     // Capital letters are the same nodes after a restart.
-    const neighbour = (letter: string) => ({ nodeId: letter.toLowerCase(), session: letter.charCodeAt(0) });
+    const neighbour = (letter: string) => ({ nodeId: letter.toLowerCase(), epoch: letter.charCodeAt(0) });
     return steps.filter(([up, nowMs]) => links.update([...up].map(neighbour), nowMs)).length;
   };
   t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["", 3], ["b", 90_000], ["abc", 90_001]), 1);

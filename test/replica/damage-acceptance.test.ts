@@ -58,7 +58,7 @@ class Damaged {
   }
 
   tell(member: string, isIntact: boolean): void {
-    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
+    const at = { term: 1, epoch: 1, sentMs: 1, replicaSinceMs: 0 };
     const store = { disk: "ok" as const, isStuck: false, isBehind: false, isIntact };
     this.reports.set(member, { member, ...at, ...store, digests: [] });
   }

@@ -76,7 +76,7 @@ class Scene {
   }
 
   tell(member: string, disk: DiskState, { isStuck = false, hasReplica = true } = {}): void {
-    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
+    const at = { term: 1, epoch: 1, sentMs: 1, replicaSinceMs: 0 };
     const digests = hasReplica ? [{ index: 5, hash: new Uint8Array(1) }] : [];
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind: false, isIntact: true, digests });
   }

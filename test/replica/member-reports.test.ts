@@ -80,7 +80,7 @@ class ReportingMember {
       digest: () => this.#digest,
       disk: () => this.disk,
       transport: network.transportOf(letter.repeat(32)),
-      session: 1,
+      epoch: 1,
       logger: { log: (_level, message) => this.lines.push(message) },
     });
   }
@@ -120,7 +120,7 @@ class ReportingMember {
 }
 
 const REPORT = {
-  ...{ term: 2, session: 1, sentMs: 1, replicaSinceMs: 0 },
+  ...{ term: 2, epoch: 1, sentMs: 1, replicaSinceMs: 0 },
   ...({ disk: "ok", isStuck: false, isBehind: false, isIntact: true, digests: [] } as const),
 };
 
@@ -434,9 +434,9 @@ t.test("a late report is ignored, also one from an earlier process", async (t) =
   t.equal(known(), "low");
   await sendReport({ sentMs: 3, disk: "ok" });
   t.equal(known(), "ok");
-  await sendReport({ session: 2, sentMs: 1, disk: "critical" });
+  await sendReport({ epoch: 2, sentMs: 1, disk: "critical" });
   t.equal(known(), "critical");
-  await sendReport({ session: 1, sentMs: 4, disk: "low" });
+  await sendReport({ epoch: 1, sentMs: 4, disk: "low" });
   t.equal(known(), "critical", "a report from the previous process");
   for (const member of group.members) void member.scope.close();
 });

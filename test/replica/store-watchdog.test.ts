@@ -59,7 +59,7 @@ class Scene {
     index: number,
     { disk = "ok" as DiskState, isStuck = false, isBehind = false } = {},
   ): void {
-    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
+    const at = { term: 1, epoch: 1, sentMs: 1, replicaSinceMs: 0 };
     const digests = [{ index, hash: new Uint8Array(1) }];
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind, isIntact: true, digests });
   }

@@ -171,7 +171,7 @@ pin("member reports", MEMBER_REPORT, [
   {
     member: "m",
     term: 1,
-    session: 2,
+    epoch: 2,
     sentMs: 3,
     replicaSinceMs: 4,
     disk: "ok",

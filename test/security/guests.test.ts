@@ -101,7 +101,7 @@ t.test("a client without a cluster certificate", async (t) => {
     const guest = await guestOf(a, two.nodeId);
     const heard: string[] = [];
     guest.on("message", (topic, payload) =>
-      heard.push(topic === BROKER_ID_TOPIC ? "hub" : payload.toString("hex")),
+      heard.push(topic === BROKER_ID_TOPIC ? "broker" : payload.toString("hex")),
     );
     const inbox = inboxTopic(CLUSTER, two.nodeId);
     const filters = [BROKER_ID_TOPIC, inbox, presenceFilter(CLUSTER), inboxTopic(CLUSTER, one.nodeId)];
@@ -119,7 +119,7 @@ t.test("a client without a cluster certificate", async (t) => {
     await sender.publishAsync(inbox, Buffer.from([1, 2, 3]));
     await sender.publishAsync(inbox, answer);
     await eventually("the answer comes", () => heard.includes(answer.toString("hex")));
-    t.strictSame(heard, ["hub", answer.toString("hex")]);
+    t.strictSame(heard, ["broker", answer.toString("hex")]);
     sender.end(true);
     guest.end(true);
   });

@@ -10,18 +10,18 @@ import type {
   TlsPeer,
 } from "../encryption/cluster-cipher.ts";
 import { ENVELOPE, type Envelope, type Fragment } from "../envelope.ts";
-import type { Session } from "../presence.ts";
+import type { CurrentEpoch } from "../presence.ts";
 import { inboxTopic } from "../topics.ts";
 import { FragmentAssembler, FragmentSender } from "./fragments.ts";
 import { type Choice, chooseRoutes, PathConfirmations, type PathHealth, type Route } from "./paths.ts";
 import { ReplayGuard } from "./replay-window.ts";
 
-/** `body` may be a view of the receive buffer, so copy it to keep it. `session` is the sender's session. */
-export type DatagramHandler = (from: string, body: Uint8Array, session: number) => void;
+/** `body` may be a view of the receive buffer, so copy it to keep it. `epoch` is the sender's epoch. */
+export type DatagramHandler = (from: string, body: Uint8Array, epoch: number) => void;
 
 interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cluster: string;
-  readonly session: Session;
+  readonly epoch: CurrentEpoch;
   readonly limits: BusLimits;
   readonly counters: BusCounters;
   /** Returns all routes to a node, shortest first. */
@@ -30,8 +30,8 @@ interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cipher: ClusterCipher;
   /** Called when a packet cannot be decrypted. */
   readonly onDecryptFailed: (fault: DecryptFailure) => void;
-  /** Called for each fresh datagram, which proves that this session of the node is running. */
-  readonly onHeard: (nodeId: string, session: number) => void;
+  /** Called for each fresh datagram, which proves that this epoch of the node is running. */
+  readonly onHeard: (nodeId: string, epoch: number) => void;
 }
 
 /** A datagram that carries only path confirmations. It is not confirmed itself. */
@@ -116,8 +116,8 @@ export class Datagrams {
 
   /** Probes a node over this route, even if the node is not known to be on it. */
   probe(to: string, route: Route): void {
-    const { cipher, cluster, session } = this.#options;
-    const header = { session: session.current, seq: this.#seq++, path: route.path, heard: [] };
+    const { cipher, cluster, epoch } = this.#options;
+    const header = { epoch: epoch.current, seq: this.#seq++, path: route.path, heard: [] };
     const packet = cipher.encryptDatagram(
       to,
       ENVELOPE.encode({ kind: ECHO_KIND, body: NOTHING, fragment: null, ...header }),
@@ -171,9 +171,9 @@ export class Datagrams {
       return;
     }
     if (!this.#admit(from, envelope)) return;
-    const { session, heard, kind, fragment } = envelope;
+    const { epoch, heard, kind, fragment } = envelope;
     health.confirmed(from, heard, clock.nowMs());
-    onHeard(from, session);
+    onHeard(from, epoch);
     if (kind === ECHO_KIND) this.#confirm(from);
     if (kind === CONFIRM_KIND || kind === ECHO_KIND) return;
     const body = fragment === null ? envelope.body : this.#assembler.add(from, envelope, fragment);
@@ -182,7 +182,7 @@ export class Datagrams {
     if (handler === undefined) counters.droppedUnhandled += 1;
     else {
       counters.received += 1;
-      handler(from, body, session);
+      handler(from, body, epoch);
     }
   }
 
@@ -201,7 +201,7 @@ export class Datagrams {
       counters.droppedNoRoute += 1;
       return "no-route";
     }
-    const session = this.#options.session.current;
+    const epoch = this.#options.epoch.current;
     const seq = this.#seq++;
     const heard = this.#confirmations.take(to);
     const isUnconfirmed = isLast && !isDetour;
@@ -209,7 +209,7 @@ export class Datagrams {
     for (const route of routes) {
       const path = isUnconfirmed ? null : route.path;
       // Each copy includes its path number, so each is encrypted separately.
-      const plain = ENVELOPE.encode({ session, seq, path, heard, kind, body, fragment });
+      const plain = ENVELOPE.encode({ epoch, seq, path, heard, kind, body, fragment });
       const packet = cipher.encryptDatagram(to, plain, route.tlsPeer);
       if (packet === null) {
         // The receiver's presence has not arrived yet, so there is no channel.
@@ -246,14 +246,14 @@ export class Datagrams {
     return route?.backlogBytes(inboxTopic(this.#options.cluster, to)) ?? null;
   }
 
-  /** Records the path that the datagram arrived on. Returns false for a duplicate or a datagram from an old session. */
-  #admit(from: string, { session, seq, kind, path }: Envelope): boolean {
-    const verdict = this.#replayGuard.check(from, session, seq);
+  /** Records the path that the datagram arrived on. Returns false for a duplicate or a datagram from an old epoch. */
+  #admit(from: string, { epoch, seq, kind, path }: Envelope): boolean {
+    const verdict = this.#replayGuard.check(from, epoch, seq);
     // A duplicate still proves that its path works, even though another copy arrived first.
-    if (verdict !== "old-session" && kind !== CONFIRM_KIND && path !== null)
+    if (verdict !== "old-epoch" && kind !== CONFIRM_KIND && path !== null)
       this.#confirmations.note(from, path);
     if (verdict === "duplicate") this.#options.counters.droppedReplayed += 1;
-    if (verdict === "old-session") this.#options.counters.droppedOldSession += 1;
+    if (verdict === "old-epoch") this.#options.counters.droppedOldEpoch += 1;
     return verdict === "fresh";
   }
 }

@@ -49,13 +49,9 @@ export class FragmentAssembler {
   }
 
   /** Adds a fragment. Returns the body if it is now complete, and null otherwise. */
-  add(
-    from: string,
-    { session, body }: Pick<Envelope, "session" | "body">,
-    fragment: Fragment,
-  ): Buffer | null {
+  add(from: string, { epoch, body }: Pick<Envelope, "epoch" | "body">, fragment: Fragment): Buffer | null {
     const deadlineMs = this.#clock.nowMs() + this.#limits.assemblyTimeoutMs;
-    const key = `${from}:${session}:${fragment.messageId}`;
+    const key = `${from}:${epoch}:${fragment.messageId}`;
     const assembly = this.#assemblies.get(key) ?? this.#begin(key, from, fragment);
     if (assembly === null || !place(assembly, fragment, body)) {
       this.#dropped += 1;

@@ -1,6 +1,6 @@
 import { LruCache } from "../../platform/lru-cache.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import { isNewerSession } from "../presence.ts";
+import { isNewerEpoch } from "../presence.ts";
 
 /**
  * Detects duplicates with a sliding bit window over sequence numbers (RFC 6479). A number above the window advances it, a number inside is
@@ -42,23 +42,23 @@ export class ReplayWindow {
   }
 }
 
-/** Keeps one window per sender, for its newest session. At the limit, the least recently active sender is evicted. */
+/** Keeps one window per sender, for its newest epoch. At the limit, the least recently active sender is evicted. */
 export class ReplayGuard {
   readonly #windowSize: number;
-  readonly #senders: LruCache<{ readonly session: number; readonly window: ReplayWindow }>;
+  readonly #senders: LruCache<{ readonly epoch: number; readonly window: ReplayWindow }>;
 
   constructor(limits: Pick<BusLimits, "replayWindow" | "sendersMax">) {
     this.#windowSize = limits.replayWindow;
     this.#senders = new LruCache({ countMax: limits.sendersMax, sizeMax: Number.POSITIVE_INFINITY });
   }
 
-  check(from: string, session: number, seq: number): "fresh" | "duplicate" | "old-session" {
+  check(from: string, epoch: number, seq: number): "fresh" | "duplicate" | "old-epoch" {
     let sender = this.#senders.get(from);
-    if (sender === undefined || isNewerSession(session, sender.session)) {
-      sender = { session, window: new ReplayWindow(this.#windowSize) };
+    if (sender === undefined || isNewerEpoch(epoch, sender.epoch)) {
+      sender = { epoch, window: new ReplayWindow(this.#windowSize) };
       this.#senders.set(from, sender, 0);
     }
-    if (session !== sender.session) return "old-session";
+    if (epoch !== sender.epoch) return "old-epoch";
     return sender.window.accept(seq) ? "fresh" : "duplicate";
   }
 }

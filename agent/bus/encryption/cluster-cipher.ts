@@ -9,7 +9,7 @@ import {
   signAs,
 } from "../../platform/identity-key.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { isNewerSession, PRESENCE, type PresenceMessage } from "../presence.ts";
+import { isNewerEpoch, PRESENCE, type PresenceMessage } from "../presence.ts";
 import {
   agree,
   CIPHER_KEY_BYTES,
@@ -81,7 +81,7 @@ interface Peer {
   readonly publicKey: Buffer;
   readonly process: Buffer;
   readonly shared: Buffer;
-  session: number;
+  epoch: number;
   /** The channels by cluster key number. */
   channels: ReadonlyMap<number, Channels>;
 }
@@ -188,7 +188,7 @@ export class ClusterCipher {
     // The others have completed a key rotation that this node missed while stopped, and may no longer accept the old key.
     if (ringKey.number > this.#inUse.number) this.#inUse = ringKey;
     const publicKey = plain.subarray(0, PUBLIC_KEY_BYTES);
-    if (nodeId !== this.#nodeId) this.#addPeer({ nodeId, publicKey, process, session: message.session });
+    if (nodeId !== this.#nodeId) this.#addPeer({ nodeId, publicKey, process, epoch: message.epoch });
     return message;
   }
 
@@ -251,12 +251,12 @@ export class ClusterCipher {
     return isProved ? (PRESENCE.tryDecode(plain) ?? "malformed") : "wrong-key";
   }
 
-  #addPeer(announced: Pick<Peer, "nodeId" | "publicKey" | "process" | "session">): void {
-    const { nodeId, session } = announced;
+  #addPeer(announced: Pick<Peer, "nodeId" | "publicKey" | "process" | "epoch">): void {
+    const { nodeId, epoch } = announced;
     const known = this.#peers.get(nodeId);
     if (known !== undefined) {
-      if (isNewerSession(known.session, session)) return;
-      known.session = session;
+      if (isNewerEpoch(known.epoch, epoch)) return;
+      known.epoch = epoch;
       if (known.process.equals(announced.process)) return;
       this.#forgetChannels(known);
     }
@@ -269,7 +269,7 @@ export class ClusterCipher {
     }
     // Copy the keys, because they are views of a packet.
     const [publicKey, process] = [Buffer.from(announced.publicKey), Buffer.from(announced.process)];
-    const peer = { nodeId, publicKey, process, shared, session, channels: new Map() };
+    const peer = { nodeId, publicKey, process, shared, epoch, channels: new Map() };
     this.#peers.set(nodeId, peer);
     this.#openChannels(peer);
   }

@@ -1,11 +1,11 @@
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import { type PresenceBody, type PresenceMessage, type Session, withSeenAddress } from "../presence.ts";
+import { type CurrentEpoch, type PresenceBody, type PresenceMessage, withSeenAddress } from "../presence.ts";
 
 interface AnnouncerOptions extends Pick<Context, "scope" | "clock"> {
   readonly nodeId: string;
-  readonly session: Session;
+  readonly epoch: CurrentEpoch;
   readonly limits: Pick<BusLimits, "presenceIntervalMs" | "presenceCommitIntervalMs">;
   /** Must send `message("up")` to every broker. */
   readonly publish: () => void;
@@ -56,9 +56,9 @@ export class Announcer {
   /** Builds the message for one connection, on which the broker sees this node at `localAddress`. */
   message(state: "up" | "down", connection: number, localAddress: string | null): PresenceMessage {
     const body = this.#body === null ? null : withSeenAddress(this.#body, localAddress);
-    const { nodeId, session } = this.#options;
-    const { current } = session;
-    return { nodeId, session: current, revision: this.#revision, connection, up: state === "up", body };
+    const { nodeId, epoch } = this.#options;
+    const { current } = epoch;
+    return { nodeId, epoch: current, revision: this.#revision, connection, up: state === "up", body };
   }
 
   #schedule(intervalMs: number): void {

@@ -186,7 +186,7 @@ export class BrokerLink implements Route {
     this.#options.owner.linkDown(this, wasUp);
   }
 
-  /** Reconnects, for example because the connection's last will carries an outdated session. */
+  /** Reconnects, for example because the connection's last will carries an outdated epoch. */
   renew(): void {
     if (this.#state !== "up" && this.#state !== "connecting") return;
     this.#state = "waiting";

@@ -18,7 +18,7 @@ const CLIENT_SECRET_BYTES = 32;
 
 interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "brokerOwner" | "onOwnPresence"> {
   readonly cluster: string;
-  readonly session: Epoch;
+  readonly epoch: Epoch;
   readonly seeds: readonly string[];
   /** Credentials by URL. */
   readonly logins?: ReadonlyMap<string, BrokerLogin>;
@@ -72,7 +72,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   get announced(): boolean {
-    return this.#options.announcer.announced && !this.#options.session.isOvertaken;
+    return this.#options.announcer.announced && !this.#options.epoch.isOvertaken;
   }
 
   get isAlone(): boolean {
@@ -107,7 +107,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     this.#publishOwn("up");
   }
 
-  /** Call this after a session change. Reconnects all links, so that their presence and last wills carry the new session. */
+  /** Call this after an epoch change. Reconnects all links, so that their presence and last wills carry the new epoch. */
   renewLinks(): void {
     for (const link of this.#links.values()) link.renew();
     this.#publishOwn("up");
@@ -251,16 +251,16 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   /** Republishes this node's presence if a broker holds a wrong one, such as the will of a replaced connection or a replayed message. */
   #checkOwnPresence(message: PresenceMessage | null, isLive: boolean): void {
-    const { session, announcer } = this.#options;
+    const { epoch, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
     if (message === null) {
       // Nodes that subscribe later would otherwise get no valid presence for this node.
       announcer.repeatSlowly();
       return;
     }
-    session.hear(message, isLive);
-    if (session.isOvertaken) return;
-    const isTrue = message.up && message.session === session.current && this.#isOpen(message.connection);
+    epoch.hear(message, isLive);
+    if (epoch.isOvertaken) return;
+    const isTrue = message.up && message.epoch === epoch.current && this.#isOpen(message.connection);
     if (!isTrue) announcer.repeat();
   }
 

@@ -1,6 +1,6 @@
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
-import { isNewerSession, type PresenceMessage, type Session, sessionAfter } from "../presence.ts";
+import { type CurrentEpoch, epochAfter, isNewerEpoch, type PresenceMessage } from "../presence.ts";
 
 /** Another agent that has a copy of this node's identity key. */
 export interface DuplicateIdentity {
@@ -10,44 +10,44 @@ export interface DuplicateIdentity {
 }
 
 interface EpochOptions extends Context {
-  /** The initial session. */
-  readonly session: number;
-  /** Persists a newer session, so that the next start does not fall behind it. */
-  readonly keepSession: (session: number) => Promise<void>;
+  /** The initial epoch. */
+  readonly epoch: number;
+  /** Persists a newer epoch, so that the next start does not fall behind it. */
+  readonly keepEpoch: (epoch: number) => Promise<void>;
   readonly limits: { readonly retakeMs: number; readonly retakeAfterEndMs: number };
   /** True while this node is an active member of a cluster. */
   readonly isMember: () => boolean;
-  /** Called after `current` has changed, which makes messages from the previous session stale. */
+  /** Called after `current` has changed, which makes messages from the previous epoch stale. */
   readonly onTaken: () => void;
 }
 
-/** A duplicate agent counts as gone after this many `retakeMs` intervals without reclaiming the session. */
+/** A duplicate agent counts as gone after this many `retakeMs` intervals without reclaiming the epoch. */
 const TRIES_MISSED = 2.5;
 
 /**
- * This node's epoch, which is its current bus session. Peers accept only a node's newest session, so another process that uses this
- * identity with a newer session cuts this node off until it takes an even newer one. It does so:
+ * This node's current epoch. Peers accept only a node's newest epoch, so another process that uses this
+ * identity with a newer epoch cuts this node off until it takes an even newer one. It does so:
  * - promptly, if the other process has stopped or may be just an old retained message;
  * - promptly the first time and then at a slow pace, if the other process is alive. Two live agents therefore disrupt each other only
- *   briefly, because the one that held the session in between reclaims it at once. A non-member yields to a cluster member.
+ *   briefly, because the one that held the epoch in between reclaims it at once. A non-member yields to a cluster member.
  *
  * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
  */
-export class Epoch implements Session {
+export class Epoch implements CurrentEpoch {
   readonly #options: EpochOptions;
   readonly #nextTake: Timeout;
   #current: number;
-  /** The newest session that any process has used with this identity. */
+  /** The newest epoch that any process has used with this identity. */
   #newest: number;
   #takenMs = Number.NEGATIVE_INFINITY;
   #isTaking = false;
-  #duplicate: (DuplicateIdentity & { readonly session: number; readonly heardMs: number }) | null = null;
+  #duplicate: (DuplicateIdentity & { readonly epoch: number; readonly heardMs: number }) | null = null;
 
   constructor(options: EpochOptions) {
     this.#options = options;
     this.#nextTake = options.scope.timeout();
-    this.#current = options.session;
-    this.#newest = options.session;
+    this.#current = options.epoch;
+    this.#newest = options.epoch;
   }
 
   get current(): number {
@@ -56,7 +56,7 @@ export class Epoch implements Session {
 
   /** True while peers accept another process as this node. */
   get isOvertaken(): boolean {
-    return isNewerSession(this.#newest, this.#current);
+    return isNewerEpoch(this.#newest, this.#current);
   }
 
   /** Null if no other agent has used this identity recently, or if that agent has stopped. */
@@ -69,12 +69,12 @@ export class Epoch implements Session {
 
   /** Handles a presence message for this node's own ID. `isLive` is false if the broker had only retained it. */
   hear(message: PresenceMessage, isLive: boolean): void {
-    const { session, up, body } = message;
-    const isFromOther = isNewerSession(session, this.#current);
-    // The other agent's will may carry a session that it never announced as up.
-    if (!up && (isFromOther || session === this.#duplicate?.session)) this.#duplicate = null;
-    if (this.#options.scope.isClosed || !isFromOther || isNewerSession(this.#newest, session)) return;
-    this.#newest = session;
+    const { epoch, up, body } = message;
+    const isFromOther = isNewerEpoch(epoch, this.#current);
+    // The other agent's will may carry an epoch that it never announced as up.
+    if (!up && (isFromOther || epoch === this.#duplicate?.epoch)) this.#duplicate = null;
+    if (this.#options.scope.isClosed || !isFromOther || isNewerEpoch(this.#newest, epoch)) return;
+    this.#newest = epoch;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
     // Only a running agent can publish a live message.
@@ -85,7 +85,7 @@ export class Epoch implements Session {
     else this.#takeAt(this.#takenMs + limits.retakeMs);
   }
 
-  #noteDuplicate({ session, body }: PresenceMessage): void {
+  #noteDuplicate({ epoch, body }: PresenceMessage): void {
     const { clock, logger } = this.#options;
     const duplicate = { name: body?.name ?? "", address: body?.broker ?? body?.api ?? null };
     if (this.duplicate === null)
@@ -94,10 +94,10 @@ export class Epoch implements Session {
         "Duplicate identity: another agent is using this node's identity key. Stop one of the two.",
         duplicate,
       );
-    this.#duplicate = { ...duplicate, session, heardMs: clock.nowMs() };
+    this.#duplicate = { ...duplicate, epoch, heardMs: clock.nowMs() };
   }
 
-  /** Schedules taking a new session at `dueMs`, unless it is already scheduled earlier. */
+  /** Schedules taking a new epoch at `dueMs`, unless it is already scheduled earlier. */
   #takeAt(dueMs: number): void {
     this.#nextTake.setIfSooner(Math.max(0, dueMs - this.#options.clock.nowMs()), () => {
       if (this.isOvertaken && !this.#isTaking) void this.#take();
@@ -105,19 +105,19 @@ export class Epoch implements Session {
   }
 
   async #take(): Promise<void> {
-    const { keepSession, clock, random, logger, limits, onTaken } = this.#options;
-    const next = sessionAfter(this.#newest, random);
+    const { keepEpoch, clock, random, logger, limits, onTaken } = this.#options;
+    const next = epochAfter(this.#newest, random);
     this.#isTaking = true;
     this.#takenMs = clock.nowMs();
     try {
-      await keepSession(next);
+      await keepEpoch(next);
       if (this.#options.scope.isClosed) return;
       this.#current = next;
       if (!this.isOvertaken) this.#newest = next;
-      logger.log("info", "Started a new session because another process has used this node's identity.");
+      logger.log("info", "Started a new epoch because another process has used this node's identity.");
       onTaken();
     } catch (error) {
-      const message = "Cannot save a new bus session. Until a retry succeeds, other nodes ignore this node.";
+      const message = "Cannot save a new bus epoch. Until a retry succeeds, other nodes ignore this node.";
       logger.log("warn", message, { error });
     } finally {
       this.#isTaking = false;

@@ -1,10 +1,10 @@
 import { dropOldest } from "../../platform/lru-cache.ts";
-import { isNewerSession, OWN_CONNECTION, type PresenceBody, type PresenceMessage } from "../presence.ts";
+import { isNewerEpoch, OWN_CONNECTION, type PresenceBody, type PresenceMessage } from "../presence.ts";
 
 /**
  * The peer table combines the presence messages from all brokers.
  *
- * Each broker makes one statement about a node: up or down, for a session. Only the node's newest session counts. The node is up as long as
+ * Each broker makes one statement about a node: up or down, for an epoch. Only the node's newest epoch counts. The node is up as long as
  * one broker says so, and is reachable through that broker. A disconnected broker's statements are discarded.
  *
  * Anyone who can publish on a broker can replay a node's messages. So a last will ends only the connection that it was made for, and
@@ -22,7 +22,7 @@ export const OWN_BROKER = "own";
 
 export interface Peer {
   readonly nodeId: string;
-  readonly session: number;
+  readonly epoch: number;
   /** The newest announced presence, which is kept while the node is down. Null if only its last will was seen. */
   readonly presence: PresenceBody | null;
   readonly up: boolean;
@@ -56,12 +56,12 @@ export interface Claim {
 
 interface PeerRecord {
   readonly nodeId: string;
-  session: number;
+  epoch: number;
   revision: number;
   presence: PresenceBody | null;
-  /** Each broker's statement about `session`. */
+  /** Each broker's statement about `epoch`. */
   readonly statements: Map<string, Statement>;
-  /** The connections of that session that are known to have ended, newest last. */
+  /** The connections of that epoch that are known to have ended, newest last. */
   readonly ended: Set<number>;
   up: boolean;
   suspect: boolean;
@@ -110,10 +110,10 @@ export class PeerTable {
       for (const [broker, { isClaim }] of statements) if (isClaim) yield { nodeId, broker };
   }
 
-  /** Confirms all claims about a node, because a fresh datagram from this session proves that it is running. */
-  heardFrom(nodeId: string, session: number, nowMs: number): void {
+  /** Confirms all claims about a node, because a fresh datagram from this epoch proves that it is running. */
+  heardFrom(nodeId: string, epoch: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
-    if (record?.session !== session) return;
+    if (record?.epoch !== epoch) return;
     let hadClaims = false;
     for (const [broker, statement] of record.statements) {
       if (!statement.isClaim) continue;
@@ -135,8 +135,8 @@ export class PeerTable {
       this.#records.set(message.nodeId, record);
     }
     // A late will or a stale retained message of an earlier process says nothing about this one.
-    if (isNewerSession(record.session, message.session)) return true;
-    if (message.session !== record.session) this.#beginSession(record, message.session, nowMs);
+    if (isNewerEpoch(record.epoch, message.epoch)) return true;
+    if (message.epoch !== record.epoch) this.#beginEpoch(record, message.epoch, nowMs);
     if (message.up && record.ended.has(message.connection)) return true;
     const changed = takeBody(record, message);
     const wasDirect = isDirect(record);
@@ -176,11 +176,11 @@ export class PeerTable {
     return record === undefined || record.up ? null : record.downSinceMs;
   }
 
-  #beginSession(record: PeerRecord, session: number, nowMs: number): void {
+  #beginEpoch(record: PeerRecord, epoch: number, nowMs: number): void {
     record.statements.clear();
     record.ended.clear();
     this.#settle(record, nowMs, false);
-    record.session = session;
+    record.epoch = epoch;
     record.revision = -1;
   }
 
@@ -203,8 +203,8 @@ export class PeerTable {
   }
 
   /** Replaces the immutable snapshot that readers get. */
-  #publish({ nodeId, session, presence, up, suspect }: PeerRecord): Peer {
-    const peer = { nodeId, session, presence, up, suspect };
+  #publish({ nodeId, epoch, presence, up, suspect }: PeerRecord): Peer {
+    const peer = { nodeId, epoch, presence, up, suspect };
     this.#views.set(nodeId, peer);
     return peer;
   }
@@ -225,10 +225,10 @@ export class PeerTable {
   }
 }
 
-function newRecord({ nodeId, session }: PresenceMessage, nowMs: number): PeerRecord {
+function newRecord({ nodeId, epoch }: PresenceMessage, nowMs: number): PeerRecord {
   return {
     nodeId,
-    session,
+    epoch,
     revision: -1,
     presence: null,
     statements: new Map(),

@@ -10,7 +10,7 @@ export type Send = (to: string, kind: string, body: Uint8Array) => SendResult;
 
 /** Identifies a request. A response to an earlier process of the same node must not reach the current one. */
 interface RequestKey {
-  /** A random number that identifies the requesting process. Its session cannot do that, because a session may change. */
+  /** A random number that identifies the requesting process. Its epoch cannot do that, because an epoch may change. */
   readonly requester: number;
   /** Unique within that process. */
   readonly id: number;

@@ -19,8 +19,8 @@ export interface RequestOptions {
 
 interface Pending {
   readonly to: string;
-  /** The receiver's session when the request was sent; null if it was unknown. */
-  readonly session: number | null;
+  /** The receiver's epoch when the request was sent; null if it was unknown. */
+  readonly epoch: number | null;
   readonly resolve: (body: Uint8Array) => void;
   readonly reject: (error: Error) => void;
   /** Handles a `working` reply by restarting the silence timer. */
@@ -33,8 +33,8 @@ interface RequestClientOptions extends Pick<Context, "scope" | "clock"> {
   /** A random ID that distinguishes this process's requests from those of the node's other processes. */
   readonly requester: number;
   readonly limits: { readonly requestsMax: number };
-  /** Returns a node's newest known session. */
-  readonly newestSession: (nodeId: string) => number | null;
+  /** Returns a node's newest known epoch. */
+  readonly newestEpoch: (nodeId: string) => number | null;
   readonly send: Send;
 }
 
@@ -57,7 +57,7 @@ export class RequestClient {
       if (refusal !== null) return reject(refusal);
       const id = this.#nextId++;
       const { timeoutMs, signal, silenceMs = 0 } = options;
-      const { requester, clock, newestSession, send } = this.#options;
+      const { requester, clock, newestEpoch, send } = this.#options;
       const message = REQUEST.encode({ requester, id, method, remainingMs: timeoutMs, silenceMs, body });
       const sent = send(to, REQUEST_KIND, message);
       if (sent !== "sent") return reject(notSent(to, method, sent));
@@ -80,12 +80,12 @@ export class RequestClient {
         silence?.cancel();
         signal?.removeEventListener("abort", abort);
       };
-      this.#pending.set(id, { to, session: newestSession(to), resolve, reject, onWorking, end });
+      this.#pending.set(id, { to, epoch: newestEpoch(to), resolve, reject, onWorking, end });
     });
   }
 
   /**
-   * Handles a reply from session `sender`. Returns false if it is malformed or no request is waiting for it.
+   * Handles a reply from epoch `sender`. Returns false if it is malformed or no request is waiting for it.
    *
    * A duplicate of the request may have reached the node's next process. An error or a `working` reply from that process says nothing about
    * what the previous process did.
@@ -95,7 +95,7 @@ export class RequestClient {
     if (reply === null || reply.requester !== this.#options.requester) return false;
     const pending = this.#pending.get(reply.id);
     if (pending === undefined || pending.to !== from) return false;
-    const hasRestarted = pending.session !== null && pending.session !== sender;
+    const hasRestarted = pending.epoch !== null && pending.epoch !== sender;
     if (reply.kind === "working") {
       if (!hasRestarted) pending.onWorking();
       return true;

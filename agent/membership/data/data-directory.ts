@@ -1,5 +1,5 @@
 import { join } from "node:path";
-import { isNewerSession, SESSIONS, sessionAfter } from "../../bus/presence.ts";
+import { EPOCHS, epochAfter, isNewerEpoch } from "../../bus/presence.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
@@ -83,7 +83,7 @@ export class DataDirectory {
   }
 
   /**
-   * Opens or creates the directory, and begins a new session. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable` or
+   * Opens or creates the directory, and begins a new epoch. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable` or
    * `identity-mismatch`, or with `log-lost` if there is a log but no node record.
    */
   static async open(path: string, random: Random, clock: Clock): Promise<DataDirectory> {
@@ -97,7 +97,7 @@ export class DataDirectory {
       const raft = await openReadable(join(directory.path, "raft"));
       const lostLog =
         (await checkLogFiles(directory, raft, known)) ?? (await readDamageNote(directory, LOG_LOST));
-      const record = beginSession(known, identity.nodeId, random, clock.wallMs());
+      const record = beginEpoch(known, identity.nodeId, random, clock.wallMs());
       const data = new DataDirectory(directory, raft, identity, lock, record);
       data.#lostLog = lostLog;
       data.#damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
@@ -137,13 +137,13 @@ export class DataDirectory {
     return this.#record.clusterName;
   }
 
-  get session(): number {
-    return this.#record.session;
+  get epoch(): number {
+    return this.#record.epoch;
   }
 
-  /** Replaces the session that `open` began, because another agent has since used this node's identity. */
-  takeSession(session: number): Promise<void> {
-    return this.#write({ session });
+  /** Replaces the epoch that `open` began, because another agent has since used this node's identity. */
+  takeEpoch(epoch: number): Promise<void> {
+    return this.#write({ epoch });
   }
 
   /**
@@ -291,10 +291,10 @@ export class DataDirectory {
     return this.#lock.release();
   }
 
-  /** A quarantine slot is named after the session, unless this session has already used that name. */
+  /** A quarantine slot is named after the epoch, unless this epoch has already used that name. */
   #newSlot(): Promise<number> {
     this.#isQuarantinePruned = false;
-    return freeSlot(this.path, this.#record.session);
+    return freeSlot(this.path, this.#record.epoch);
   }
 
   /** Serializes writes, so that writing a promise cannot overwrite a concurrent `joinCluster`. */
@@ -333,11 +333,11 @@ async function finishEmptying(path: string, found: NodeRecord | null): Promise<N
   return { ...found, rejoin: found.clusterId === null ? null : { ...found.rejoin, stage: "empty" } };
 }
 
-function beginSession(known: NodeRecord | null, nodeId: string, random: Random, wallMs: number): NodeRecord {
-  // Peers reject a session below one they have seen, and the counter may have been lost with node.json. So use the clock if it is ahead.
-  const wall = Math.floor(wallMs) % SESSIONS;
-  const last = known?.session ?? wall;
-  const session = sessionAfter(isNewerSession(wall, last) ? wall : last, random);
+function beginEpoch(known: NodeRecord | null, nodeId: string, random: Random, wallMs: number): NodeRecord {
+  // Peers reject an epoch below one they have seen, and the counter may have been lost with node.json. So use the clock if it is ahead.
+  const wall = Math.floor(wallMs) % EPOCHS;
+  const last = known?.epoch ?? wall;
+  const epoch = epochAfter(isNewerEpoch(wall, last) ? wall : last, random);
   return {
     nodeId,
     incarnation: newIncarnation(random),
@@ -349,7 +349,7 @@ function beginSession(known: NodeRecord | null, nodeId: string, random: Random, 
     rejoin: null,
     isRecovering: false,
     ...known,
-    session,
+    epoch,
   };
 }
 

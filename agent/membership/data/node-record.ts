@@ -1,4 +1,4 @@
-import { SESSION } from "../../bus/presence.ts";
+import { EPOCH } from "../../bus/presence.ts";
 import { bool, int, literal, nullable, object, optional, text, where } from "../../platform/codec.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import {
@@ -27,8 +27,8 @@ export interface NodeRecord {
   readonly follows: string | null;
   /** The node ID of the last founder that was allowed to include this node; see `foundOrJoin`. */
   readonly promisedTo: string | null;
-  /** Advances with each start, so that peers recognize messages of earlier processes; see `Session`. */
-  readonly session: number;
+  /** Advances with each start, so that peers recognize messages of earlier processes; see `CurrentEpoch`. */
+  readonly epoch: number;
   /** True if this node knows of other members, which may hold data that it loses. */
   readonly hasOtherMembers: boolean;
   /** True if the cluster continues with this node alone, but the log does not record that yet; see `recoverCluster`. */
@@ -62,7 +62,7 @@ const NODE_RECORD = checksummedJson(
     clusterName: nullable(text),
     follows: nullable(text),
     promisedTo: nullable(text),
-    session: SESSION,
+    epoch: EPOCH,
     hasOtherMembers: bool,
     isRecovering: bool,
     rejoin: nullable(

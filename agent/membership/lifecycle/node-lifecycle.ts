@@ -302,7 +302,7 @@ export class NodeLifecycle {
   #startMember(clusterId: string, storage: Storage, isFounder: boolean, signal: AbortSignal): void {
     if (signal.aborted) return;
     const { node, placement, scoreCard, data } = this.#options;
-    const { memberId, session, identity } = data;
+    const { memberId, epoch, identity } = data;
     const self = () => ({ name: node.name, note: scoreCard.note, upMs: this.upMs });
     const onFailed = (error: unknown): void => this.#failed(error);
     const scope = this.#options.scope.child(onFailed);
@@ -310,7 +310,7 @@ export class NodeLifecycle {
     const member = new Member({
       ...context,
       ...storage,
-      session,
+      epoch,
       isFounder,
       placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
       onEnded: () => this.#options.scope.spawn(this.clusterEnded()),

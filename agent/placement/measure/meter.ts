@@ -22,7 +22,7 @@ const ROUND_TRIP_SHARE = 0.3;
 interface Neighbour {
   readonly nodeId: string;
   /** Changes each time the node starts. */
-  readonly session: number;
+  readonly epoch: number;
 }
 
 /** The other nodes, as the meter sees them. */
@@ -188,8 +188,8 @@ export class LostLinks {
   }
 }
 
-function isAmong(neighbours: readonly Neighbour[], { nodeId, session }: Neighbour): boolean {
-  return neighbours.some((each) => each.nodeId === nodeId && each.session === session);
+function isAmong(neighbours: readonly Neighbour[], { nodeId, epoch }: Neighbour): boolean {
+  return neighbours.some((each) => each.nodeId === nodeId && each.epoch === epoch);
 }
 
 const DEADLINE_MS = 10_000;

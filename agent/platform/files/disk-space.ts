@@ -48,7 +48,7 @@ export function isDiskFull(directory: string): boolean {
 const RETRY_MS = 1_000;
 
 /**
- * Waits until the file system of `path` has space for the files that every start writes (the session and the logs). Rejects with
+ * Waits until the file system of `path` has space for the files that every start writes (the epoch and the logs). Rejects with
  * the signal's reason on abort. Waiting ensures that agents with full disks do not give up for good after a power cut.
  */
 export async function waitForFreeSpace(

@@ -1,4 +1,4 @@
-import { isNewerSession } from "../../bus/presence.ts";
+import { isNewerEpoch } from "../../bus/presence.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -38,10 +38,10 @@ export interface MemberReport {
   /** The term of the leader that the report is for. The report is stale in any other term. */
   readonly term: number;
   /** Identifies the sending process. Increases each time its node starts. */
-  readonly session: number;
+  readonly epoch: number;
   /** The send time on that process's monotonic clock. Datagrams can arrive out of order. */
   readonly sentMs: number;
-  /** When the process opened or installed this replica, on the same clock. This identifies the replica within the session. */
+  /** When the process opened or installed this replica, on the same clock. This identifies the replica within the epoch. */
   readonly replicaSinceMs: number;
   readonly disk: DiskState;
   /** See `isStuck`. */
@@ -68,7 +68,7 @@ const digest = struct<Digest>({
 export const MEMBER_REPORT = struct<MemberReport>({
   member: text,
   term: uint,
-  session: uint,
+  epoch: uint,
   sentMs: uint,
   replicaSinceMs: uint,
   disk: oneOf(DISK_STATES),
@@ -86,8 +86,8 @@ interface MemberReportsOptions extends Context {
   readonly digest: () => ResultDigest;
   readonly disk: () => DiskState;
   readonly transport: Transport;
-  /** Identifies this process, and increases each time the node starts. `sentMs` values are comparable only within one session. */
-  readonly session: number;
+  /** Identifies this process, and increases each time the node starts. `sentMs` values are comparable only within one epoch. */
+  readonly epoch: number;
 }
 
 /**
@@ -180,10 +180,10 @@ export class MemberReports {
   }
 
   #ownReport(term: number): MemberReport {
-    const { replica, session, disk } = this.#options;
+    const { replica, epoch, disk } = this.#options;
     const status = replica.status();
     const digests = this.#isTrusted ? this.#ring.reported : [];
-    const at = { session, sentMs: this.#nowMs, replicaSinceMs: this.#replicaSinceMs };
+    const at = { epoch, sentMs: this.#nowMs, replicaSinceMs: this.#replicaSinceMs };
     const store = { disk: disk(), isStuck: isStuck(status), isBehind: isBehind(status) };
     const isIntact = this.#isTrusted && status.replicaDamage === null;
     return { member: status.memberId, term, ...at, ...store, isIntact, digests };
@@ -309,13 +309,11 @@ export class MemberReports {
 }
 
 function isNewer(one: MemberReport, other: MemberReport): boolean {
-  return one.session === other.session
-    ? one.sentMs > other.sentMs
-    : isNewerSession(one.session, other.session);
+  return one.epoch === other.epoch ? one.sentMs > other.sentMs : isNewerEpoch(one.epoch, other.epoch);
 }
 
 function isSameReplica(one: MemberReport, other: MemberReport): boolean {
-  return one.session === other.session && one.replicaSinceMs === other.replicaSinceMs;
+  return one.epoch === other.epoch && one.replicaSinceMs === other.replicaSinceMs;
 }
 
 /** A member without a replica cannot serve requests, and would only pass leadership on. */

@@ -32,8 +32,8 @@ interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly proposer: Pick<Proposer, "propose">;
 }
 
-/** A new epoch starts with each change of leader and each clock adjustment. */
-interface Epoch {
+/** A new period starts with each change of leader and each clock adjustment. */
+interface Period {
   readonly sinceMs: number;
   /** The wall clock minus the monotonic clock. */
   readonly offsetMs: number;
@@ -52,7 +52,7 @@ interface Epoch {
 export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;
   readonly #nextWork: Timeout;
-  #epoch: Epoch;
+  #period: Period;
   /** The `#workMs` that the timer was set for. */
   #plannedMs: number | null = null;
   #isWorking = false;
@@ -61,7 +61,7 @@ export class LeaseExpiry {
     const { store, leadership, scope } = options;
     this.#options = options;
     this.#nextWork = scope.timeout();
-    this.#epoch = beginEpoch(options.clock);
+    this.#period = beginPeriod(options.clock);
     scope.defer(
       store.onApplied(() => {
         if (this.#workMs !== this.#plannedMs) this.#plan(0);
@@ -69,14 +69,14 @@ export class LeaseExpiry {
     );
     scope.defer(
       leadership.onChange(() => {
-        this.#epoch = beginEpoch(options.clock);
+        this.#period = beginPeriod(options.clock);
         this.#plan(0);
       }),
     );
   }
 
   get #isRenewed(): boolean {
-    return this.#epoch.toRenew?.size === 0;
+    return this.#period.toRenew?.size === 0;
   }
 
   /** The wall-clock time at which work is due, or null if there is no work. */
@@ -89,7 +89,7 @@ export class LeaseExpiry {
   /** The time until the next `lease-expire`. */
   get #leftMs(): number {
     const { clock } = this.#options;
-    const graceMs = this.#epoch.sinceMs + GRACE_MS - clock.nowMs();
+    const graceMs = this.#period.sinceMs + GRACE_MS - clock.nowMs();
     return Math.max(graceMs, (this.#workMs ?? Number.POSITIVE_INFINITY) - clock.wallMs());
   }
 
@@ -107,8 +107,8 @@ export class LeaseExpiry {
     let pauseMs = AGAIN_MS;
     this.#isWorking = true;
     try {
-      if (Math.abs(clock.wallMs() - clock.nowMs() - this.#epoch.offsetMs) >= STEP_MS_MIN)
-        this.#epoch = beginEpoch(clock);
+      if (Math.abs(clock.wallMs() - clock.nowMs() - this.#period.offsetMs) >= STEP_MS_MIN)
+        this.#period = beginPeriod(clock);
       if (!this.#isRenewed) await this.#renew();
       else if (this.#leftMs <= 0) await this.#propose(EXPIRE);
     } catch (reason) {
@@ -121,9 +121,9 @@ export class LeaseExpiry {
 
   /** Resumes where it left off after a rejection. If it started over, a busy leader might never finish, and no lease would expire. */
   async #renew(): Promise<void> {
-    const epoch = this.#epoch;
-    epoch.toRenew ??= new Set(await this.#findRenewable());
-    const { toRenew } = epoch;
+    const period = this.#period;
+    period.toRenew ??= new Set(await this.#findRenewable());
+    const { toRenew } = period;
     const renew = async (id: KvLease["id"]): Promise<void> => {
       const request = LEASE_REQUEST.encode({ id });
       await this.#propose({ kind: "kv", session: null, method: "lease-keep-alive", request });
@@ -154,6 +154,6 @@ export class LeaseExpiry {
   }
 }
 
-function beginEpoch(clock: Clock): Epoch {
+function beginPeriod(clock: Clock): Period {
   return { sinceMs: clock.nowMs(), offsetMs: clock.wallMs() - clock.nowMs(), toRenew: null };
 }

@@ -32,10 +32,10 @@ t.test("SimTransport reports a bug in a handler, and sends a TrivetError as a re
   const sent: string[] = [];
   const bugs: unknown[] = [];
   const transport = new SimTransport({
-    session: 1,
+    epoch: 1,
     nodeIds: ["a", "b"],
     send: (_to, { message }) => sent.push(message.kind === "refusal" ? message.code : message.kind),
-    sessionOf: () => 1,
+    epochOf: () => 1,
     peers: () => new Map(),
     clock: new ManualClock(),
     refusals: NONE,
@@ -46,7 +46,7 @@ t.test("SimTransport reports a bug in a handler, and sends a TrivetError as a re
   transport.handle("busy", () => Promise.reject(new TrivetError("busy", "x")));
   for (const [seq, method] of ["broken", "busy"].entries()) {
     const request = { kind: "request", id: method, method, timeoutMs: 1_000, silenceMs: 0 } as const;
-    transport.receive(1, { session: 1, seq, message: { ...request, body: Buffer.alloc(0) } });
+    transport.receive(1, { epoch: 1, seq, message: { ...request, body: Buffer.alloc(0) } });
   }
   await new Promise((resolve) => setImmediate(resolve));
   t.strictSame(sent, ["busy"]);
@@ -58,8 +58,8 @@ t.test("SimTransport handles a duplicated request once per process", async (t) =
   const start = (): { readonly transport: SimTransport; readonly asked: string[] } => {
     const asked: string[] = [];
     const transport = new SimTransport({
-      ...{ session: 1, nodeIds: ["a", "b"], clock: new ManualClock() },
-      sessionOf: () => 1,
+      ...{ epoch: 1, nodeIds: ["a", "b"], clock: new ManualClock() },
+      epochOf: () => 1,
       ...{ send: () => undefined, peers: () => new Map(), isAlive: () => true },
       refusals: NONE,
       onProgramError: (error) => t.fail("no handler has a bug", { error }),
@@ -70,10 +70,10 @@ t.test("SimTransport handles a duplicated request once per process", async (t) =
     });
     return { transport, asked };
   };
-  const packet = (session: number, seq: number, text: string): Packet => {
+  const packet = (epoch: number, seq: number, text: string): Packet => {
     const body = Buffer.from(text);
     const times = { timeoutMs: 1_000, silenceMs: 0 };
-    return { session, seq, message: { kind: "request", id: text, method: "once", ...times, body } };
+    return { epoch, seq, message: { kind: "request", id: text, method: "once", ...times, body } };
   };
   const first = start();
   for (const each of [packet(1, 0, "x"), packet(1, 0, "x"), packet(1, 1, "y")])
@@ -82,5 +82,5 @@ t.test("SimTransport handles a duplicated request once per process", async (t) =
   const next = start();
   for (const each of [packet(1, 0, "x"), packet(2, 0, "z"), packet(1, 1, "y")])
     next.transport.receive(1, each);
-  t.strictSame(next.asked, ["x", "z"], "until it has seen a newer session of the sender");
+  t.strictSame(next.asked, ["x", "z"], "until it has seen a newer epoch of the sender");
 });

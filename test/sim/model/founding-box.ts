@@ -198,9 +198,9 @@ class FoundingProcess implements MemberStorage {
     const clock = this.#clock;
     const bad = { noRouteRate: 0, tooManyRate: 0, busyRate: 0 };
     this.#bus = new FoundingBus({
-      ...{ session: starts, nodeIds, clock, isAlive: this.#alive },
+      ...{ epoch: starts, nodeIds, clock, isAlive: this.#alive },
       send: (to, packet) => network.send(number, to, packet),
-      sessionOf: (other) => boxes[other]?.starts ?? 0,
+      epochOf: (other) => boxes[other]?.starts ?? 0,
       peers: () => this.#heard,
       refusals: new BusRefusals(random, bad, site.isFaultPhase),
       onProgramError: (error) => world.end({ kind: "violation", error }),
@@ -294,7 +294,7 @@ class FoundingProcess implements MemberStorage {
   /** Updates the peers and their presence. A peer that goes down keeps its last presence. */
   #hear(): void {
     const { boxes, network, nodeIds } = this.#site;
-    for (const { number, starts: session, announced } of boxes) {
+    for (const { number, starts: epoch, announced } of boxes) {
       if (number === this.#box.number) continue;
       const nodeId = nodeIds[number] ?? "";
       const known = this.#heard.get(nodeId);
@@ -302,7 +302,7 @@ class FoundingProcess implements MemberStorage {
       if (!isHere && known?.up !== true) continue;
       const presence = isHere ? announced : (known?.presence ?? null);
       if (known?.up === isHere && known.presence === presence) continue;
-      const peer = { nodeId, session, presence, up: isHere, suspect: false };
+      const peer = { nodeId, epoch, presence, up: isHere, suspect: false };
       this.#heard.set(nodeId, peer);
       if (isHere) this.#bus.heard({ kind: known?.up === true ? "changed" : "up", nodeId, peer });
       else this.#bus.peerDown(number);

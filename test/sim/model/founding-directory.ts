@@ -7,7 +7,7 @@ type Kept = Pick<
   | "clusterId"
   | "follows"
   | "promisedTo"
-  | "session"
+  | "epoch"
   | "hasOtherMembers"
   | "memberId"
   | "isRejoining"
@@ -59,15 +59,15 @@ export class FoundingDirectory implements Kept {
   readonly lostLog = null;
   readonly damagedDatabases = null;
   readonly identity: { readonly nodeId: string };
-  readonly session: number;
+  readonly epoch: number;
   readonly #disk: FoundingDisk;
   readonly #written: () => Promise<void>;
   #lastWrite: Promise<void> = Promise.resolve();
 
-  constructor(disk: FoundingDisk, nodeId: string, session: number, written: () => Promise<void>) {
+  constructor(disk: FoundingDisk, nodeId: string, epoch: number, written: () => Promise<void>) {
     this.#disk = disk;
     this.identity = { nodeId };
-    this.session = session;
+    this.epoch = epoch;
     this.#written = written;
     const { clusterId, rejoin } = disk.record;
     // Clean up after a crash, as a real start does.

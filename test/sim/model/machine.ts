@@ -34,7 +34,7 @@ export interface SimEnvironment {
   /** Members whose disks are lost or may be damaged. */
   readonly lost: Set<string>;
   /** The number of a node's current or last process. */
-  readonly sessionOf: (node: number) => number;
+  readonly epochOf: (node: number) => number;
   /** A node's view of the other nodes. */
   readonly peersOf: (node: number) => ReadonlyMap<string, Peer>;
   /** True during the fault phase. */
@@ -55,8 +55,8 @@ export interface Machine {
   readonly hang: StoreHang;
   readonly score: BoxScore;
   crash(options: { readonly isPowerCut: boolean }): void;
-  /** Called when the cluster has removed the member that this session's process runs. */
-  memberRetired(session: string): void;
-  /** Called when this session's process exits with an error. */
-  processFailed(session: string, error: unknown): void;
+  /** Called when the cluster has removed the member that this process runs. */
+  memberRetired(processId: string): void;
+  /** Called when this process exits with an error. */
+  processFailed(processId: string, error: unknown): void;
 }

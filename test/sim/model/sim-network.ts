@@ -31,8 +31,8 @@ export type Message =
 
 export interface Packet {
   /** Grows with each process of the sender. */
-  readonly session: number;
-  /** Unique and growing within the session. */
+  readonly epoch: number;
+  /** Unique and growing within the epoch. */
   readonly seq: number;
   readonly message: Message;
 }

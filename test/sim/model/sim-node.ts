@@ -97,13 +97,13 @@ export class SimNode implements Machine {
           this.crash({ isPowerCut: random.isTrue(mix.process.powerCutRate) });
       });
     }
-    process.run().catch((error: unknown) => this.processFailed(process.session, error));
+    process.run().catch((error: unknown) => this.processFailed(process.id, error));
   }
 
   /** Called when the process exits with an error. That is a violation unless an injected fault explains it. */
-  processFailed(session: string, error: unknown): void {
+  processFailed(processId: string, error: unknown): void {
     const process = this.#process;
-    if (error instanceof ProcessDied || process?.session !== session) return;
+    if (error instanceof ProcessDied || process?.id !== processId) return;
     const { world, streamOf } = this.env;
     const reason = error instanceof Error ? error.message : String(error);
     this.env.log(this.number, `fails: ${reason}`);
@@ -124,8 +124,8 @@ export class SimNode implements Machine {
   }
 
   /** The agent continues as a new member without data (`NodeLifecycle`). */
-  memberRetired(session: string): void {
-    if (this.#process?.session !== session) return;
+  memberRetired(processId: string): void {
+    if (this.#process?.id !== processId) return;
     this.env.log(this.number, "was removed, and rejoins as a new member");
     this.env.lost.add(this.memberId);
     this.#end(false);

@@ -21,7 +21,7 @@ export function peersSeenFrom(
       raft: { term, commit, leader: leader === null ? null : nodeIdOf(leader) },
       extra: { format: FORMAT, placement: score.note, cluster: process.openCluster },
     };
-    peers.set(nodeId, { nodeId, session: 1, presence, up: true, suspect: false });
+    peers.set(nodeId, { nodeId, epoch: 1, presence, up: true, suspect: false });
   }
   return peers;
 }

@@ -46,7 +46,7 @@ export class ProcessDied extends Error {
 /** One process of a node: a real cluster member, on the node's disk and the shared network. */
 export class SimProcess {
   readonly #machine: Machine;
-  readonly session: string;
+  readonly id: string;
   readonly #start: number;
   readonly #deaths = new Set<() => void>();
   readonly #logger: Logger = { log: (_level, message, fields) => this.#note(message, fields) };
@@ -64,18 +64,18 @@ export class SimProcess {
   /** `start` is the number of this process on its node. */
   constructor(machine: Machine, start: number) {
     const { env, number } = machine;
-    const session = `${number}.${start}`;
+    const processId = `${number}.${start}`;
     this.#machine = machine;
     this.#start = start;
-    this.session = session;
+    this.id = processId;
     const deferMs = () => env.random.float() * DEFER_MS_MAX;
     this.#clock = machine.clock.forProcess(number, this.#alive, deferMs);
-    this.#scope = new Scope(this.#clock, (error) => machine.processFailed(session, error));
+    this.#scope = new Scope(this.#clock, (error) => machine.processFailed(processId, error));
     this.#startedMs = this.#clock.nowMs();
     this.#transport = this.#openTransport(start);
     this.#storage = new SimStorage({
       ...{ machine, logger: this.#logger, isAlive: this.#alive, clusterId: CLUSTER_ID },
-      onStoreFailed: (error) => machine.processFailed(session, error),
+      onStoreFailed: (error) => machine.processFailed(processId, error),
     });
   }
 
@@ -160,19 +160,19 @@ export class SimProcess {
 
   async #stop(): Promise<void> {
     try {
-      this.#stopping.abort(new ProcessDied(`process ${this.session} stops`));
+      this.#stopping.abort(new ProcessDied(`process ${this.id} stops`));
       await this.replica?.leadership.handOver(HAND_OVER_MS);
       void this.#scope.close();
       await this.#storage.close();
     } catch (error) {
-      this.#machine.processFailed(this.session, error);
+      this.#machine.processFailed(this.id, error);
     }
   }
 
   /** Settles like `promise`, but rejects with `ProcessDied` if the process dies first or is already dead. */
   whileAlive<T>(promise: Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
-      const died = () => reject(new ProcessDied(`process ${this.session} died`));
+      const died = () => reject(new ProcessDied(`process ${this.id} died`));
       if (!this.#isAlive) died();
       this.#deaths.add(died);
       promise.then(resolve, reject).finally(() => this.#deaths.delete(died));
@@ -203,7 +203,7 @@ export class SimProcess {
 
   async #takePart(storage: Storage, isFounder: boolean): Promise<void> {
     const { env, data, space } = this.#machine;
-    const onFailed = (error: unknown) => this.#machine.processFailed(this.session, error);
+    const onFailed = (error: unknown) => this.#machine.processFailed(this.id, error);
     const { policy } = env.mix.placement;
     const parts = { scope: this.#scope, clock: this.#clock, logger: this.#logger, onFailed };
     const diskWatch = new DiskWatch({ ...parts, space, watermarkBytes: WATERMARK_BYTES });
@@ -215,7 +215,7 @@ export class SimProcess {
       ...storage,
       clusterId: CLUSTER_ID,
       memberId: data.memberId,
-      session: this.#start,
+      epoch: this.#start,
       timing: { ...TIMING, quiescence: drawQuiescence(env.streamOf("rest")) },
       raftLimits: env.mix.raftLimits,
       isFounder,
@@ -282,7 +282,7 @@ export class SimProcess {
       onJoined: async () => {
         data.rejoin = null;
       },
-      onRetired: () => this.#machine.memberRetired(this.session),
+      onRetired: () => this.#machine.memberRetired(this.id),
     });
     const poll = () => {
       const ours = findIncarnations(replica.status(), env.nodeIds[number] ?? "");
@@ -296,13 +296,13 @@ export class SimProcess {
     const { env, number } = this.#machine;
     const { mix, streamOf, isFaultPhase } = env;
     return new SimTransport({
-      session: start,
+      epoch: start,
       nodeIds: env.nodeIds,
       send: (to, packet) => {
         this.#watchSent(to, packet.message);
         env.network.send(number, to, packet);
       },
-      sessionOf: env.sessionOf,
+      epochOf: env.epochOf,
       peers: () => env.peersOf(number),
       clock: this.#clock,
       refusals: new BusRefusals(streamOf(`bus ${number}`), mix.bus, isFaultPhase),

@@ -12,11 +12,11 @@ import type { Message, Packet } from "./sim-network.ts";
 
 export interface SimTransportOptions {
   /** The number of this process on its node. Later processes have higher numbers. */
-  readonly session: number;
+  readonly epoch: number;
   readonly nodeIds: readonly string[];
   readonly send: (to: number, packet: Packet) => void;
-  /** Returns the session of a node's current or last process. */
-  readonly sessionOf: (node: number) => number;
+  /** Returns the epoch of a node's current or last process. */
+  readonly epochOf: (node: number) => number;
   /** This node's view of the other nodes. */
   readonly peers: () => ReadonlyMap<string, Peer>;
   readonly clock: Clock;
@@ -30,8 +30,8 @@ export interface SimTransportOptions {
 interface Pending {
   readonly to: number;
   readonly isWorking: () => void;
-  /** The session of the process that the request was sent to. */
-  readonly session: number;
+  /** The epoch of the process that the request was sent to. */
+  readonly epoch: number;
   readonly resolve: (body: Uint8Array) => void;
   readonly reject: (error: TrivetError) => void;
 }
@@ -88,7 +88,7 @@ export class SimTransport implements MemberBus {
     const refusal = this.#options.refusals.ofRequest;
     if (refusal !== null) return Promise.reject(new TrivetError(refusal, `${method} was not sent.`));
     const to = this.#options.nodeIds.indexOf(toNode);
-    const id = `${this.#options.session}/${++this.#lastId}`;
+    const id = `${this.#options.epoch}/${++this.#lastId}`;
     return new Promise((resolve, reject) => {
       const fail = (code: ErrorCode) => this.#settle(id)?.reject(lost(code, method));
       const { clock } = this.#options;
@@ -104,7 +104,7 @@ export class SimTransport implements MemberBus {
       };
       this.#pending.set(id, {
         to,
-        session: this.#options.sessionOf(to),
+        epoch: this.#options.epochOf(to),
         isWorking: () => {
           silence?.cancel();
           silence = watchSilence();
@@ -141,17 +141,17 @@ export class SimTransport implements MemberBus {
   /** Handles a packet from another node. */
   receive(from: number, packet: Packet): void {
     const fromNode = this.#options.nodeIds[from] ?? "";
-    const { session, seq, message } = packet;
-    const verdict = this.#replayGuard.check(fromNode, session, seq);
+    const { epoch, seq, message } = packet;
+    const verdict = this.#replayGuard.check(fromNode, epoch, seq);
     if (message.kind === "datagram") this.#datagramHandlers.get(message.name)?.(fromNode, message.body);
-    else if (verdict === "fresh") this.#take(from, fromNode, message, session);
+    else if (verdict === "fresh") this.#take(from, fromNode, message, epoch);
   }
 
   #take(
     from: number,
     fromNode: string,
     message: Exclude<Message, { kind: "datagram" }>,
-    session: number,
+    epoch: number,
   ): void {
     switch (message.kind) {
       case "request":
@@ -159,7 +159,7 @@ export class SimTransport implements MemberBus {
         return;
       case "working": {
         const pending = this.#pending.get(message.id);
-        if (pending?.session === session) pending.isWorking();
+        if (pending?.epoch === epoch) pending.isWorking();
         return;
       }
       case "reply":
@@ -168,7 +168,7 @@ export class SimTransport implements MemberBus {
       case "refusal": {
         const pending = this.#settle(message.id);
         // The real bus does the same (`RequestClient.receive`).
-        const isOfAnother = pending?.session !== session;
+        const isOfAnother = pending?.epoch !== epoch;
         pending?.reject(
           isOfAnother ? lost("peer-down", "a request") : new TrivetError(message.code, message.message),
         );
@@ -182,7 +182,7 @@ export class SimTransport implements MemberBus {
       if (to === node) this.#settle(id)?.reject(lost("peer-down", "a request"));
     }
     const nodeId = this.#options.nodeIds[node] ?? "";
-    const peer = { nodeId, session: 0, presence: null, up: false, suspect: false };
+    const peer = { nodeId, epoch: 0, presence: null, up: false, suspect: false };
     this.heard({ kind: "down", nodeId, peer });
   }
 
@@ -224,8 +224,8 @@ export class SimTransport implements MemberBus {
   }
 
   #send(to: number, message: Message): void {
-    const { isAlive, send, session } = this.#options;
-    if (isAlive()) send(to, { session, seq: this.#lastSeq++, message });
+    const { isAlive, send, epoch } = this.#options;
+    if (isAlive()) send(to, { epoch, seq: this.#lastSeq++, message });
   }
 
   #settle(id: string): Pending | undefined {
