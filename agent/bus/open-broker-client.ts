@@ -3,6 +3,7 @@ import { connect, type Socket } from "node:net";
 import { type IClientOptions, MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import { systemErrorCode } from "../platform/files/directory.ts";
+import { withoutBrackets } from "../platform/text.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { dropLargePackets } from "./mqtt-frames.ts";
@@ -108,7 +109,7 @@ export function parseBrokerUrl(url: string): BrokerAddress | null {
   const { protocol, hostname, port } = new URL(url);
   const defaultPort = PORTS[protocol];
   if (defaultPort === undefined || hostname === "") return null;
-  const host = hostname.replace(/^\[(.*)\]$/, "$1");
+  const host = withoutBrackets(hostname);
   if (host === "0.0.0.0" || host === "::") return null;
   return { host, port: port === "" ? defaultPort : Number(port), isSecure: protocol === "mqtts:" };
 }

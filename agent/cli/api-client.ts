@@ -3,9 +3,9 @@ import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { CLUSTER_HEADER } from "../api/http/api-request.ts";
+import { parseJsonObject } from "../platform/codec.ts";
 import { parseErrorCode } from "../platform/errors.ts";
 import { USER_HEADER } from "../platform/logger.ts";
-import { parseJsonObject } from "../platform/text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
 

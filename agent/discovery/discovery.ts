@@ -2,6 +2,7 @@ import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
 import type { Context } from "../platform/async/context.ts";
 import type { Directory } from "../platform/files/directory.ts";
+import { withoutBrackets } from "../platform/text.ts";
 import { KnownBrokers } from "./known-brokers.ts";
 import type { Mdns, MdnsOptions } from "./mdns.ts";
 
@@ -127,6 +128,6 @@ async function listenAddress({ mode, bus, logger }: DiscoveryOptions): Promise<L
   }
   const { protocol, hostname, port } = new URL(bus.brokerUrl);
   // Resolve the name as `listen` did, because `localhost` is 127.0.0.1 on some machines and ::1 on others.
-  const { address } = await lookup(hostname.replace(/^\[(.*)\]$/, "$1"));
+  const { address } = await lookup(withoutBrackets(hostname));
   return { scheme: protocol === "mqtts:" ? "mqtts" : "mqtt", host: address, port: Number(port) };
 }

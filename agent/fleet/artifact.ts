@@ -7,7 +7,7 @@ import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
-import { parseJsonObject } from "../platform/text.ts";
+import { parseJsonObject } from "../platform/codec.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
 

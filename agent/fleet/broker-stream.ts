@@ -4,6 +4,7 @@ import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls, type TLSSocket } from "node:tls";
 import { dropLargePackets } from "../bus/mqtt-frames.ts";
+import { withoutBrackets } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { whyUntrusted } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
@@ -101,11 +102,6 @@ export function describeLinkFault(error: unknown): string {
   // The package `ws` gives this error no code.
   const [, status] = /^Unexpected server response: (\d+)/.exec(message) ?? [];
   return status === undefined ? message : `a web server responded with HTTP ${status}: ${PORTAL}`;
-}
-
-/** A URL has brackets around an IPv6 address. */
-function withoutBrackets(hostname: string): string {
-  return hostname.replace(/^\[(.*)\]$/, "$1");
 }
 
 interface Target {

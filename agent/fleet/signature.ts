@@ -1,7 +1,7 @@
 import { isUtf8 } from "node:buffer";
 import { createPrivateKey, createPublicKey, type KeyObject } from "node:crypto";
+import { parseJsonObject } from "../platform/codec.ts";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from "../platform/identity-key.ts";
-import { parseJsonObject } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /**

@@ -1,7 +1,7 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import type { Context } from "../platform/async/context.ts";
 import { bool, nullable, object, uint, withDefault } from "../platform/codec.ts";
-import type { Random } from "../platform/random.ts";
+import { type Random, randomHex } from "../platform/random.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 
 type Peers = ReadonlyMap<string, Peer>;
@@ -117,12 +117,12 @@ const PART_DIGITS = 2 * PART_BYTES;
 const PARTS_MAX = 12;
 
 export function newClusterId(random: Random): string {
-  return hex(random) + hex(random);
+  return randomHex(random, PART_BYTES) + randomHex(random, PART_BYTES);
 }
 
 /** Returns a new ID for the cluster that replaces `clusterId` after a recovery. */
 export function newSuccessorId(clusterId: string, random: Random): string {
-  return (hex(random) + clusterId).slice(0, PARTS_MAX * PART_DIGITS);
+  return (randomHex(random, PART_BYTES) + clusterId).slice(0, PARTS_MAX * PART_DIGITS);
 }
 
 /** True if `one` descends from `other` through one or more recoveries. */
@@ -139,10 +139,6 @@ export function isOtherThan(own: string | null, other: string): boolean {
 
 function partsOf(clusterId: string): readonly string[] {
   return clusterId.match(new RegExp(`.{${PART_DIGITS}}`, "gs")) ?? [];
-}
-
-function hex(random: Random): string {
-  return Buffer.from(random.bytes(PART_BYTES)).toString("hex");
 }
 
 /** True if the peer is up and belongs to a different cluster with the same name. */

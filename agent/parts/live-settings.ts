@@ -2,9 +2,9 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
+import { parseJsonObject } from "../platform/codec.ts";
 import { replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
-import { parseJsonObject } from "../platform/text.ts";
 
 /** Caches the fleet's settings in the data directory, because the next start needs them before the store is open. */
 const FILE = "fleet-settings.json";

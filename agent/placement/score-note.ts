@@ -1,4 +1,5 @@
 import type { Clock } from "../platform/clock.ts";
+import { isJsonObject } from "../platform/codec.ts";
 import type { Measures } from "./measure/measures.ts";
 import { computeScore, describeBytes, type Score } from "./score.ts";
 
@@ -25,11 +26,11 @@ const MACHINE_MAX = 200;
 
 /** Parses the note from a presence. Invalid fields are replaced by defaults. */
 export function parseScoreNote(value: unknown): ScoreNote {
-  if (!isRecord(value)) return NO_NOTE;
+  if (!isJsonObject(value)) return NO_NOTE;
   const { machine, score, ineligible, labels, freeBytes } = value;
   const isScore = typeof score === "number" && score >= 0 && score <= 100;
   const codes: readonly unknown[] = Array.isArray(ineligible) ? ineligible : [];
-  const pairs = isRecord(labels) ? Object.entries(labels).slice(0, LABELS_MAX) : [];
+  const pairs = isJsonObject(labels) ? Object.entries(labels).slice(0, LABELS_MAX) : [];
   return {
     machine: typeof machine === "string" ? machine.slice(0, MACHINE_MAX) : null,
     score: isScore ? score : null,
@@ -48,10 +49,6 @@ export function describeObstacle(code: string): string {
   return Object.hasOwn(OBSTACLES, code)
     ? OBSTACLES[code as ObstacleCode]
     : `is not eligible to vote (${code})`;
-}
-
-function isRecord(value: unknown): value is Readonly<Record<string, unknown>> {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
 /** The reasons why a box must not vote, regardless of its score. Each text is printed after the node's name. */

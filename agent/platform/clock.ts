@@ -31,18 +31,18 @@ export const systemClock: Clock = {
 };
 
 /** Resolves after `ms`. Rejects with the signal's reason if `signal` is aborted first. */
-export function pause(clock: Clock, ms: number, signal: AbortSignal): Promise<void> {
+export function pause(clock: Clock, ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {
-    if (signal.aborted) return reject(signal.reason);
+    if (signal?.aborted) return reject(signal.reason);
     const abort = (): void => {
       timer.cancel();
-      reject(signal.reason);
+      reject(signal?.reason);
     };
     const timer = clock.setTimer(ms, () => {
-      signal.removeEventListener("abort", abort);
+      signal?.removeEventListener("abort", abort);
       resolve();
     });
-    signal.addEventListener("abort", abort, { once: true });
+    signal?.addEventListener("abort", abort, { once: true });
   });
 }
 
@@ -53,7 +53,7 @@ export function pauseAtMost(clock: Clock, ms: number, signal: AbortSignal): Prom
 }
 
 /** Resolves after the event loop has served the I/O that is ready. */
-export function nextTurn(clock: Clock): Promise<void> {
+export function nextTurn(clock: Pick<Clock, "defer">): Promise<void> {
   return new Promise((resolve) => clock.defer(resolve));
 }
 

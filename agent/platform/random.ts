@@ -25,3 +25,7 @@ export const systemRandom: Random = {
     return taken;
   },
 };
+
+export function randomHex(random: Random, bytes: number): string {
+  return Buffer.from(random.bytes(bytes)).toString("hex");
+}

@@ -1,4 +1,4 @@
-import type { Clock } from "../platform/clock.ts";
+import { type Clock, pause } from "../platform/clock.ts";
 
 /** SQL up to this many characters is checked within a few milliseconds, so it skips the queue. */
 const SHORT_LENGTH_MAX = 64 * 1024;
@@ -25,7 +25,7 @@ export class ParseQueue {
     if (isShortSql(statements)) return Promise.resolve();
     const turn = this.#next;
     // A timer lets other due timers run first. A deferred callback could run before them.
-    this.#next = turn.then(() => new Promise((resolve) => this.#clock.setTimer(0, resolve)));
+    this.#next = turn.then(() => pause(this.#clock, 0));
     return turn;
   }
 }

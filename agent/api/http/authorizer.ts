@@ -3,6 +3,7 @@ import type { IncomingHttpHeaders } from "node:http";
 import type { Context } from "../../platform/async/context.ts";
 import { claimedUser } from "../../platform/logger.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
+import { withoutBrackets } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type AccessTokens,
@@ -223,10 +224,7 @@ export function createRequestGuard(
 
 /** The name in a Host header (RFC 9110 7.2), without port and brackets. */
 function hostName(host: string): string {
-  return host
-    .toLowerCase()
-    .replace(/:\d*$/, "")
-    .replace(/^\[(.*)\]$/, "$1");
+  return withoutBrackets(host.toLowerCase().replace(/:\d*$/, ""));
 }
 
 function foreignOrigin(found: string): TrivetError {

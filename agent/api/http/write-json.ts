@@ -1,4 +1,4 @@
-import type { Clock } from "../../platform/clock.ts";
+import { type Clock, nextTurn } from "../../platform/clock.ts";
 
 /** A JSON value or a BigInt. Any iterable except a string is written as an array, so that items can be generated lazily. */
 export type JsonValue =
@@ -53,7 +53,7 @@ export async function writeJsonInTurns(
   for (const _ of writeSteps(sink, value, { indent, level: 0, depth })) {
     steps += 1;
     if (steps % STEPS_PER_CHECK !== 0 || clock.nowMs() - sinceMs < TURN_MS) continue;
-    await new Promise<void>((resolve) => clock.defer(resolve));
+    await nextTurn(clock);
     sinceMs = clock.nowMs();
   }
 }

@@ -1,3 +1,4 @@
+import { isJsonObject } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SqlParameter, SqlParameters, SqlStatement } from "../../store/data/types.ts";
 import { JsonReal, parseJson } from "../http/parse-json.ts";
@@ -138,7 +139,7 @@ function isByte(value: unknown): value is number {
 }
 
 function isNamed(value: unknown): value is Readonly<Record<string, unknown>> {
-  return typeof value === "object" && value !== null && !Array.isArray(value) && !(value instanceof JsonReal);
+  return isJsonObject(value) && !(value instanceof JsonReal);
 }
 
 function decodeUtf8(body: Uint8Array): string {

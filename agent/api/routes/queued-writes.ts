@@ -1,4 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
+import { pause } from "../../platform/clock.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { mustRunAlone } from "../../replica/services/write-plan.ts";
@@ -167,7 +168,7 @@ export class QueuedWrites {
         }
         if (isExpired) this.#session = null;
         mayBeApplied ||= this.#session !== null && outcome === "unknown";
-        await new Promise<void>((resolve) => clock.setTimer(RETRY_MS, resolve));
+        await pause(clock, RETRY_MS);
       }
     }
   }

@@ -1,4 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
+import { randomHex } from "../../platform/random.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
 import { OWN_BROKER_PATH, type PathHealth, type Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
@@ -50,7 +51,7 @@ export class BrokerMesh implements BrokerLinkOwner {
       brokerOwner: (name) => this.#links.get(name)?.nodeId,
       onOwnPresence: (message, isLive) => this.#checkOwnPresence(message, isLive),
     });
-    this.#clientSecret = Buffer.from(options.random.bytes(CLIENT_SECRET_BYTES)).toString("hex");
+    this.#clientSecret = randomHex(options.random, CLIENT_SECRET_BYTES);
     options.scope.defer(() => {
       this.#publishOwn("down");
       return Promise.all([...this.#links.values()].map((link) => link.close(true)));

@@ -3,7 +3,7 @@ import { UNIT_MS } from "../../config/duration.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS } from "../../config/settings.ts";
 import { systemClock } from "../../platform/clock.ts";
-import { systemRandom } from "../../platform/random.ts";
+import { randomHex, systemRandom } from "../../platform/random.ts";
 import { Authority } from "../../tls/authority.ts";
 import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
@@ -51,7 +51,7 @@ export const keyCommand: Command = {
 
 /** Returns a new random key in the format of a key file. */
 export function newClusterKey(): string {
-  return Buffer.from(systemRandom.bytes(CLUSTER_KEY_BYTES)).toString("hex");
+  return randomHex(systemRandom, CLUSTER_KEY_BYTES);
 }
 
 const DEFAULT_CLUSTER = SETTINGS.cluster.defaultOf({ hostname: "" });

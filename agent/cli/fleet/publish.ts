@@ -21,8 +21,8 @@ import {
   signDocument,
 } from "../../fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";

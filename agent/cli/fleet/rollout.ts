@@ -2,11 +2,10 @@ import type { KeyObject } from "node:crypto";
 import {
   type DesiredConfig,
   type FleetDocument,
-  isJsonObject,
-  type JsonObject,
   type Rule,
   signDocument,
 } from "../../fleet/document/fleet-document.ts";
+import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** A sequence of documents, each covering more sites. All are signed in advance, so publishing them needs no key. */

@@ -1,12 +1,11 @@
 import { createHash } from "node:crypto";
 import type { Origin } from "../../config/settings.ts";
+import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type DesiredConfig,
   type FleetDocument,
-  isJsonObject,
   isSealedValue,
-  type JsonObject,
   type NextBroker,
   type Rule,
 } from "./fleet-document.ts";

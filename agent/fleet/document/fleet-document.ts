@@ -2,14 +2,13 @@ import type { KeyObject } from "node:crypto";
 import { didYouMean } from "../../config/config-error.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
+import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { decryptWith, encryptFor } from "../../security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
-
-export type JsonObject = Readonly<Record<string, unknown>>;
 
 /** The desired configuration in a document or rule. Each field is a JSON Merge Patch (RFC 7396) on the earlier documents and rules. */
 export interface DesiredConfig {
@@ -226,10 +225,6 @@ function checkBroker(broker: JsonObject, faults: string[], notes: string[]): voi
 
 function isText(value: unknown): value is string {
   return typeof value === "string";
-}
-
-export function isJsonObject(value: unknown): value is JsonObject {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
 /** See `sealValue`. */

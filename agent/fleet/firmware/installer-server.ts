@@ -8,6 +8,7 @@ import { errorTraits } from "../../platform/errors.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
+import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type Manifest, type OpenArtifact, openArtifact } from "../artifact.ts";
 import { parseTrustedKey, verifySigned } from "../signature.ts";
@@ -47,7 +48,7 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
       request.setTimeout(QUIET_MS_MAX);
       return artifact.files();
     };
-    return installer.install({ ...artifact, files }, Buffer.from(random.bytes(ID_BYTES)).toString("hex"));
+    return installer.install({ ...artifact, files }, randomHex(random, ID_BYTES));
   };
 
   const handle = async (request: IncomingMessage): Promise<unknown> => {

@@ -1,7 +1,7 @@
+import { parseJsonObject } from "../../platform/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import { type Directory, isDiskFullError } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { isTransaction, type Transaction } from "./transaction.ts";
 

@@ -1,11 +1,11 @@
 import { createHash, type KeyObject } from "node:crypto";
+import type { JsonObject } from "../../platform/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { SiteDocuments } from "../document/desired-state.ts";
 import {
   type CheckedDocument,
   checkDocument,
   type FleetDocument,
-  type JsonObject,
   openDocument,
   refused,
 } from "../document/fleet-document.ts";

@@ -1,11 +1,11 @@
 import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
+import { type JsonObject, parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import type { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
-import { type JsonObject, openSealedValues, refused } from "../document/fleet-document.ts";
+import { openSealedValues, refused } from "../document/fleet-document.ts";
 import type { Enrolment } from "./enrolment.ts";
 import { APP_KIND } from "./fleet-objects.ts";
 import type { FleetNote } from "./fleet-report.ts";

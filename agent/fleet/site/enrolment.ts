@@ -1,10 +1,10 @@
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { plainName } from "../../config/setting-kind.ts";
+import { isJsonObject } from "../../platform/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
 import type { BrokerAccess } from "../broker-stream.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
-import { isJsonObject } from "../document/fleet-document.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 
 /** A site's identity and credentials, as created by `trivet fleet enrol`. They never expire. */

@@ -2,7 +2,8 @@ import { createHash } from "node:crypto";
 import type { Bus } from "../../bus/bus.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { announcedConditions, CONDITIONS, type Condition } from "../../membership/view/conditions.ts";
-import { type CheckedDocument, isJsonObject, type JsonObject } from "../document/fleet-document.ts";
+import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
+import type { CheckedDocument } from "../document/fleet-document.ts";
 
 /** Worst first. */
 const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;

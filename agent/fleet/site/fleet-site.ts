@@ -1,12 +1,13 @@
 import { readFile } from "node:fs/promises";
 import type { Task } from "../../platform/async/scope.ts";
+import { pause } from "../../platform/clock.ts";
+import { type JsonObject, parseJsonObject } from "../../platform/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { parseJsonObject } from "../../platform/text.ts";
+import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { type DesiredState, desiredState } from "../document/desired-state.ts";
-import type { JsonObject } from "../document/fleet-document.ts";
 import { idOfKey } from "../signature.ts";
 import {
   type Admission,
@@ -138,7 +139,7 @@ export class FleetSite {
    */
   async join(text: string, revision: 0 | null = null): Promise<string> {
     parseEnrolment(text);
-    const joinId = Buffer.from(this.#options.random.bytes(JOIN_ID_BYTES)).toString("hex");
+    const joinId = randomHex(this.#options.random, JOIN_ID_BYTES);
     const body = Buffer.from(JSON.stringify({ ...JSON.parse(text), joinId }));
     await this.#write({ [ENROLMENT]: body }, () => revision);
     return joinId;
@@ -150,7 +151,7 @@ export class FleetSite {
     for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
       const holder = [...(this.#health?.statuses.values() ?? [])].find((status) => status?.tried === joinId);
       if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
-      await new Promise<void>((resolve) => clock.setTimer(LINK_POLL_MS, resolve));
+      await pause(clock, LINK_POLL_MS);
     }
     return `timed out after ${LINK_TIMEOUT_MS / 1_000} s`;
   }

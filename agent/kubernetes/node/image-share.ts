@@ -4,7 +4,7 @@ import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../bus/bus.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
-import { parseJsonObject } from "../../platform/text.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";

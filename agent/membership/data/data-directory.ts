@@ -3,7 +3,7 @@ import { EPOCHS, epochAfter, isNewerEpoch } from "../../bus/presence.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
-import type { Random } from "../../platform/random.ts";
+import { type Random, randomHex } from "../../platform/random.ts";
 import type { TrivetError } from "../../platform/trivet-error.ts";
 import { memberIdOf } from "../../replica/member-id.ts";
 import {
@@ -358,5 +358,5 @@ function emptyInto(path: string, { slot, isKept }: RejoinRecord): Promise<string
 }
 
 function newIncarnation(random: Random): string {
-  return Buffer.from(random.bytes(4)).toString("hex");
+  return randomHex(random, 4);
 }

@@ -2,6 +2,7 @@ import { crc32 } from "node:zlib";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { bytes, list, nullable, oneOf, struct, text, uint, where } from "../../platform/codec.ts";
+import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";
 import { POSITION } from "../../store/data/codecs.ts";
@@ -240,7 +241,7 @@ export class SnapshotServer {
     }
     this.end("the download stalled, and another node needs a snapshot");
     this.#transfer = {
-      id: Buffer.from(random.bytes(ID_BYTES)).toString("hex"),
+      id: randomHex(random, ID_BYTES),
       receiver,
       ended: new AbortController(),
       phase: "opening",

@@ -5,7 +5,7 @@ import { dirname } from "node:path";
 import { buffer } from "node:stream/consumers";
 import { promisify } from "node:util";
 import { deflateRaw } from "node:zlib";
-import type { Clock } from "../../platform/clock.ts";
+import { type Clock, pause } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -122,7 +122,7 @@ async function requireWritable(schema: readonly string[], clock: Clock): Promise
     if (!check.ok)
       throw loadRefused({ ...check, message: `${check.message} Statement: ${sql.slice(0, 200)}.` });
     // Yield to timers and messages between checks, because there may be many long statements.
-    await new Promise<void>((resolve) => clock.setTimer(0, resolve));
+    await pause(clock, 0);
   }
 }
 
