@@ -1,5 +1,6 @@
+import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import type { Settings } from "../../config/settings.ts";
-import type { AgentScore, LinkStatus } from "../../membership/view/agent-status.ts";
+import type { AgentScore } from "../../membership/view/agent-status.ts";
 import { describeHealth, NO_CLUSTER_KEY } from "../../membership/view/health.ts";
 import { type Measures, NOTHING_MEASURED } from "../../placement/measure/measures.ts";
 import { describeBytes } from "../../placement/score.ts";

@@ -11,6 +11,7 @@ import type { Proposer } from "../../replica/member/proposer.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { BARRIER } from "../../replica/proposal.ts";
+import { changePending } from "../../replica/sql-errors.ts";
 import { handleAsLeader, type LeaderRole, type Requester, sendToLeader } from "../leader-requests.ts";
 import type { DataDirectory } from "./data-directory.ts";
 import type { Identity } from "./identity.ts";
@@ -215,8 +216,4 @@ function noQuorum(): TrivetError {
     "no-quorum",
     "The leader could not confirm that a quorum of the other nodes has the data.",
   );
-}
-
-function changePending(): TrivetError {
-  return new TrivetError("change-pending", "A membership change is in progress. Retry when it has finished.");
 }

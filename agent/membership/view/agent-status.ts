@@ -1,3 +1,4 @@
+import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import type { ScoreReport } from "../../placement/score-note.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
 
@@ -149,18 +150,6 @@ interface ReplicationStatus {
   readonly isResting: boolean;
   /** The round-trip time; null until it is measured. */
   readonly rttMs: number | null;
-}
-
-/** A connection from this agent to a broker of the bus. */
-export interface LinkStatus {
-  readonly url: string;
-  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
-  readonly nodeId: string | null;
-  readonly up: boolean;
-  /** Why the link is down, for people. Empty if it is up. */
-  readonly reason: string;
-  /** Why the link is down, for programs. Null if it is up. `unresponsive` means that the broker did not respond in time. */
-  readonly code: "unresponsive" | "disconnected" | null;
 }
 
 /** The response of `/score`: how suitable this box is for holding a replica, and why. */

@@ -1,8 +1,9 @@
 import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
+import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/applier.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
-import type { AgentStatus, LinkStatus, Unready } from "./agent-status.ts";
+import type { AgentStatus, Unready } from "./agent-status.ts";
 import { CONDITIONS, type ConditionCode } from "./conditions.ts";
 import type { routeReads } from "./presence.ts";
 

@@ -1,12 +1,13 @@
 import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
+import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
 import { isOfAnotherCluster } from "../cluster-merge.ts";
 import { chooseFounder, parseNewcomer } from "../founders.ts";
 import { allMembers } from "../member-sets.ts";
-import type { AgentStatus, LinkStatus, MemberStatus } from "./agent-status.ts";
+import type { AgentStatus, MemberStatus } from "./agent-status.ts";
 import {
   announcedConditions,
   CONDITIONS,

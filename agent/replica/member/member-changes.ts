@@ -7,7 +7,7 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { AppliedMembership, Applier } from "../consensus/applier.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import { Deadline } from "../deadline.ts";
-import { notLeader, overloaded } from "../sql-errors.ts";
+import { changePending, notLeader, overloaded } from "../sql-errors.ts";
 import type { IndexReads } from "./index-reads.ts";
 import type { Leadership } from "./leadership.ts";
 
@@ -153,13 +153,6 @@ function noQuorum(): TrivetError {
   return new TrivetError(
     "no-quorum",
     "No quorum: too few voters are reachable. Nothing was changed. Try again when more are online.",
-  );
-}
-
-function changePending(): TrivetError {
-  return new TrivetError(
-    "change-pending",
-    "Another membership change is in progress. Nothing was changed. Try again when it finishes.",
   );
 }
 
