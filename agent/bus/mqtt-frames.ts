@@ -101,17 +101,60 @@ export function dropLargePackets(socket: Readable, remainingLengthMax: number, o
   };
 }
 
-/** Parses the fixed header at `at`, or returns null if it is incomplete. Rejecting a malformed length is left to the stream's reader. */
+/**
+ * Tracks packet boundaries in an MQTT stream, to detect an oversized packet from its fixed header before it fills the memory. Neither
+ * `mqtt` nor `aedes` limits the remaining length.
+ */
+export class FrameGuard {
+  readonly #remainingLengthMax: number;
+  /** An incomplete fixed header. Its bytes are already consumed, and its packet is counted. */
+  #head = EMPTY;
+  /** The bytes remaining in the current packet. */
+  #bytesLeft = 0;
+  /** The number of packets that have started so far. */
+  packets = 0;
+
+  constructor(remainingLengthMax: number) {
+    this.#remainingLengthMax = remainingLengthMax;
+  }
+
+  get isBetweenPackets(): boolean {
+    return this.#bytesLeft === 0 && this.#head.length === 0;
+  }
+
+  /**
+   * Consumes the next bytes of the stream, starting at most `packetsMax` packets. Returns the number of bytes consumed, or null if a packet
+   * exceeds the limit or has a malformed length. The caller must then close the connection.
+   */
+  take(chunk: Uint8Array, packetsMax: number): number | null {
+    const carried = this.#head.length;
+    const bytes = carried === 0 ? chunk : Buffer.concat([this.#head, chunk]);
+    const lastPacket = this.packets + packetsMax;
+    let at = this.#bytesLeft;
+    this.#head = EMPTY;
+    while (at < bytes.length && (at < carried || this.packets < lastPacket)) {
+      if (at >= carried) this.packets += 1;
+      const frame = frameAt(bytes, at);
+      if (frame === null) this.#head = Buffer.from(bytes.subarray(at));
+      else if (frame.isMalformed || frame.remainingLength > this.#remainingLengthMax) return null;
+      at = frame === null ? bytes.length : at + frame.headBytes + frame.remainingLength;
+    }
+    this.#bytesLeft = Math.max(0, at - bytes.length);
+    return at - this.#bytesLeft - carried;
+  }
+}
+
+/** Parses the fixed header at `at`, or returns null if it is incomplete. A malformed length reads as 0, and the stream's reader rejects it. */
 function frameAt(
-  bytes: Buffer,
+  bytes: Uint8Array,
   at: number,
-): { readonly headBytes: number; readonly remainingLength: number } | null {
+): { readonly headBytes: number; readonly remainingLength: number; readonly isMalformed: boolean } | null {
   let remainingLength = 0;
   for (let nth = 0; nth < LENGTH_BYTES_MAX; nth++) {
     const byte = bytes[at + 1 + nth];
     if (byte === undefined) return null;
     remainingLength += (byte & 0x7f) * 2 ** (7 * nth);
-    if ((byte & 0x80) === 0) return { headBytes: 2 + nth, remainingLength };
+    if ((byte & 0x80) === 0) return { headBytes: 2 + nth, remainingLength, isMalformed: false };
   }
-  return { headBytes: 1 + LENGTH_BYTES_MAX, remainingLength: 0 };
+  return { headBytes: 1 + LENGTH_BYTES_MAX, remainingLength: 0, isMalformed: true };
 }

@@ -1,10 +1,9 @@
 import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
-import { FrameGuard } from "../../agent/bus/broker/client-limiter.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
-import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
+import { decodePublish, encodePublish, FrameFilter, FrameGuard } from "../../agent/bus/mqtt-frames.ts";
 import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
 import { EPOCHS, PRESENCE, withSeenAddress } from "../../agent/bus/presence.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
@@ -178,6 +177,12 @@ t.test("FrameGuard take() detects a packet above the limit however the stream is
       return accepted === sizes.every((size) => size <= 400);
     }),
   );
+});
+
+t.test("FrameGuard take() rejects a length of more than four bytes", async (t) => {
+  const guard = new FrameGuard(400);
+  t.equal(guard.take(Uint8Array.of(0x30, 0x80, 0x80), 1), 3);
+  t.equal(guard.take(Uint8Array.of(0x80, 0x80, 0), 0), null);
 });
 
 t.test("presence", async (t) => {

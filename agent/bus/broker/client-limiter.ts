@@ -2,6 +2,7 @@ import { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { dropOldest } from "../../platform/lru-cache.ts";
 import type { BusLimits } from "../bus-limits.ts";
+import { FrameGuard } from "../mqtt-frames.ts";
 import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
@@ -228,70 +229,5 @@ export class ConnectionQuota<Connection> {
     const latest = held.size > share ? [...held].at(-1) : undefined;
     if (latest !== undefined) this.delete(address, latest);
     return latest;
-  }
-}
-
-/**
- * Tracks packet boundaries in an MQTT stream, to detect an oversized packet from its fixed header (MQTT 3.1.1, 2.2.3) before it fills the
- * memory. Neither `mqtt` nor `aedes` limits the remaining length.
- */
-export class FrameGuard {
-  readonly #remainingLengthMax: number;
-  #state: "type" | "length" | "body" = "type";
-  #length = 0;
-  #shift = 0;
-  #bodyLeft = 0;
-  #packets = 0;
-
-  constructor(remainingLengthMax: number) {
-    this.#remainingLengthMax = remainingLengthMax;
-  }
-
-  /** The number of packets that have started so far. */
-  get packets(): number {
-    return this.#packets;
-  }
-
-  get isBetweenPackets(): boolean {
-    return this.#state === "type";
-  }
-
-  /**
-   * Consumes the next bytes of the stream, starting at most `packetsMax` packets. Returns the number of bytes consumed, or null if a packet
-   * exceeds the limit. The caller must then close the connection.
-   */
-  take(chunk: Uint8Array, packetsMax: number): number | null {
-    const lastPacket = this.#packets + packetsMax;
-    let at = 0;
-    while (at < chunk.length) {
-      if (this.#state === "body") {
-        const skipped = Math.min(this.#bodyLeft, chunk.length - at);
-        at += skipped;
-        this.#bodyLeft -= skipped;
-        if (this.#bodyLeft === 0) this.#state = "type";
-      } else if (this.#state === "type") {
-        if (this.#packets === lastPacket) return at;
-        at += 1;
-        this.#packets += 1;
-        this.#state = "length";
-        this.#length = 0;
-        this.#shift = 0;
-      } else if (!this.#takeLengthByte(chunk[at++] ?? 0)) {
-        return null;
-      }
-    }
-    return at;
-  }
-
-  /** The remaining length has seven bits per byte, least significant first, in at most four bytes. */
-  #takeLengthByte(byte: number): boolean {
-    if (this.#shift > 21) return false;
-    this.#length += (byte & 0x7f) << this.#shift;
-    this.#shift += 7;
-    if (this.#length > this.#remainingLengthMax) return false;
-    if ((byte & 0x80) !== 0) return true;
-    this.#bodyLeft = this.#length;
-    this.#state = this.#length === 0 ? "type" : "body";
-    return true;
   }
 }
