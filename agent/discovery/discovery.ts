@@ -8,8 +8,8 @@ import type { Mdns, MdnsOptions } from "./mdns.ts";
 
 const TICK_MS = 2_000;
 /**
- * A node without peers restarts its search at this interval. Otherwise queries back off to one per hour, and neither side would notice when
- * a switch between them comes back.
+ * A node without peers restarts its mDNS queries at this interval. Otherwise they back off to one per hour, and nodes would be slow to find
+ * each other after the network switch between them comes back.
  */
 const SEARCH_MS = 300_000;
 

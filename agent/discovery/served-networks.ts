@@ -13,7 +13,7 @@ export interface ServedNetwork {
   readonly has: (address: string) => boolean;
 }
 
-/** Any further interfaces are most likely for containers. */
+/** The limit on interfaces. A machine that has more most likely has them for containers. */
 const LINKS_MAX = 16;
 /** The bridge of the Kubernetes pods. No other box is reachable through it. */
 export const POD_BRIDGE = "trivet0";
@@ -30,7 +30,7 @@ export function servedNetworks(
   const links: ServedNetwork[] = [];
   for (const [name, addresses] of Object.entries(interfaces)) {
     const all = addresses?.filter(({ family }) => family === "IPv4");
-    // Prefer another address to the site address, which is a /32 and moves from box to box.
+    // If the interface also has the site address, use its other address. The site address is a /32, and moves from box to box.
     const own = all?.find(({ cidr }) => !cidr?.endsWith("/32")) ?? all?.[0];
     if (addresses === undefined || own === undefined || name === POD_BRIDGE) continue;
     const has = rangeOf(addresses.map(({ cidr }) => cidr));

@@ -39,8 +39,8 @@ export function isOpenClusterReachable(peers: Peers): boolean {
 }
 
 /**
- * True if the cluster has lost its quorum, and the nodes that could found a new cluster outnumber its missing members. Those nodes are the
- * newcomers, which the cluster cannot admit, and the cluster's remaining nodes, including this one.
+ * True if the cluster has lost its quorum, and its missing nodes are outnumbered by the nodes that could found a new cluster. The latter
+ * are the cluster's remaining nodes, including this one, and the newcomers that it cannot admit without a quorum.
  */
 export function isOutnumbered(
   peers: Peers,
@@ -56,7 +56,7 @@ export function isOutnumbered(
   });
   const isHere = (memberId: string): boolean =>
     memberId === cluster.memberId || others.some((peer) => isOrMayBe(peer, memberId));
-  // A node that returned as a new member has lost its vote and its data. If the cluster was blank, that node merely left first.
+  // A node that is back under a new member ID has lost its data. If the cluster was blank, it had none, so it does not count as missing.
   const hadNothing = wasBlank(peers, cluster.id);
   const isPresent = (id: string): boolean =>
     isHere(id) || (hadNothing && others.some(({ nodeId }) => nodeId === nodeIdOf(id)));
@@ -65,10 +65,7 @@ export function isOutnumbered(
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
 
-/**
- * False if the node runs as a different member, because the old member's vote is lost. An inactive node announces an empty member ID, so it
- * may be any member.
- */
+/** True if the peer may be running as this member. An inactive peer announces an empty member ID, which matches any of its members. */
 function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
   return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
 }
@@ -113,7 +110,7 @@ export function clusterToFollow(peers: Peers, clusterId: string): string | null 
  */
 const PART_BYTES = 8;
 const PART_DIGITS = 2 * PART_BYTES;
-/** A node that misses more recoveries than an ID has parts no longer recognizes its cluster. */
+/** Limits the length of an ID. A node that misses this many recoveries no longer recognizes its cluster. */
 const PARTS_MAX = 12;
 
 export function newClusterId(random: Random): string {
@@ -152,8 +149,8 @@ const CLUSTERS_MAX = 64;
 const STAY_MS = 15_000;
 
 /**
- * Logs one warning for each other cluster that has the same name and does not go away. `seenMs` records when each was first seen, by
- * cluster ID, and null once the warning is logged.
+ * Logs one warning for each other cluster that has the same name and does not go away. `seenMs` maps the ID of each such cluster to the
+ * time when it was first seen, or to null once its warning has been logged.
  */
 export function warnOfOtherClusters(
   { clock, logger }: Context,

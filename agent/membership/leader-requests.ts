@@ -25,7 +25,7 @@ export interface MemberRequester extends Requester {
   readonly leadership: Pick<Leadership, "isLeader" | "wait">;
 }
 
-/** The cluster and the terms for which this node accepts such a request. */
+/** Decides which requests this node accepts: those that name its cluster and a term in which it is the leader. */
 export interface LeaderRole {
   readonly clusterId: string;
   readonly leadsIn: (term: number) => boolean;
@@ -68,7 +68,7 @@ export async function sendToLeader(
   memberId: string,
 ): Promise<LeaderResponse> {
   const { bus, nodeId, clusterId, signal } = options;
-  // The leader cannot distinguish two agents with one identity: a clone of an old disk would evict the original box.
+  // The leader cannot distinguish two agents with one identity, so a request from a clone of an old disk would evict the original box.
   if (bus.duplicate !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
   let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };

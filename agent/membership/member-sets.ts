@@ -22,7 +22,7 @@ export function allMembers({ voters, outgoing, learners }: PresentMembers): read
   return [...new Set([...voters, ...outgoing, ...learners])];
 }
 
-/** Adds a learner. A node has at most one, so this drops any earlier learner of that node that never caught up. */
+/** Adds a learner. A node may have only one learner, so this drops any earlier one of the same node, which never caught up. */
 export function withLearner({ voters, learners }: Members, memberId: string): Members {
   const nodeId = nodeIdOf(memberId);
   return { voters, learners: [...learners.filter((other) => nodeIdOf(other) !== nodeId), memberId] };

@@ -5,7 +5,7 @@ import type { ObjectWrite } from "../store/data/objects.ts";
 /** These kinds hold credentials (as hashes, or as keys wrapped per node) and the site's fleet identity. */
 const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token"];
 
-/** The cluster makes these again if they are lost. */
+/** The cluster recreates objects of these kinds if they are lost. */
 const ROUTINE_KINDS: readonly string[] = [
   "node",
   "fleet-app",
@@ -31,9 +31,9 @@ export function isInternalWrite(write: ObjectWrite): boolean {
 }
 
 /**
- * True for writes that the cluster makes automatically. A cluster with only such writes is blank. Access tokens, join tokens and key
- * rotation requests come from an operator, and must not be lost. The same goes for a site's enrolment, unless the box also has it in a
- * file. Fleet documents can be fetched from the broker again.
+ * True for a write that the cluster makes automatically. A cluster is blank if it has only such writes. That includes fleet documents,
+ * which can be fetched from the broker again, and an enrolment that the box also has in a file. It excludes what an operator has created
+ * and would lose: access tokens, join tokens, key rotation requests and any other enrolment.
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;

@@ -10,7 +10,7 @@ export interface AgentOptions {
   /** Some settings may change while the agent runs. */
   readonly settings: Settings;
   readonly live: LiveSettings;
-  /** This and `siteAuthorities` are the contents of the files named in the settings. */
+  /** `clusterKey` and `siteAuthorities` hold the contents of the files that the settings name. */
   readonly clusterKey: Uint8Array | null;
   readonly siteAuthorities: string | null;
   /** A node needs the token if it has no cluster key, or an outdated one. */
@@ -18,18 +18,18 @@ export interface AgentOptions {
   /** Null if no service manager has started this process. */
   readonly manager: ServiceManager | null;
   readonly logger: Logger;
-  /** The agent fills this map for the logger. Its keys are node ids. */
+  /** Node names by node ID. The agent fills this map, and the logger uses it to replace IDs with names. */
   readonly nodeNames: Map<string, string>;
   readonly signal: AbortSignal;
 }
 
-/** Every part of an agent is started with this context. Each takes a child of `scope`, so the parts stop one after another, the newest first. */
+/** The context for starting each part of an agent. Each part takes a child of `scope`, so the parts stop in reverse order of starting. */
 export interface AgentContext extends AgentOptions, Context {
   readonly services: Services;
   /** Stops the agent with an error. */
   readonly onFailed: (error: unknown) => void;
   /** Stops the agent cleanly, because the node has left its cluster. */
   readonly onLeft: () => void;
-  /** True if the agent is stopping for an error that came after its start was complete. */
+  /** True if the agent is stopping because of an error that occurred after it had finished starting. */
   readonly hasCrashed: () => boolean;
 }

@@ -16,12 +16,12 @@ interface ClusterTimeZoneOptions {
 
 /**
  * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes
- * it, and newer tzdata updates its offsets. A node writes only once per start or setting change, so nodes that disagree do not keep
- * overwriting each other.
+ * the zone, and a node with newer tzdata updates its offsets. A node writes only once per start or setting change, so nodes that disagree
+ * do not keep overwriting each other.
  */
 export class ClusterTimeZone implements Service {
   readonly #options: ClusterTimeZoneOptions;
-  /** The cluster and the setting of the last attempt, unless it failed. */
+  /** Identifies the cluster and the setting that were last checked, so that the check is not repeated. Null after a failed check. */
   #attempted: string | null = null;
 
   constructor(options: ClusterTimeZoneOptions) {
@@ -46,7 +46,7 @@ export class ClusterTimeZone implements Service {
     const { timeZone } = live.settings;
     const isFromFleet = ORIGINS.some((origin) => origin === live.sources.get("timeZone"));
     const ownName = (isFromFleet ? null : timeZone) ?? stored?.ownName ?? systemTimeZone();
-    // A node that has not read the fleet's documents yet does not know whether the fleet still sets the zone.
+    // Keep the stored zone until this node has read the fleet's documents, because the fleet may still be setting that zone.
     const name = timeZone ?? (live.isFollowing ? null : stored?.name) ?? ownName;
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
     if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;

@@ -52,7 +52,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const hasToken = token !== null;
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
-  // If the node's cluster has other members, the node asks them first: see `fetchMissedKeys`.
+  // A node with keys whose cluster has other members does not use the token here. It tries those members first: see `fetchMissedKeys`.
   if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
@@ -171,7 +171,7 @@ const METHOD = "echo";
 const TIMEOUT_MS = 2_000;
 const NOTHING = new Uint8Array();
 
-/** Lets the meter time round trips to the other nodes, and answers their echo requests. */
+/** Lets the meter time round trips to the other nodes, and responds to their echo requests. */
 function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">): Neighbours {
   bus.handle(METHOD, () => NOTHING);
   return {
@@ -182,7 +182,7 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
         await bus.request(nodeId, METHOD, NOTHING, { timeoutMs: TIMEOUT_MS, signal });
         return true;
       } catch (error) {
-        // A node that is starting has no handler yet. Its error has made the round trip, too.
+        // A node that is still starting has no handler yet and responds with an error. That is a complete round trip too.
         if (error instanceof RemoteError) return true;
         if (!isTrivetError(error)) throw error;
         return false;

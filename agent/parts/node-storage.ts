@@ -67,7 +67,7 @@ export class NodeStorage implements MemberStorage {
       this.#store = store;
       return { log, recovered, store };
     } catch (error) {
-      // Closing makes the databases durable, so the next start also finds them ahead of the log.
+      // Closing makes the databases durable. If they are ahead of the log, the next start then detects that too.
       await store.close();
       throw error;
     }
@@ -85,7 +85,7 @@ export class NodeStorage implements MemberStorage {
       return await openSqliteStore(options);
     } catch (error) {
       if (!isTrivetError(error, "store-damaged")) throw error;
-      // A node that is alone or has no cluster cannot have lost entries that it acknowledged to others.
+      // With corrupt databases, a log that was not closed cleanly cannot be verified. That matters only if other members rely on it.
       if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw logUnproven(error);
       if (!log.isWhole) throw error;
       // mark: agent: damaged databases are rebuilt from the log

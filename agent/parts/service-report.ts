@@ -8,8 +8,8 @@ import type { ServiceManager } from "../platform/service-manager.ts";
 const FEEDS = 3;
 
 /**
- * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. A keep-alive is sent only on a fresh status, and
- * only while the database is making progress. A failing disk or network is no reason for a restart.
+ * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. Keep-alives stop if the agent produces no new status
+ * or its database is stuck. A failing disk or network does not stop them by itself, because it is no reason for a restart.
  */
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;

@@ -27,8 +27,8 @@ import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { MeasuredBox, Network, OwnData } from "./core.ts";
 
 /**
- * Progress notifications every 5 s for an API server's 57 watches would cost an idle box a quarter of its CPU. The server needs only one
- * between compactions, which are five minutes apart, and requests one itself for a consistent list.
+ * The interval of watch progress notifications for Kubernetes. Sending them every 5 s for an API server's 57 watches would cost an idle box
+ * a quarter of its CPU. The server needs only one per five-minute compaction interval, and requests one itself for a consistent list.
  */
 const KUBERNETES_PROGRESS_MS = 60_000;
 
@@ -48,7 +48,7 @@ interface ServiceContext extends CoreParts {
 
 /**
  * Starts the services in order. They are closed in the opposite order. A service that this box does not use is null, and its code is not
- * loaded. The names are keys in presence and in `/status`.
+ * loaded. Each service's name is its key in the node's presence and in `/status`.
  */
 export async function startServices(core: CoreParts): Promise<void> {
   const node = await contextFor(core);
@@ -217,11 +217,11 @@ function observeNode(node: ServiceContext): Observer {
     bus: () => ({ ...bus.counters() }),
     disk: async () => {
       const freeBytes = await diskWatch.poll();
-      // If the disk hangs, only `diskWatch` returns in time.
+      // `poll` times out with null if the disk hangs. `sizesIn` has no timeout, so skip it in that case.
       return { freeBytes, files: freeBytes === null ? {} : await sizesIn(data.path) };
     },
     services,
-    // The page is read for each request, since most agents never get one.
+    // Read the page for each request instead of keeping it in memory, since most agents never serve it.
     page: () => readFile(new URL("./dashboard.html.gz", import.meta.url)),
     scope,
     clock,

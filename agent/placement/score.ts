@@ -3,9 +3,9 @@ import type { Measures } from "./measure/measures.ts";
 /**
  * Rates how suitable a box is for storing the data.
  *
- *     mark of a figure      its position on a logarithmic scale, 0.05 to 1
- *     mark of a dimension   the product of its figures' marks
- *     score                 100 x the weighted geometric mean of the dimensions
+ *     figure     one measurement; its mark is its position on a logarithmic scale, from 0.05 to 1
+ *     dimension  disk, uptime, CPU or network; its mark is the product of its figures' marks
+ *     score      100 x the weighted geometric mean of the dimensions' marks
  *
  * One bad dimension therefore pulls the whole score down. An unknown dimension, such as the network of a box without peers, is
  * left out, and the remaining weights are scaled up.

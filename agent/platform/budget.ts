@@ -12,7 +12,6 @@ export class Budget {
     this.#bytesMax = limits.bytesMax;
   }
 
-  /** The number of running requests. */
   get requests(): number {
     return this.#requests;
   }

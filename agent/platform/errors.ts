@@ -22,8 +22,8 @@ export interface ErrorTraits {
   /** The HTTP status (RFC 9110 15). 500 is logged as an internal error. */
   readonly http: number;
   /**
-   * The gRPC status, and the text that replaces the error's message because etcd's clients compare it (api/v3rpc/rpctypes/error.go).
-   * The default is FAILED_PRECONDITION.
+   * The gRPC status, which defaults to FAILED_PRECONDITION. The optional text replaces the error's message, because etcd's clients
+   * recognize errors by their text (api/v3rpc/rpctypes/error.go).
    */
   readonly grpc?: readonly [status: number, text?: string];
   /** The agent cannot start until an operator changes its settings, its data directory or another program. */
@@ -58,7 +58,7 @@ const CLUSTER_UNAVAILABLE: ErrorTraits = { outcome: "not-done", retry: "later", 
 const RESPONSE_LOST: ErrorTraits = { outcome: "unknown", retry: "resend", http: 504 };
 const FAILED: ErrorTraits = { outcome: "unknown", http: 500 };
 const BLOCKS_START: ErrorTraits = { ...FAILED, blocksStart: true };
-/** A statement's error is a result within a 200 response. It has no status of its own. */
+/** A statement's error is returned as a result within a 200 response, so the HTTP status here is only a placeholder. */
 const BAD_STATEMENT = refused(500);
 const FAILS_REQUEST: ErrorTraits = { ...BAD_STATEMENT, failsRequest: true };
 
@@ -96,7 +96,7 @@ export const ERRORS = {
   "disk-full": { ...CLUSTER_UNAVAILABLE, http: 507, grpc: NO_SPACE },
   "no-leader": { ...CLUSTER_UNAVAILABLE, grpc: NO_LEADER },
   recovering: CLUSTER_UNAVAILABLE,
-  // The limit is the sender's own.
+  // The sender has reached its own limit of pending requests.
   "too-many-requests": CLUSTER_UNAVAILABLE,
 
   // The request was sent, and no response came.
@@ -111,7 +111,7 @@ export const ERRORS = {
   "query-timeout": { outcome: "unknown", http: 504, grpc: TIMED_OUT },
   timeout: { outcome: "unknown", retry: "later", http: 504, grpc: TIMED_OUT },
 
-  // The write was executed, or an earlier attempt may have been, and its result is gone.
+  // The result of the write is no longer available, but the write was executed or an earlier attempt may have been.
   "answer-too-large": { outcome: "unknown", http: 422, grpc: TIMED_OUT },
   "session-expired": { outcome: "unknown", http: 410 },
   "session-stale": { outcome: "unknown", http: 409 },
@@ -306,7 +306,7 @@ export const ERRORS = {
 
   // The command line
   "try-next-agent": FAILED,
-  // The user sees only the message, so a failure needs a code of its own only if a caller handles it.
+  // The user sees only the message. So use `command-failed`, unless a caller needs to handle the failure by its code.
   "command-failed": FAILED,
   interrupted: FAILED,
   "no-keys": FAILED,

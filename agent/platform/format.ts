@@ -5,9 +5,9 @@
  *
  * - Each node announces this number. The leader raises the cluster's format (`Store.format`) with an `upgrade` entry once all nodes have
  *   announced it for `upgrade-delay`. Until then, any box can be downgraded.
- * - A node refuses data above its format, and a leader gives no replica to a node below the cluster's.
- * - A new field goes at the end, and is optional. A reader ignores fields that it does not know. So anything that changes what an entry
- *   does must wait for the cluster's format: a new command, a new field of a command, or a new result.
+ * - A node refuses data in a format newer than its own. A leader gives no replica to a node whose format is older than the cluster's.
+ * - A new field goes at the end, and is optional. An older reader ignores it. So nothing that changes what an entry does (a new command,
+ *   field of a command, or result) may be used until the cluster's format has been raised.
  * - Code for a format stays only if a tagged release wrote that format, and is removed two releases later.
  */
 export const FORMAT = 1;

@@ -43,7 +43,7 @@ function signedBytes(purpose: string, parts: readonly Uint8Array[]): Buffer {
   return Buffer.concat([Buffer.from(`trivet/1 ${purpose}\0`), ...parts]);
 }
 
-/** HKDF-SHA-256 (RFC 5869). The result depends on `salts` and `purpose`, so these need not be repeated as associated data. */
+/** HKDF-SHA-256 (RFC 5869). The key is bound to `salts` and `purpose`, so a cipher that uses it need not authenticate them again. */
 export function derive(
   secret: Uint8Array,
   salts: readonly Uint8Array[],

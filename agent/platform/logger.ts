@@ -18,7 +18,7 @@ export function createLineLogger(options: {
   /** Returns the least urgent level to write. It is called for each message, so the level can change at runtime. */
   readonly level: () => LogLevel;
   readonly journal: boolean;
-  /** Adds timestamps, for output that nothing else timestamps. */
+  /** If given, each line gets a timestamp. Omit it if the destination adds its own. */
   readonly wallMs?: () => number;
   /** Node names by id. Ids in a line are replaced by names, unless two nodes share the name. */
   readonly nodeNames?: ReadonlyMap<string, string>;
@@ -43,10 +43,10 @@ export function createLineLogger(options: {
   };
 }
 
-/** Node cannot ask a socket for its peer's user, so the CLI sends the login name, percent-encoded, in this header. */
+/** Node cannot look up the user at the other end of a socket, so the CLI sends the login name, percent-encoded, in this header. */
 export const USER_HEADER = "trivet-user";
 
-/** The field `user` of an audit line. It is the client's own claim. */
+/** Returns the `user` field for an audit line. The name comes from the client, and is not verified. */
 export function claimedUser(headers: Readonly<Record<string, unknown>>): LogFields {
   const user = headers[USER_HEADER];
   return typeof user === "string" ? { user: user.slice(0, 64) } : {};

@@ -3,7 +3,7 @@ import { totalmem } from "node:os";
 const MIB = 1024 * 1024;
 /** The memory that a busy agent uses without any large requests. */
 const BASE_BYTES = 160 * MIB;
-/** From this much memory on, all bounds have their full size. */
+/** With at least this much memory, no limit is scaled down. */
 const AMPLE_BYTES = 512 * MIB;
 const SHARE_MIN = 1 / 5;
 

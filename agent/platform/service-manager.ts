@@ -16,8 +16,8 @@ export type ServiceManager = Pick<Systemd, "watchdogMs" | "notify">;
 type Send = (text: string, done: (error: Error | null) => void) => void;
 
 /**
- * Returns null unless this process runs in a `Type=notify` unit. Node cannot open systemd's datagram socket. systemd 253 and
- * later passes an open descriptor, and older versions need the `systemd-notify` program.
+ * Returns null unless this process runs in a `Type=notify` unit. Node cannot open systemd's datagram socket, so the agent writes to a
+ * descriptor that systemd 253 and later pass in. With older versions it runs the `systemd-notify` program.
  */
 export function findServiceManager(
   env: Readonly<Record<string, string | undefined>>,

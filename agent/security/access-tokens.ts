@@ -11,7 +11,7 @@ const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
 /** The number of tokens is limited because every node keeps them all in memory. */
 const TOKENS_MAX = 200;
-/** Concurrent requests can create a few tokens beyond the limit. */
+/** Lists more than `TOKENS_MAX`, because concurrent requests can create a few tokens beyond that limit. */
 const LISTED_MAX = 2 * TOKENS_MAX;
 
 /** The stored form of a token. It does not contain the secret. */
@@ -152,8 +152,8 @@ export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
 type TokenRole = (typeof ROLES)[number];
 
 /**
- * The role that a route requires or that a caller has. `local` is not available to tokens: it is the role of the loopback port with
- * `http-admin: on`, and allows everything except managing keys and tokens.
+ * The role that a route requires or that a caller has. No token has the role `local`. Callers on the loopback port get that role with
+ * `http-admin: on`, and it allows everything except managing keys and tokens.
  */
 export type Role = "anyone" | TokenRole | "local";
 

@@ -23,16 +23,16 @@ const SEED_BYTES = 48;
 /** A validity period that also works on boards without a clock. The end date means "no expiry" (RFC 5280 4.1.2.5). */
 export const ALWAYS = { fromMs: 0, untilMs: Date.UTC(9999, 11, 31, 23, 59, 59) };
 
-/** Client certificates have a separate CA, so a program that trusts the nodes, such as a site broker, does not accept clients. */
+/** Client certificates have a separate CA, so that a program that trusts the nodes, such as a site broker, does not also trust clients. */
 type Purpose = "authority" | "client authority";
 
 /**
  * The cluster's certificate authority. Its key is derived from the cluster key, so every node can sign its own certificate and
  * verify the others. There is no CA service to run and no CA key to lose. A new cluster key yields a new CA.
  *
- * Anyone with the cluster key can therefore sign for any name. That does not allow impersonating a node to other agents, because
- * a node id is derived from the node's own key and `authenticate` checks this. Other programs rely on the name, so they must trust
- * every holder of the cluster key.
+ * Anyone with the cluster key can therefore sign a certificate for any name. Such a certificate cannot fool an agent, because a node id is
+ * derived from the node's own key and `authenticate` checks this. Other programs rely on the name alone, so they must trust every holder of
+ * the cluster key.
  */
 export class Authority {
   /** The CA certificate as PEM, for programs that should trust the nodes. Its dates and key are deterministic, but its signature is not. */

@@ -10,7 +10,7 @@ import type { Validity } from "./sign-certificate.ts";
 
 /** Certificates are backdated by this much, in case a verifier's clock is behind. */
 const BACKDATED_MS = 24 * 3_600_000;
-/** The wall clock may jump, as it does when a board without a battery learns the time, so the expiry is checked this often. */
+/** The expiry is checked this often, because the wall clock may jump, for example when a board without a battery learns the time. */
 const CHECK_MS = 60_000;
 
 /** The valid cluster keys and the number of the active key. See `KeyRing` in the bus. */
@@ -132,8 +132,8 @@ export class NodeCertificate {
 }
 
 /**
- * Both ends are agents, so the parameters can be narrow. ChaCha20 comes first because many small ARM boxes have no AES
- * instructions. The curves are restricted because an attacker could otherwise pick one that costs the server four times as much.
+ * Both ends are agents, so the TLS options can be strict. ChaCha20 comes first because many small ARM boxes have no AES instructions. The
+ * curves are restricted because an attacker could otherwise pick one that costs the server four times as much CPU time.
  */
 const PROTOCOL: SecureContextOptions = {
   minVersion: "TLSv1.3",

@@ -8,9 +8,10 @@ import {
 import { isClockSynchronized } from "../platform/clock-sync.ts";
 
 /*
- * A box without a battery starts in 1970, and may have no way to a time server. Every certificate is then "not yet valid". So until the
- * clock is synchronized, `notBefore` is waived. Node can neither verify for another date nor report more than OpenSSL's last error, and
- * that error hides a broken chain. The chain is therefore verified again here (RFC 5280, 6.1). No date is ever taken from the server.
+ * A box without a clock battery starts in 1970, and may be unable to reach a time server. Every certificate is then "not yet valid", so
+ * `notBefore` is ignored until the clock is synchronized. Node cannot verify a chain for another date, and it reports only OpenSSL's last
+ * error, so a date error can hide a broken chain. This file therefore verifies the chain again (RFC 5280, 6.1). It never takes the current
+ * date from the server.
  */
 
 /** A lower bound for the current time, because this code did not exist before then. */
@@ -78,7 +79,7 @@ function leadsToRoot(leaf: DetailedPeerCertificate, roots: readonly X509Certific
   return false;
 }
 
-/** Node's `keyUsage` is the extended key usage. */
+/** True if the certificate has not expired and may be used by a server. Node's `keyUsage` holds the extended key usage. */
 function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
   return (
     Date.parse(validTo) >= Math.max(Date.now(), EARLIEST_MS) && (keyUsage?.includes(SERVER_AUTH) ?? true)

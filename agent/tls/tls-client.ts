@@ -52,7 +52,7 @@ export class TlsClient {
       socket.setNoDelay(true);
       socket.setKeepAlive(true, KEEP_ALIVE_MS);
     });
-    // Node happens to buffer these writes too, but does not guarantee it.
+    // Hold back writes until the server is verified. Node happens to buffer them too, but does not guarantee it.
     socket.cork();
     socket.once("secureConnect", () => {
       // `getPeerX509Certificate` would remove the certificate from the chain, which `whyUntrusted` needs.

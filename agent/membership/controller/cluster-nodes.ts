@@ -22,13 +22,11 @@ const DAY_MS = 86_400_000;
 /** The cluster's record of one node, stored as JSON in the object `node//<node id>`. */
 export interface ClusterNode {
   readonly nodeId: string;
-  /** The human-readable name. */
   readonly name: string;
   /** The day on which the node was last seen, in days since 1970 (UTC). A finer resolution would need more writes. */
   readonly seenDay: number;
   /** True if the node is leaving the cluster permanently. */
   readonly isLeaving: boolean;
-  /** The revision of the stored object. */
   readonly revision: number;
 }
 
@@ -117,9 +115,9 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** The node list rarely changes, and only the search for lost nodes depends on it. */
+/** The list is read rarely, because it rarely changes and only the search for lost nodes depends on it. */
 const READ_MS = 60_000;
-/** The interval until this node has joined a cluster and has read its node list. */
+/** The shorter interval that applies until this node has joined a cluster and has read the node list. */
 const RETRY_MS = 5_000;
 
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
@@ -164,7 +162,7 @@ export interface RecordsInput {
   readonly holders: ReadonlySet<string>;
   /** The holders that are voters or are becoming voters. */
   readonly voters: ReadonlySet<string>;
-  /** True once this leader has waited long enough for nodes to return from a site-wide outage. Their replicas are worth keeping. */
+  /** True once this leader has waited long enough for nodes to return from a site-wide outage. Until then, offline standbys are kept. */
   readonly isSettled: boolean;
   readonly isHere: (nodeId: string) => boolean;
   /** True if the node's presence shows it as up. `isHere` can still be true for a node that has just died. */
@@ -185,7 +183,7 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
   const { nodes, holders, voters, isSettled, isHere, isPresent, nameOf, wallMs } = input;
   const today = dayOf(wallMs);
   const known = new Set(nodes.map(({ nodeId }) => nodeId));
-  // Founders never send a join request, so they are recorded here. So is a live node with a replica whose record was removed.
+  // Record the founders, which never send a join request. Also record a live node that has a replica but whose record was removed.
   const isLiving = (nodeId: string): boolean => isHere(nodeId) && isPresent(nodeId);
   const missing = [...holders].filter(
     (nodeId) => !known.has(nodeId) && (known.size === 0 || isLiving(nodeId)),
@@ -197,7 +195,7 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
     if (node.isLeaving && isSpare && !isHere(node.nodeId))
       return { kind: "expel", node, why: "the node left the cluster" };
     const days = today - node.seenDay;
-    // A running cluster removes a node on the due day. Any later, all nodes were off or a clock was changed, so restart the count.
+    // A running cluster removes a node on the due day. If that day was missed, all nodes were off or a clock was changed: count afresh.
     const isMisdated = days < 0 || days > FORGOTTEN_DAYS + 1;
     if (isHere(node.nodeId) || isMisdated) {
       const name = nameOf(node.nodeId) || node.name;

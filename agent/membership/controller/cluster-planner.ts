@@ -78,7 +78,7 @@ export class ClusterPlanner {
     // The node list is stale until this leader has applied all entries that were committed before its term.
     if (!this.#options.replica.hasIntactReplica) return null;
     const nodes = await this.#list();
-    // A write makes `nodes` stale. A failed write, such as on a full disk, must not block planning.
+    // Do not plan after writing a record, because `nodes` is then stale. A failed write, such as on a full disk, must not block planning.
     const onError = logFailure(this.#options.logger, "Failed to write a node record.");
     return (await this.#updateRecords(nodes).catch(onError)) ? null : this.#plan(nodes);
   }

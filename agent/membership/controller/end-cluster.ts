@@ -13,9 +13,9 @@ import type { MemberStorage } from "../data/open-storage.ts";
 import { isAutomaticWrite } from "../own-kinds.ts";
 
 /**
- * The leader of a blank cluster writes this object to dissolve the cluster, so that its nodes join another with the same name. The body
- * holds the log index that the entry must get. If a client's write takes that index first, the object is void and the cluster stays. Later
- * writes are never acknowledged, because every member stops at this entry.
+ * To dissolve a blank cluster, so that its nodes join another with the same name, the leader writes this object. The body holds the log
+ * index that the leader expects the entry to get. If a client's write takes that index first, the object is void and the cluster stays.
+ * Otherwise every member stops applying at this entry, so no later write is acknowledged.
  *
  * Members do not trust the leader: each one leaves only if its own log has no write by a client or an operator up to this entry.
  */
@@ -33,10 +33,7 @@ export interface ClusterEndOptions {
   readonly clock: Clock;
 }
 
-/**
- * Dissolves the cluster that this node leads if it is blank and another cluster outranks it. `size` is its number of nodes. Rejects like a
- * write.
- */
+/** Dissolves this leader's cluster of `size` nodes if it is blank and another cluster outranks it. Rejects if the write fails. */
 export async function maybeEndCluster(options: ClusterEndOptions, size: number): Promise<void> {
   const { replica, writes, clusterId, bus, clock } = options;
   const { lastIndex, term } = replica.raft;

@@ -16,10 +16,10 @@ import { findIncarnations, type Members, type PresentMembers, withLearner } from
  * A node sends `cluster/join` to the leader to join a running cluster, or to rejoin as a new member. The leader does one of these:
  * - If another incarnation of the node is a member, it adds the new one as a learner, and later swaps the two (see `nextRepair`).
  * - Otherwise it records the node (see `ClusterNodes`). The planner may then give the node a replica and a vote.
- * - If this incarnation was removed permanently, it only says so.
+ * - If this incarnation was removed permanently, it responds with `retired` and changes nothing.
  *
- * The request is idempotent, so an interrupted join can start over. It names a term because a delayed duplicate could reach a restarted
- * leader after the node has changed its member ID again. Adding the stale member would then evict the current one.
+ * The request is idempotent, so an interrupted join can start over. It includes the leader's term, because a delayed duplicate could reach
+ * a restarted leader after the node has changed its member ID again. Adding the stale member would then evict the current one.
  */
 const JOIN = "cluster/join";
 
@@ -166,7 +166,7 @@ export class MembershipCheck {
       return false;
     }
     this.#leaderlessSinceMs ??= nowMs;
-    // A confirmation stays valid for a while, but a rejoining member must keep asking until the leader accepts it.
+    // A rejoining member keeps sending requests until the leader accepts it. Any other member relies on the last response for a while.
     if (isRejoining() && !this.#isAccepted) return true;
     return nowMs - this.#leaderlessSinceMs >= LEADERLESS_MS && nowMs - this.#confirmedMs >= RECHECK_MS;
   }

@@ -14,7 +14,7 @@ import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
  * 2. It repeats the request until the leader responds that the cluster no longer relies on it.
  * 3. It quarantines its data and exits.
  *
- * An interrupted node stays marked as leaving. It either repeats the request, or joins again, which clears the mark.
+ * If the node is interrupted, it stays marked as leaving until it either repeats the request or joins again, which clears the mark.
  */
 export const LEAVE = "cluster/leave";
 
@@ -73,7 +73,7 @@ const PREFIX_MIN = 4;
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
  * node returns, it joins as a new node, and needs the new cluster key if the cluster has one.
  *
- * A running node, which may be compromised, can only be removed by force. That requires a cluster key, and the node cannot resist.
+ * A node that is still running, such as a compromised one, can only be removed by force. That needs a cluster key, but not the node's help.
  *
  * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
  */

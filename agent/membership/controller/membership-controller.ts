@@ -44,7 +44,7 @@ export function controlMembership(options: ControllerOptions): void {
   handleRequests(options);
   let lastIndex = 0;
   const tick = async (): Promise<number> => {
-    // The next tick, here or on another leader, starts from the state that a failed step has left.
+    // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
     const isBusy = replica.leadership.isLeader && replica.raft.lastIndex !== lastIndex;
     lastIndex = replica.raft.lastIndex;

@@ -12,7 +12,6 @@ import type { ClusterNode } from "./cluster-nodes.ts";
 export interface PlannerViewInput {
   readonly nodes: readonly ClusterNode[];
   readonly clusterId: string;
-  /** The leader's replica status. */
   readonly replica: ReplicaStatus;
   readonly reports: LeaderView["reports"];
   readonly isRetired: (memberId: string) => boolean;
@@ -29,7 +28,7 @@ export interface PlannerViewInput {
   readonly format: number;
 }
 
-/** True if the node responds to the leader's replication. For a node that does not receive the log, its presence decides. */
+/** True if the node responds to the leader's replication. A node that does not receive the log is alive if its presence shows it as up. */
 export function isAlive(
   nodeId: string,
   { replica, peers, clusterId }: Pick<PlannerViewInput, "replica" | "peers" | "clusterId">,
@@ -59,7 +58,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const announced = isOurs ? peer.presence?.memberId : undefined;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
-    // An ineligible node may still get the only second copy. One that cannot read the data must not.
+    // The planner may give even an ineligible node the second replica. So hide the member ID of a node that is too old to read the data.
     const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
@@ -73,7 +72,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       name: (nodeId === leader ? self.name : peer?.presence?.name) || name || nodeId.slice(0, 8),
       memberId,
       formerMemberId: ours.find((member) => member !== memberId) ?? null,
-      // Use at least 1 for a lost node, even if this leader has only just started counting, because 0 means present.
+      // 0 means present, so a lost node gets at least 1, even if this leader has only just started counting.
       lostMs: isLost ? Math.max(1, nowMs - (heardMs.get(nodeId) ?? nowMs)) : 0,
       isForked: hasOtherHistory,
       isCaughtUp: memberId !== null && hasCaughtUp(memberId, { ...replica, reports }),
@@ -89,8 +88,8 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
 }
 
 /**
- * Returns the member that a node runs now. `configured` lists its members in the configuration, the newest last. The planner removes any
- * other one for good, so a presence, which may be late, counts only if it announces a member that the cluster has never had.
+ * Returns the member ID under which a node is running now. `configured` lists the node's members in the configuration, the newest last. The
+ * planner permanently removes the others, so an `announced` ID, which may be stale, counts only if the cluster has never had that member.
  */
 function currentMember(
   configured: readonly string[],

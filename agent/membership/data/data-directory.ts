@@ -39,7 +39,7 @@ import {
 export interface Renewal {
   /** The node also leaves its cluster, and starts like a new node. */
   readonly leavesCluster?: boolean;
-  /** The cluster to join next. The node does not found a new cluster while that one may be only briefly unreachable. */
+  /** The cluster to join next. The node waits for it before founding a new cluster, because it may be only briefly unreachable. */
   readonly follows?: string | null;
   /** Delete the old data, because it will never be needed. If a crash interrupts this, the data stays in quarantine. */
   readonly isWorthless?: boolean;
@@ -109,12 +109,11 @@ export class DataDirectory {
     }
   }
 
-  /** The directory of the log. */
   get raft(): Directory {
     return this.#raft;
   }
 
-  /** Set if the member's log is lost, in which case this incarnation must not vote again. Null only means that log files exist. */
+  /** Set if the member's log is lost, so this incarnation must not vote again. Null does not prove that the log files are intact. */
   get lostLog(): TrivetError | null {
     return this.#lostLog;
   }
@@ -195,7 +194,7 @@ export class DataDirectory {
    * Quarantines the log and the databases, and begins a new, empty incarnation of the member. Call this only if the cluster does not need
    * the old data. Resolves with the quarantine path.
    *
-   * The node record is written first. That retires the old member, and lets the next `open` finish the job after a crash.
+   * The node record is written first. This retires the old member, and lets the next `open` finish the move to quarantine after a crash.
    */
   async beginIncarnation(random: Random, renewal: Renewal = {}): Promise<string> {
     const { leavesCluster = false, follows = null, isWorthless = false } = renewal;
@@ -203,7 +202,7 @@ export class DataDirectory {
     const slot = await this.#newSlot();
     const rejoin = { slot, stage: "emptying", isKept } as const;
     const left = leavesCluster && { clusterId: null, hasOtherMembers: false, isRecovering: false, follows };
-    // Any founding promise applied to the old member. No founder knows the new one yet.
+    // Clear the founding promise: it was given for the old member, and no founder knows the new member yet.
     await this.#write({ ...left, incarnation: newIncarnation(random), promisedTo: null, rejoin });
     // mark: data directory: a damaged log goes to quarantine
     const path = await emptyInto(this.path, rejoin);
@@ -217,8 +216,8 @@ export class DataDirectory {
   }
 
   /**
-   * Records that the cluster continues as `clusterId` with this node as its only member, which fences the other nodes; see
-   * `recoverCluster`. Every start resumes the recovery until `recovered` is called.
+   * Records that the cluster continues as `clusterId` with this node as its only member (see `recoverCluster`). The new ID shuts out the
+   * other nodes. Until `recovered` is called, every start resumes the recovery.
    */
   succeed(clusterId: string): Promise<void> {
     return this.#write({ clusterId, isRecovering: true, hasOtherMembers: false, rejoin: null });
@@ -267,7 +266,7 @@ export class DataDirectory {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
   }
 
-  /** Records for the next start that the log has lost its tail, as detected through the leader. */
+  /** Records for the next start that the log has lost its tail. Only a comparison with the leader's log reveals that. */
   async recordLostLog(reason: string): Promise<void> {
     this.#lostLog = await writeDamageNote(this.#directory, LOG_LOST, reason);
   }
@@ -291,7 +290,7 @@ export class DataDirectory {
     return this.#lock.release();
   }
 
-  /** A quarantine slot is named after the epoch, unless this epoch has already used that name. */
+  /** Returns an unused quarantine slot. Its number is this epoch's, unless a slot with that number already exists. */
   #newSlot(): Promise<number> {
     this.#isQuarantinePruned = false;
     return freeSlot(this.path, this.#record.epoch);

@@ -23,7 +23,7 @@ export interface NodeRecord {
   readonly clusterId: string | null;
   /** The cluster's name, as in the MQTT topics. Null until the directory is bound to a name. */
   readonly clusterName: string | null;
-  /** The cluster for which this node has left its own, until that cluster admits it; otherwise null. */
+  /** The cluster that this node has left its own to join. Null once the node has been admitted, or if there is no such cluster. */
   readonly follows: string | null;
   /** The node ID of the last founder that was allowed to include this node; see `foundOrJoin`. */
   readonly promisedTo: string | null;
@@ -98,10 +98,10 @@ interface DamageNote {
   readonly code: ErrorCode;
 }
 
-/** At startup, only small databases are checked in full, and only after a crash. */
+/** Needed because startup checks databases in full only if they are small, and only after a crash. */
 export const DATABASES_DAMAGED: DamageNote = { file: "databases-damaged.txt", code: "store-damaged" };
 
-/** A log that has lost its end looks like a shorter one. */
+/** Needed because a log that has lost its tail looks like a valid shorter log. */
 export const LOG_LOST: DamageNote = { file: "log-lost.txt", code: "log-lost" };
 
 /** Null if the note does not exist. */

@@ -56,7 +56,7 @@ interface Remedy {
   readonly restoreWith: string;
 }
 
-/** The old member must stay silent, because it may have forgotten its votes and acknowledgements. */
+/** The node rejoins as a new member. The old member must stay silent, because it may have forgotten its votes and acknowledgements. */
 const ANOTHER_MEMBER: Remedy = {
   found: "This node has stopped voting: its log is corrupt or cannot be verified.",
   apply: (data, random) => data.beginIncarnation(random),
@@ -64,7 +64,7 @@ const ANOTHER_MEMBER: Remedy = {
   restoreWith: "the old app.db, which may lack the last few seconds of writes",
 };
 
-/** The log still has the member's votes and acknowledgements, so a snapshot from another node is enough. */
+/** The node keeps its member ID and fetches a snapshot. This is safe because the log still has its votes and acknowledgements. */
 const ANOTHER_REPLICA: Remedy = {
   found: "This node is out of service: its databases are corrupt and cannot be rebuilt from its log.",
   apply: (data) => data.quarantineDatabases(),

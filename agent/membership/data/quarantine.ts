@@ -66,7 +66,7 @@ export async function moveToQuarantine(
   return path;
 }
 
-/** If the destination directory exists, it holds the real data. The source is then an empty directory from an interrupted start. */
+/** If `to` is a directory with files, an earlier call has already moved the data. `from` is then empty, left by an interrupted start. */
 async function move(from: string, to: string): Promise<void> {
   try {
     await rename(from, to);

@@ -55,9 +55,7 @@ export class ClockWatch {
     scope.every(TICK_MS, () => this.#tick(), 0);
   }
 
-  /**
-   * Returns how far the node's clock is ahead of the majority, or behind if negative. Returns 0 if it is correct or there is no majority.
-   */
+  /** Returns how far the node's clock is ahead of the majority, or behind if negative. Returns 0 if it agrees or there is no majority. */
   offMs(nodeId = this.#options.nodeId): number {
     const { clocks, agreedMs } = this.#compare();
     if (agreedMs === null) return 0;
@@ -77,7 +75,7 @@ export class ClockWatch {
     this.#followOwn();
     const clocks = [...this.#known, { id: this.#options.nodeId, aheadMs: this.#ownMs }];
     const sorted = clocks.map(({ aheadMs }) => aheadMs).sort((a, b) => a - b);
-    // If a majority agrees, the median belongs to it.
+    // If a majority of the clocks agree, the median is one of them.
     const middle = sorted[sorted.length >> 1] ?? 0;
     const agreeing = sorted.filter((aheadMs) => Math.abs(aheadMs - middle) < OFF_MS_MIN);
     return { clocks, agreedMs: agreeing.length > sorted.length / 2 ? middle : null };
@@ -110,9 +108,7 @@ export class ClockWatch {
     this.#pollOthers(0);
   }
 
-  /**
-   * Polls the nodes that were last polled at least `ms` ago. A node with an unknown time is retried sooner, in case its response was lost.
-   */
+  /** Polls the nodes that were last polled at least `ms` ago. A node whose time is unknown is polled sooner: its response may be lost. */
   #pollOthers(ms: number): void {
     const { clock, others } = this.#options;
     const present = others();

@@ -14,11 +14,11 @@ const TIMEOUT_MS = 10_000;
 interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId" | "memberId">, Context {
   readonly replica: Pick<Replica, "raft" | "leadership" | "proposer">;
   readonly bus: Pick<Bus, "peers">;
-  /** How long all nodes must announce `FORMAT` first. The delay lets the last box of a rollout be downgraded, too. */
+  /** How long all nodes must have announced `FORMAT` before the upgrade. This leaves time to downgrade even the last box of a rollout. */
   readonly upgradeDelayMs: number;
 }
 
-/** Raises the cluster's format to `FORMAT` once all nodes know it, as etcd raises its cluster version. */
+/** Raises the cluster's format to `FORMAT` once all nodes support it, in the same way as etcd raises its cluster version. */
 export function upgradeFormatWhenAgreed(options: ClusterFormatOptions): void {
   const { store, replica, upgradeDelayMs, scope, clock } = options;
   const nextTick = scope.timeout();

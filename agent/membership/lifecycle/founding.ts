@@ -14,13 +14,13 @@ import { byNodeId, chooseFounder, type FoundingIntent, type Newcomer, parseNewco
 import { clustersWithLeader } from "../leader-requests.ts";
 import { announcedConditions } from "../view/conditions.ts";
 
-/** Asks a member of a cluster whether this node belongs to it. The request is its member ID, as `text`. */
+/** A newcomer sends this to any member to learn whether it is in the cluster's configuration. The body is the newcomer's member ID. */
 const WHICH_CLUSTER = "cluster/which";
 const INVITATION = struct({
   clusterId: text,
   founders: nullable(list(where(text, "a member ID", isMemberId))),
 });
-/** Asks a newcomer whether it may be named as a voter of a new cluster. The request is its member ID, as `text`. */
+/** A founder sends this to a newcomer for permission to make it a voter of a new cluster. The body is the newcomer's member ID. */
 const MAY_NAME = "cluster/may-name";
 
 /** This refusal is expected: a node announces its presence before it has opened its storage and registered the handler. */
@@ -31,9 +31,9 @@ const RETRY_MS = 500;
 const REQUEST_TIMEOUT_MS = 2_000;
 
 /**
- * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
- * forever, and the founder must finish long before then. A promise is durable before it is given, and its full duration starts over after a
- * restart.
+ * How long a newcomer's promise lasts. With the promise, the newcomer lets one founder, and no other, include it in a cluster. It expires
+ * so that a dead founder cannot block the others forever, and the founder must finish long before then. The newcomer stores the promise
+ * before it responds, and after a restart honours it for the full duration again.
  */
 const PROMISE_MS = 30_000;
 /** The time limit from a founder's first request until its cluster is durable. */
@@ -100,7 +100,7 @@ class Founding {
   /** Resolves with null if this node has to wait. */
   async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
-    // This agent could take the other agent's place in its cluster, or be included in a new cluster instead of it.
+    // Wait while another agent has the same identity. This agent could otherwise take its place, in an existing cluster or a new one.
     if (bus.duplicate !== null) {
       this.#logOnce("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
       return null;
@@ -272,8 +272,8 @@ export interface EstablishOptions extends Pick<Context, "clock" | "random"> {
 }
 
 /**
- * Durably creates a new cluster on its founder. The log is written first, and the node record commits the founding. After a crash, the next
- * start removes a log that has no record.
+ * Durably creates a new cluster on its founder. The log is written first, and the cluster exists once the node record is written too. After
+ * a crash between the two writes, the next start removes the log.
  *
  * Rejects with `founding-late` if the disk was too slow. No cluster exists then, and the process must exit because the log is not empty.
  */

@@ -104,7 +104,7 @@ export class Membership {
   async start(): Promise<void> {
     await this.#followHost();
     const begun = this.#lifecycle.begin();
-    // The first tick comes after `begin`, because a tick may end that attempt.
+    // Start ticking only after calling `begin`, because a tick may cancel the attempt that `begin` starts.
     this.#options.scope.every(TICK_MS, () => this.#tick(), "now");
     await begun;
   }
@@ -174,7 +174,7 @@ export class Membership {
     const nodes = new ClusterNodes(this.objects);
     const silence = async (nodeId: string): Promise<boolean> => {
       if (!(await nodes.silence(nodeId))) return false;
-      // The node's record would be recreated as long as the node appears to be up.
+      // Wait until the node appears to be down. Otherwise the planner would recreate the node's record after the removal.
       const deadline = new Deadline(clock, SILENCE_MS_MAX);
       while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
         await pause(clock, SILENCE_POLL_MS, this.#options.scope.signal);
@@ -244,7 +244,7 @@ export class Membership {
     logger.log("warn", message, { cluster: host, left, quarantine });
   }
 
-  /** Moves this node to another cluster with the same name if its own was superseded by a recovery, or if the node is an orphan. */
+  /** Moves this node to another cluster with the same name if a recovery has superseded its own cluster, or if `isOrphan` is true. */
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
     if (data.clusterId === null || this.#isCheckingSuccessor) return;

@@ -118,7 +118,7 @@ export class NodeLifecycle {
     return this.#running && chooseServers(this.#running.member, this.#running.others);
   }
 
-  /** While this is set, a running member only remains to hand over leadership. */
+  /** The damage that is being repaired, or null. If a member is still running meanwhile, it only hands over leadership. */
   get damage(): Damage | null {
     return this.#damage;
   }
@@ -138,8 +138,8 @@ export class NodeLifecycle {
   }
 
   /**
-   * Stops the member, runs `change` with the storage closed, and restarts even if `change` fails. Settles like `change`. Resolves with null
-   * while another change is in progress, because any remaining problem is detected again afterwards.
+   * Stops the member, runs `change` with the storage closed, and restarts the member even if `change` fails. Settles like `change`. If
+   * another change is in progress, does nothing and resolves with null: any problem that remains will be detected again.
    */
   async change<T>(why: string, change: () => Promise<T>): Promise<T | null> {
     const { scope, logger } = this.#options;
@@ -181,8 +181,8 @@ export class NodeLifecycle {
 
   /**
    * True if this member has no leader and no reason to wait for one. Its log must be blank, and one of these must hold:
-   * - Another cluster with the same name could admit it. Its own cluster may have dissolved while it was offline, and any write that was
-   *   acknowledged with its vote would be in its log.
+   * - Another cluster with the same name could admit it. Its own cluster may have dissolved while it was offline. Leaving loses nothing,
+   *   because any write that was acknowledged with this member's help would be in its log.
    * - It has never received anything, and no reachable node has a replica. The node that admitted it may be gone for good.
    * - Its cluster has lost its quorum, and the nodes that are waiting for a cluster outnumber the missing members.
    */
@@ -261,7 +261,7 @@ export class NodeLifecycle {
 
   #intent(): FoundingIntent {
     const { data, keys, expect, clock, bus } = this.#options;
-    // All former members are reachable, and none has data of that cluster.
+    // Stop waiting for the cluster that this node has left if all its members are reachable, and none of them has its data.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
     const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
     return { expect, awaitsCluster: hasHost && clock.nowMs() < this.#waitEndMs };
@@ -342,7 +342,7 @@ export class NodeLifecycle {
   async #retired(): Promise<void> {
     const { data, random } = this.#options;
     const { clusterId } = data;
-    // Keep the data unless that is provably safe: this may be the last complete replica, or hold entries that another disk has lost.
+    // Keep the data unless deleting it is provably safe: it may be the last complete replica, or hold entries that another disk has lost.
     const isWorthless =
       clusterId !== null && (await this.isExpendable(clusterId)) && (await this.#isHeldByLeader(clusterId));
     const why =
@@ -371,7 +371,7 @@ export class NodeLifecycle {
     const { data, random, bus } = this.#options;
     const { clusterId } = data;
     const peers = bus.peers();
-    // A cluster that is not currently admitting nodes may still have data.
+    // An unreachable cluster may still have data. Treat it as gone only if it was blank, or if none of its members has its data any more.
     const isGone = clusterId === null || wasBlank(peers, clusterId) || isForgotten(peers, this.#memberIds);
     const absent = isGone ? null : clusterId;
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
@@ -398,7 +398,7 @@ export class NodeLifecycle {
   /** True for damage that a restart would detect and repair without an operator. */
   #isRepairable({ code }: TrivetError, member: Member): boolean {
     if (code === "log-lost") return true;
-    // If the databases cannot be replaced, the next start serves whatever is still readable.
+    // Repair the databases only if another member or the log can replace them. Otherwise the next start serves whatever is still readable.
     const isLogWhole = member.replica.status().firstIndex === 1;
     return code === "store-damaged" && (this.#options.data.hasOtherMembers || isLogWhole);
   }

@@ -97,7 +97,7 @@ export function chooseServers(member: Pick<Member, "replica" | "datastore">, oth
   const { id: memberId, leader, configuration } = raft;
   const isInConfiguration = isMember({ memberId, leader, ...configuration }, () => others.members);
   const isSound = isInConfiguration && state.fault === null;
-  // The short circuit saves most requests from scanning the peers.
+  // Check `isSound` first, so that most requests need not scan the peers.
   const othersHaveReplica = !isSound && others.haveReplica;
   const reads = routeReads({ isMember: isInConfiguration, replicaFault: state.fault, othersHaveReplica });
   return {

@@ -23,7 +23,10 @@ const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 const REQUEST_TIMEOUT_MS = 3_000;
 /** The wait after startup. The network may come up late, and the nodes need time to find each other and elect a leader. */
 const STARTUP_MS = 30_000;
-/** Longer than the other node needs to recover and announce its new cluster. Two independently recovered clusters would never merge. */
+/**
+ * How long a node that has agreed to another node's recovery refuses to start its own. This is longer than the other node needs to announce
+ * its new cluster, because two independently recovered clusters would never merge.
+ */
 const PROMISE_MS = 60_000;
 
 /** The operator's choice of which history to keep when this node's log conflicts with the leader's. */
@@ -130,7 +133,7 @@ export class Recovery {
     const { bus, lifecycle } = this.#options;
     if (reachableSuccessor(bus.peers(), clusterId) !== null) throw recovering();
     if (announcedLeaders(bus.peers(), clusterId).length > 0) throw stillHasLeader();
-    // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
+    // Anyone can publish undecryptable messages. A key mismatch counts only if the sender is a member, which could have newer data.
     const { member } = lifecycle;
     const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
     const mismatch = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));

@@ -14,7 +14,7 @@ import type { Service } from "../view/service.ts";
 const RETRY_MS = 5 * 60_000;
 /** The delay if the directory is not writable. It is shorter because such an attempt is cheap. */
 const REFUSED_RETRY_MS = 60_000;
-/** A node without a replica or a cluster may get one at any time. */
+/** The delay while this node has no replica or no cluster. It is short because that may change at any time. */
 const NO_DATA_RETRY_MS = 10_000;
 /** The time allowed for this node to catch up with the cluster. */
 const CATCH_UP_MS = 60_000;
@@ -84,7 +84,7 @@ export class ScheduledBackups implements Service {
         ? `there is no backup in ${directory}`
         : `the latest backup is ${this.#pathOf(formatTimeStamp(this.#newestMs))}`;
     const fault = reason && `${newest}. ${reason}`;
-    // Without a replica, other nodes make the backups, and an alert on the age of this node's newest file would never clear.
+    // A node without a replica makes no backups, so it reports no time. Otherwise an alert on the age of its newest file would never clear.
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 

@@ -29,7 +29,7 @@ export interface AgentStatus {
     readonly health: string;
     /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
     readonly problems: readonly string[];
-    /** The total and reachable voters. During a membership change, these count the less healthy of the two voter sets. */
+    /** The number of voters, and how many are reachable. During a membership change, both refer to the less healthy voter set. */
     readonly voters: number;
     readonly votersReachable: number;
     /** How many more voters can fail without stopping writes; -1 without a quorum. */
@@ -58,8 +58,8 @@ export interface AgentStatus {
     /** The snapshot that this node is downloading, if any. */
     readonly snapshot: SnapshotStatus | null;
     /**
-     * The reason why this node's replica is not served until a snapshot replaces it. `forked` means that it has committed entries that the
-     * leader lacks, and lasts until an operator chooses which history to keep.
+     * The reason why this node's replica is out of service, normally until a snapshot replaces it. A `forked` replica has committed entries
+     * that the leader lacks, and stays out of service until an operator chooses which history to keep.
      */
     readonly replicaFault: "empty" | "diverged" | "damaged" | "doubtful" | "forked" | null;
     /** Describes corruption in a replica that is still served until another node can send a snapshot; null if there is none. */
@@ -113,9 +113,7 @@ export interface MemberStatus {
   readonly memberId: string;
   /** Empty until the node's name is known. */
   readonly name: string;
-  /**
-   * A membership change needs both the old and the new voter set. `outgoing` voters are only in the old set, `incoming` only in the new.
-   */
+  /** During a membership change, an `outgoing` voter is only in the old voter set, and an `incoming` one only in the new set. */
   readonly role: "voter" | "outgoing" | "incoming" | "learner";
   readonly reachable: boolean;
   /** How long the member has been unreachable; null if it is reachable. */
@@ -170,8 +168,8 @@ const WILDCARD = /(?<=^\w+:\/\/)(?:0\.0\.0\.0|\[::\])/;
 const HOST = /(?<=^\w+:\/\/)(?:\[.*\]|[^:/]+)/;
 
 /**
- * Returns the base URL at which this client can reach a member's API, or null if there is none or it is unknown. The URL leads to the same
- * kind of listener that the client used, because the client may lack a token or a trusted CA for the other kind.
+ * Returns the base URL at which this client can reach a member's API, or null if there is none or it is unknown. The URL uses the same kind
+ * of listener (local or network) as the client's request, because the client may lack a token or a trusted CA for the other kind.
  */
 export function apiUrlFor(
   { nodeId, api, https }: MemberStatus,

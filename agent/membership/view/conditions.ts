@@ -37,8 +37,8 @@ export interface Condition {
 }
 
 /**
- * With any other condition, a node may be unable to stand in for a failed one. For example, a node with a corrupt page votes and serves but
- * sends no snapshots, so one more failure could leave no intact replica.
+ * The conditions with which a node can still stand in for a failed one. Any other condition may prevent that. For example, a node with a
+ * corrupt page votes and serves but sends no snapshots, so one more failure could leave no intact replica.
  */
 const TOLERABLE: readonly ConditionCode[] = [
   "disk-low",
@@ -107,7 +107,7 @@ export function findConditions(state: {
       text: "This node's log may have been corrupt, so it is rejoining and downloading the data again.",
     });
   }
-  // A damaged member only remains to hand over leadership, and its damage is already reported.
+  // A damaged member keeps running only to hand over leadership. Its damage is reported above, so skip its replica's conditions.
   if (replica !== null && damage === null) conditions.push(...replicaConditions(replica));
   if (disk.state === "low") {
     const text = `Low disk space (${describeFreeSpace(disk)}): this node rejects writes and gives up leadership. ${FREE_SPACE}`;

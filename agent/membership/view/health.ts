@@ -97,7 +97,7 @@ export const HOW_TO_JOIN = [
   GET_TOKEN,
 ];
 
-/** Advice for a node whose own cluster has no quorum: a join token alone does not take a node from its cluster. */
+/** Advice for a node whose cluster has no quorum. It must recover first: a token cannot move a node whose cluster has other members. */
 export const HOW_TO_MOVE = [
   "If the rest of this node's cluster is permanently lost, you can move this node to the other cluster: run `trivet recover` here, then give it a join token.",
   GET_TOKEN,
@@ -115,8 +115,8 @@ export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly s
 }
 
 /**
- * Advice for a node that has no broker of its own and reaches no other; null otherwise. If a node has a broker, the others can still
- * connect to it, so its links may be down only because those nodes are.
+ * Advice for a node that has no broker of its own and reaches no other; null otherwise. A node with its own broker gets no advice, because
+ * the others can still connect to it. Its links may be down only because the other nodes are down.
  */
 export function describeCutOff(
   broker: string | null,
@@ -132,7 +132,6 @@ interface UnreadyInput {
   readonly replica: ReplicaStatus | null;
   /** See `routeReads`. */
   readonly reads: ReturnType<typeof routeReads>;
-  /** This node's conditions. */
   readonly conditions: readonly ConditionCode[];
   readonly leader: { readonly name: string; readonly conditions: readonly ConditionCode[] } | null;
   /** The conditions of each voter; null for an unreachable voter. */
@@ -141,10 +140,10 @@ interface UnreadyInput {
   readonly health: string;
 }
 
-/** Entries wait briefly whenever the log starts a new file. */
+/** Shorter waits are normal, because entries wait briefly whenever the log starts a new file. */
 const ENTRY_WAIT_MS = 1_000;
 
-/** With any other condition, a leader rejects writes or fails to respond to them. */
+/** A leader with these conditions still serves writes. With any other condition, it rejects them or fails to respond. */
 const HARMLESS_IN_LEADER: readonly ConditionCode[] = [
   "rejoining",
   "page-damaged",

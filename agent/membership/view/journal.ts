@@ -25,9 +25,7 @@ const ROLE_TEXTS: Readonly<Record<MemberStatus["role"], string>> = {
 export class Journal {
   readonly #clock: Clock;
   readonly #events: (Omit<JournalEvent, "text"> & { readonly nodeId: string; readonly what: string })[] = [];
-  /**
-   * Node names by ID, for members and nodes in events. A name may arrive after the event, and is no longer announced once the node is gone.
-   */
+  /** Node names by ID. They are cached because a name may arrive after the event, and a node that is gone no longer announces one. */
   readonly #names = new Map<string, string>();
   #before: Seen | null = null;
   /** The last known leader, which is remembered during elections. */

@@ -35,7 +35,7 @@ type Known = Pick<AgentStatus, "version" | "node" | "cluster" | "raft" | "member
 
 /**
  * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` is the cluster's node list, or
- * null if unknown. It filters out removed nodes, whose presence lingers for a while. Pure.
+ * null if unknown. A node that is down and not in that list is omitted, because a removed node's presence lingers for a while. Pure.
  */
 export function nodeSummaries(
   { version, node, cluster, raft, members, links }: Known,
@@ -90,7 +90,7 @@ export function partOf({ isUp, isLeader, role, awayMs = null }: NodeSummary): st
   return isLeader ? "leader" : role;
 }
 
-/** Only the leader knows each node's lag. Other nodes request it on demand, and get the number of entries by node ID. */
+/** Only the leader knows how many entries each node lags behind. The other nodes fetch those numbers on demand with this request. */
 const LAG = "cluster/lag";
 const LAG_RESPONSE = mapOf(uint);
 /** Short, because the rest of the overview waits for this response. */

@@ -33,8 +33,8 @@ export function announcedFormat(presence: PresenceBody | null | undefined): numb
 }
 
 /**
- * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. Every replica must be able
- * to apply every entry. Nodes that are down are ignored, because they may never return.
+ * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. These limit writes, since
+ * every replica must be able to apply every entry. Nodes that are down are ignored, because they may never return.
  */
 export function announcedResources(peers: Iterable<Peer>, clusterId: string | null) {
   return [...peers].flatMap(({ up, presence }) => {
@@ -81,7 +81,7 @@ export function buildPresence(
     clusterId,
     api: node.api,
     broker: node.broker,
-    // A spare knows its role and leader only second-hand. If it repeated them, two spares could keep stale values alive forever.
+    // A spare knows the leader only from others' presence, and does not repeat it. Two spares could otherwise echo stale values forever.
     role:
       raft.role === "spare"
         ? "spare"
@@ -178,8 +178,8 @@ function isUpIn(peer: Peer | undefined, clusterId: string): peer is AnnouncedPee
 }
 
 /**
- * True if the member is in the configuration. Without a leader, the local log may be stale, because a member that was removed while offline
- * is never notified. The announced configuration is then checked too.
+ * True if the member is in the configuration. A member without a leader also checks the announced configuration. Its own log may be stale,
+ * because a member that was removed while offline is never notified.
  */
 export function isMember(
   replica: PresentMembers & { readonly memberId: string; readonly leader: string | null },

@@ -4,8 +4,8 @@ import type { AgentStatus } from "./agent-status.ts";
 import type { Condition } from "./conditions.ts";
 
 /**
- * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members
- * that it needs. The methods that describe it read from memory, and are called about once a second.
+ * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the methods
+ * that it needs. Those that report its state are called about once a second, so they must only read from memory.
  */
 export interface Service {
   /** The base URLs that the service listens on, for `AgentStatus.node`. */
@@ -18,7 +18,7 @@ export interface Service {
   metrics?(text: MetricsText): void;
   /** Conditions of this node. They are shown and announced together with those of the core. */
   conditions?(): readonly Condition[];
-  /** Problems anywhere in the site, a sentence each, for the operator of its fleet. */
+  /** Problems anywhere in the site, one sentence each. They are reported to the fleet's operator. */
   problems?(): readonly string[];
   /** Receives this node's status and conditions each second, and at once when the node enters or leaves a cluster. */
   onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
@@ -43,7 +43,7 @@ export interface ServiceRoute {
   handle(body: Uint8Array): object | Promise<object>;
 }
 
-/** The running services. Each member combines the members of that name in `Service`, in the order in which the services were added. */
+/** The running services. Each method calls the method of the same name on the services, in the order in which they were added. */
 export class Services {
   readonly #byName = new Map<string, Service>();
 

@@ -38,7 +38,6 @@ export interface StatusInput {
   readonly clusterName: string;
   readonly clusterId: string | null;
   readonly expect: number;
-  /** This node's conditions. */
   readonly conditions: readonly Condition[];
   /** See `KvView`. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
@@ -144,7 +143,7 @@ function withConditions(input: StatusInput, health: Health, members: readonly Me
   problems.push(...describeKeyMismatches(input.keyMismatches));
   const hasOthers = strangers.length > 0 || input.keyMismatches.some(({ fault }) => fault === "wrong-key");
   if (members.length === 1 && hasOthers && input.keys !== null) problems.push(...HOW_TO_JOIN);
-  // A member with another key may belong to a healthy cluster that removed this node: then there is nothing to recover.
+  // If a member uses another key, the cluster may be healthy and have removed this node. Do not advise a recovery in that case.
   const mayBeRemoved = input.keyMismatches.some(({ nodeId }) =>
     members.some((member) => member.nodeId === nodeId),
   );
@@ -208,7 +207,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
   };
   const next = healthOfSet(replica.voters);
   if (replica.outgoing.length === 0) return next;
-  // Both sets must agree on everything until the change is done.
+  // During a membership change, every decision needs a quorum of both voter sets, so report the less healthy one.
   const before = healthOfSet(replica.outgoing);
   const worse = before.failuresTolerated < next.failuresTolerated ? before : next;
   return { ...worse, health: `${worse.health}; a membership change is in progress` };
@@ -243,7 +242,7 @@ function nameOf({ name, nodeId }: MemberStatus): string {
   return name || nodeId.slice(0, 8);
 }
 
-/** The leader detects a silent member long before rarely pinged connections do, and announces it in its presence. */
+/** Raft heartbeats reveal a silent member long before the bus's rare pings do. The leader announces such members in its presence. */
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);

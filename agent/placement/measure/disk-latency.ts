@@ -140,7 +140,7 @@ function endAfter(end: (bytes: number | null) => void, synced: Promise<void>, by
 const STEP_UP = 0.285;
 /** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
-/** The downward step doubles after this many consecutive low samples. Such a run has a probability of 1 in 5 if the estimate is right. */
+/** The downward step doubles after this many consecutive low samples. If the estimate is right, such a run has a probability of 1 in 5. */
 const LOW_RUN = 30;
 
 /** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
@@ -152,9 +152,9 @@ const EARLY_RANK = 2;
 /**
  * A streaming estimate of the 95th percentile.
  *
- * A single outlier of any size raises the estimate by a third at most. The step doubles with each consecutive high sample, since two in a
- * row are random in only 1 of 400 cases, and three in 1 of 8,000. Five slow writes are thus enough to show that a disk has become 100 times
- * slower. The estimate deliberately falls much more slowly.
+ * A single outlier of any size raises the estimate by a third at most. The step doubles with each consecutive high sample, because two in a
+ * row occur by chance in only 1 of 400 cases, and three in 1 of 8,000. Five slow writes are thus enough to show that a disk has become 100
+ * times slower. The estimate deliberately falls much more slowly.
  *
  * During warm-up only the newest samples count, because a machine that has just booted is unusually busy.
  */

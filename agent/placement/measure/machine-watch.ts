@@ -38,7 +38,7 @@ export class MachineWatch {
     this.#options = options;
   }
 
-  /** The measures that do not come from the kernel are null. */
+  /** Only the measures that come from the kernel and the CPU test are set. The others are null. */
   get measures(): Measures {
     return this.#measures;
   }
@@ -290,7 +290,7 @@ const PI_LIMIT = 80;
 interface Throttling {
   /** True if heat or undervoltage is throttling the CPU now. Null if unknown. */
   readonly isThrottled: boolean | null;
-  /** The total time of thermal throttling since boot. Null if the kernel does not count it, as it does on x86. */
+  /** The total time of thermal throttling since boot. The kernel counts this on x86. Null where it does not. */
   readonly throttledMs: number | null;
   /** The CPU temperature. */
   readonly celsius: number | null;

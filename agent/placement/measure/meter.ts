@@ -42,7 +42,7 @@ interface MeterOptions extends MachineWatchOptions, Context {
   readonly neighbours: Neighbours;
   /** The sync latencies that the log records. */
   readonly syncTimes: SyncTimes;
-  /** True if the agent is stopping for an error, which counts against the box. A failed start, such as on a port that is taken, does not. */
+  /** True if the agent is stopping because of an error, which lowers the box's score. A failed start, such as on a busy port, does not. */
   readonly hasCrashed: () => boolean;
 }
 
@@ -153,14 +153,14 @@ async function measureRoundTrip({ neighbours, clock, random, scope }: MeterOptio
   return known[Math.floor((known.length - 1) / 2)] ?? null;
 }
 
-/** Nodes lost within this window count as lost together. Each connection times out separately. */
+/** Nodes that are lost within this window count as lost together. The window is needed because each connection times out separately. */
 const TOGETHER_MS = 30_000;
 /** With only one other node, there is no way to know which side lost its link. */
 const OTHERS_MIN = 2;
 
 /**
- * Detects that this node was cut off, as opposed to the other nodes being down. That is the case if all of them became unreachable, several
- * at once, and one returns without having restarted. After a site-wide power cut they would return as new processes.
+ * Detects that this node was cut off, as opposed to the other nodes being down. It was cut off if it lost all other nodes, several of them
+ * at once, and one of those returns without having restarted. After a site-wide power cut, all of them would have restarted.
  */
 export class LostLinks {
   #up: readonly Neighbour[] = [];

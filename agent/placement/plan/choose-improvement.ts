@@ -17,14 +17,14 @@ export interface Improvement {
   readonly kind: "vote" | "standby" | "lead";
   readonly present: Candidate;
   readonly next: Candidate;
-  /** Positive if the change reduces an avoidable majority of voters in the domain of `present`. See `swapRelief`. */
+  /** Positive if the domain of `present` holds a majority of the voters, and the change reduces that majority. See `swapRelief`. */
   readonly relief: number;
 }
 
 /** Scores below this count as equally bad, because a percentage margin on a tiny score is meaningless. */
 const SCORE_FLOOR = 10;
 
-/** `hasNoSurplus` is true if there are no surplus replicas. */
+/** Lists the possible improvements. Those that add a standby are included only with `hasNoSurplus`, when no replica is surplus. */
 export function findImprovements(
   roster: Roster,
   leader: string,
@@ -90,8 +90,8 @@ function isClearlyBetter(
 }
 
 /**
- * An improvement is due once two conditions have held for `swapAfterMs`: some node was better than `present`, and `next` was
- * better than some node. The exact pair may vary during that time, because scores are noisy.
+ * An improvement is due once two conditions have held for `swapAfterMs`: some node was better than `present`, and `next` was better than
+ * some node. They are tracked separately because scores are noisy, so the best pair may vary during that time.
  */
 interface DueImprovement {
   readonly improvement: Improvement;

@@ -10,8 +10,8 @@ import {
 } from "./roster.ts";
 
 /**
- * The fraction of `shrinkMs` to wait if one more failure would cost the quorum. The voter set must finish shrinking in time when
- * failures are `shrinkMs` apart.
+ * If one more failure would cost the quorum, a lost voter is dropped after only this fraction of `shrinkMs`. The voter set then finishes
+ * shrinking before the next failure, even if failures are only `shrinkMs` apart.
  */
 const URGENT_SHARE = 0.75;
 
@@ -23,9 +23,8 @@ const VOTERS_MAX = 5;
  *
  *     1. reachable voters        2. standbys that may vote        3. unreachable voters, for a limited time
  *
- * The number of voters is always odd. An even number tolerates no more failures than one voter fewer, and has more voters that
- * can fail. So with two or four nodes, one is a standby. It can replace the next failed voter, which lets the cluster survive one
- * more failure.
+ * The number of voters is always odd. Four voters tolerate no more failures than three, and have one more voter that can fail. So with two
+ * or four nodes, one is a standby. It can replace the next failed voter, which lets the cluster survive one more failure.
  *
  * Returns the current voters if no change is needed or possible.
  */
@@ -38,7 +37,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const delayMs = shrinkDelayMs(voters, policy);
   const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
 
-  // A voter that is unreachable or about to lose its vote keeps its seat, but does not justify adding seats.
+  // A voter that is unreachable or about to lose its vote stays a voter for now, but is not counted when deciding to add voters.
   const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
   const most = votersMax(policy);
   const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
@@ -84,7 +83,7 @@ const STANDBYS_MAX = 16;
 interface StandbyChoice {
   /** The standbys to configure now. Missing replicas have been added and permanently lost members removed. */
   readonly standbys: readonly Candidate[];
-  /** The standbys that are sufficient. This is a subset of `standbys` if there are surplus replicas. */
+  /** The standbys that the cluster needs. If there are surplus replicas, this is `standbys` without them. */
   readonly enough: readonly Candidate[];
 }
 
@@ -114,13 +113,13 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
   return { standbys, enough: useful.length < wanted ? standbys : [...best, ...forked, ...others] };
 }
 
-/** Returns the target number of voters plus standbys. There is one more standby than the number of voters that may fail. */
+/** Returns the target number of voters plus standbys. It has one standby for each voter failure that is tolerated, and one extra. */
 function replicasWanted(able: number, policy: PlacementPolicy): number {
   const voters = oddUpTo(Math.min(votersMax(policy), able));
   return voters + (voters - 1) / 2 + 1;
 }
 
-/** Counts offline nodes too. */
+/** Counts the nodes that are eligible to vote, including offline ones. */
 function countEligible({ voters, standbys, spares }: Roster): number {
   return [...voters, ...standbys, ...spares].filter(
     ({ isOver, ineligible }) => !isOver && ineligible === null,
@@ -155,8 +154,8 @@ export function countDomains(candidates: readonly Candidate[]): DomainCounts {
 }
 
 /**
- * Picks `count` candidates from `from` to add to `beside`, spread as evenly as possible over failure domains. Each pick comes
- * from the domain with the fewest members so far, and the better score breaks a tie.
+ * Picks `count` candidates out of `from`, so that they and the nodes in `beside` are spread as evenly as possible over failure domains.
+ * Each pick comes from the domain with the fewest members so far, and the better score breaks a tie.
  */
 function pickSpread(
   from: readonly Candidate[],
@@ -186,8 +185,8 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
 }
 
 /**
- * Measures how much replacing `present` with `next` relieves a domain that holds a majority of the voters. Returns that domain's
- * lead over the domain of `next`, minus one. Returns 0 if it holds no majority, or if the swap would only move the majority.
+ * Rates a swap that moves a vote out of a failure domain that holds a majority of the voters. Returns how many more voters that domain has
+ * than the domain of `next`, minus one. Returns 0 if the domain of `present` has no majority, or if the swap would only move the majority.
  */
 export function swapRelief(
   counts: DomainCounts,

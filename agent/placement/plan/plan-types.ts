@@ -16,7 +16,7 @@ export interface PlannedNode {
   readonly formerMemberId: string | null;
   /** How long the node has been unreachable on all paths, or forked. 0 if it is neither. */
   readonly lostMs: number;
-  /** The node has committed entries that the leader lacks. It may be their only holder, so it keeps its data until an operator decides. */
+  /** The node has committed entries that the leader lacks. No other node may have them, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
   /** The time since the node started or last reconnected. Every node tracks this for the others, so a new leader knows it. */
   readonly presentMs: number;
@@ -74,7 +74,7 @@ export interface PlannerInput {
   /** The leader can reach a majority of the voters. */
   readonly seesQuorum: boolean;
   readonly policy: PlacementPolicy;
-  /** The memory from the previous plan, or null for a new leader. Losing it only delays optional changes. */
+  /** The state from the previous plan, or null for a new leader. Losing this state only delays optional changes. */
   readonly memory: PlannerMemory | null;
 }
 

@@ -20,7 +20,7 @@ export interface Roster {
   readonly spares: readonly Candidate[];
 }
 
-/** Groups all nodes and members by role. `isUnfit` returns whether an ineligible member has been so for too long. */
+/** Groups all nodes and members by role. `isUnfit` returns true for a member that has been ineligible for too long. */
 export function buildRoster(
   { nodes, configuration, leader, nowMs }: Omit<PlannerInput, "memory">,
   absences: Readonly<Record<string, AbsenceRecord>>,
@@ -103,7 +103,7 @@ export function isHealthy({ lostMs, isCaughtUp }: Candidate): boolean {
 
 /** A node may start replicating when at most this much of its probation is left. */
 const REPLICATE_AHEAD_MS = 30_000;
-/** Larger than `REPLICATE_AHEAD_MS`, so that a standby keeps its role after two absences. */
+/** A standby keeps its role with at most this much probation left. This exceeds `REPLICATE_AHEAD_MS`, so two absences do not demote it. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
 /** Whether the node may become a standby, with the aim of voting soon. */
@@ -126,13 +126,13 @@ export function hasHealthyMajority(voters: readonly Candidate[]): boolean {
 }
 
 /**
- * The base probation, which keeps flapping nodes from voting. It doubles with each further absence in the last hour.
+ * The base probation: how long a node must stay online before it may vote. It doubles with each further absence in the last hour, which
+ * keeps flapping nodes from voting.
  *
- * Boxes that start together must not wait that long, so a node without absences needs at most half the leader's uptime. In a new
- * cluster that is almost no time. Later, a new node waits half a minute.
+ * A node without absences waits at most half the leader's uptime, so boxes that start a cluster together hardly wait at all.
  */
 const STAY_MS = 30_000;
-/** With this many returns, the probation already lasts as long as absences are remembered. */
+/** Further returns need not be recorded: after this many, the probation has reached its maximum of `REMEMBERED_MS`. */
 const RETURNS_MAX = 8;
 
 const NEVER_AWAY: AbsenceRecord = { isAway: false, returnsMs: [] };
@@ -156,7 +156,7 @@ export function recordAbsences(
   return records;
 }
 
-/** Returns how much longer a node must stay online before it may vote. Uses the worse of the node's presence and its replication. */
+/** Returns how much longer a node must stay online before it may vote. Absences show in presence and in replication: the worse counts. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,

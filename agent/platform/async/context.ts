@@ -4,8 +4,8 @@ import type { Random } from "../random.ts";
 import type { Scope } from "./scope.ts";
 
 /**
- * What every long-lived part gets from its owner. A part's options extend this, so an owner passes `{ ...context, more }` and does not copy
- * the fields. The simulator runs the real code by passing its own context.
+ * The dependencies that every long-lived component gets from its owner. A component's options extend this interface, so the owner can pass
+ * `{ ...context, more }` without listing the fields. The simulator runs the real code by passing its own context.
  */
 export interface Context {
   readonly scope: Scope;

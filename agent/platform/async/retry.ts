@@ -22,8 +22,8 @@ export async function retry<T>(
 }
 
 /**
- * Waits that double from `minMs` to `maxMs`, each shortened by up to half at random. Once the waits add up to `late.afterMs`, they grow up to
- * `late.maxMs`.
+ * Exponential backoff: the wait doubles from `minMs` up to `maxMs`, and each wait is shortened by up to half at random. Once the total time
+ * waited reaches `late.afterMs`, the upper limit becomes `late.maxMs`.
  */
 export class Backoff {
   readonly #minMs: number;

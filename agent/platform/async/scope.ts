@@ -11,7 +11,7 @@ export interface Timeout {
   readonly isSet: boolean;
   /** Calls `callback` after `delayMs`, in place of the pending callback. */
   set(delayMs: number, callback: () => void): void;
-  /** Works like `set`, but does nothing if the pending callback is due no later. */
+  /** Like `set`, but keeps the pending callback if that is due at the same time or earlier. */
   setIfSooner(delayMs: number, callback: () => void): void;
   cancel(): void;
 }
@@ -21,7 +21,7 @@ export interface Timeout {
 type Run = () => void | number | Promise<void | number>;
 
 export interface Task {
-  /** Starts the next run in the next turn of the event loop, or after the present run. Calls before it starts count as one. */
+  /** Starts a run in the next turn of the event loop, or when the current run ends. Repeated calls before then cause only one run. */
   wake(): void;
   /** Resolves when the present run, if any, has ended. Never rejects. */
   idle(): Promise<void>;
@@ -31,8 +31,8 @@ export interface Task {
  * The lifetime of a part. A part registers its timers, tasks and cleanups with the scope that it is given, and needs no `stop` method.
  * Only the code that created a scope closes it.
  *
- * `close` aborts `signal` and cancels the scope's own timers and tasks. Then it runs the cleanups and closes the children, the newest first,
- * and waits for each. A child keeps running until its turn, so parts that must stop in order each get a child.
+ * `close` aborts `signal` and cancels the scope's own timers and tasks. Then it runs the cleanups and closes the children one at a time,
+ * the newest first. A child keeps running until its turn comes, so give each part its own child if the parts must stop in order.
  *
  * A closed scope may still be used: its timers and tasks never run, its cleanups run at once, and its children are closed from the start.
  */
@@ -65,7 +65,7 @@ export class Scope {
     return this.signal.aborted;
   }
 
-  /** Returns a scope that closes with this one at the latest. This scope forgets a child that has closed. */
+  /** Returns a scope that is closed when this one closes. The child may also be closed earlier, and this scope then forgets it. */
   child(onFailed = this.#onFailed): Scope {
     const child = new Scope(this.clock, onFailed);
     const close = () => child.#close();
@@ -83,12 +83,12 @@ export class Scope {
     else this.#cleanups.push(cleanup);
   }
 
-  /** Lets `work` run in the background. Its error goes to `onFailed`, unless the scope has closed, which usually is the cause. */
+  /** Runs `work` in the background. Its error goes to `onFailed`, but is ignored once the scope has closed: closing is the usual cause. */
   spawn(work: Promise<unknown>): void {
     work.catch((error: unknown) => this.#fail(error));
   }
 
-  /** Returns a timer that is not set yet. The scope holds it only while it is set. */
+  /** Returns a timer that is not set yet. The scope references it only while it is set, so it needs no cleanup. */
   timeout(): Timeout {
     let timer: Timer | null = null;
     let dueMs = 0;
@@ -119,10 +119,10 @@ export class Scope {
   }
 
   /**
-   * Calls `run` after `firstMs` ("now": before it returns), and again `intervalMs` after each run has ended, so runs never overlap. A wait of
-   * a second or more is rounded to the nearest tick: use `timeout` where half a second matters.
+   * Calls `run` after `firstMs`, or synchronously if that is "now". Each later run starts `intervalMs` after the previous one has ended, so
+   * runs never overlap. A wait of a second or more ends on the nearest whole second, so use `timeout` if half a second matters.
    *
-   * An error is handled as in `spawn`, and the task goes on. `close` does not wait for a run, unless `Task.idle` is deferred.
+   * An error is handled as in `spawn`, and the task continues. To make `close` wait for a run in progress, pass `Task.idle` to `defer`.
    */
   every(intervalMs: number, run: Run, firstMs: number | "now" = intervalMs): Task {
     const next = this.timeout();
@@ -164,7 +164,7 @@ export class Scope {
     };
   }
 
-  /** Resolves when all cleanups have ended, and never rejects. Up to the first cleanup that returns a promise, it works synchronously. */
+  /** Resolves when all cleanups have ended, and never rejects. Cleanups run synchronously until one of them returns a promise. */
   async close(): Promise<void> {
     await this.#close();
   }

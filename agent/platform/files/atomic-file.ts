@@ -40,7 +40,7 @@ export function firstValid<T>(found: readonly Buffer[], parse: (bytes: Buffer) =
   throw first;
 }
 
-/** Durably writes a file and its backup copy, skipping any that is unchanged. The copy is written first, so it is never the older. */
+/** Durably writes a file and its backup copy, unless they are unchanged. The copy is written first, so it is never older than the file. */
 export async function writeWithBackup(directory: Directory, name: string, bytes: Uint8Array): Promise<void> {
   for (const each of namesWithBackup(name).toReversed()) {
     const present = await readWholeFile(directory, each);
@@ -48,10 +48,7 @@ export async function writeWithBackup(directory: Directory, name: string, bytes:
   }
 }
 
-/**
- * Reads a small file, or resolves with null if it does not exist. A medium error yields an empty buffer, which callers treat as
- * corrupt.
- */
+/** Reads a small file, or resolves with null if it does not exist. A medium error yields an empty buffer, which callers see as corrupt. */
 export async function readWholeFile(directory: Directory, name: string): Promise<Buffer | null> {
   if (!(await directory.list()).includes(name)) return null;
   try {

@@ -101,7 +101,7 @@ export async function sizeOnDisk(path: string): Promise<number> {
 /** Windows has neither permission bits (Node reports 0666) nor a way to sync a directory. */
 const isPosix = process.platform !== "win32";
 
-/** True if every user has access to a file with this mode. The group does not count: systemd gives credentials to a service's group. */
+/** True if this mode gives all users access. Group access is allowed, because systemd grants a service its credentials that way. */
 export function isOpenToOthers(mode: number): boolean {
   return isPosix && (mode & constants.S_IRWXO) !== 0;
 }

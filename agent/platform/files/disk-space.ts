@@ -5,7 +5,6 @@ import { type Clock, pause } from "../clock.ts";
 import type { Logger } from "../logger.ts";
 import { isDiskFullError } from "./directory.ts";
 
-/** Reports the free space of a file system. */
 export interface DiskSpace {
   /** Bytes that this process could still write. Rejects with the system's error. */
   freeBytes(): Promise<number>;
@@ -48,8 +47,8 @@ export function isDiskFull(directory: string): boolean {
 const RETRY_MS = 1_000;
 
 /**
- * Waits until the file system of `path` has space for the files that every start writes (the epoch and the logs). Rejects with
- * the signal's reason on abort. Waiting ensures that agents with full disks do not give up for good after a power cut.
+ * Waits until the file system of `path` has space for the files that every start writes (the epoch and the logs). An agent that restarts
+ * on a full disk, such as after a power cut, would otherwise exit and stay down. Rejects with the signal's reason on abort.
  */
 export async function waitForFreeSpace(
   path: string,

@@ -8,7 +8,6 @@ import { type Directory, type DiskFile, syncDirectory, systemErrorCode, unlessMi
 const FILE_MODE = 0o600;
 const DIRECTORY_MODE = 0o700;
 
-/** A directory of the machine's file system. */
 export class NodeDirectory implements Directory {
   readonly path: string;
 
@@ -76,7 +75,7 @@ async function isDirectory(path: string): Promise<boolean> {
   return (await unlessMissing(stat(path)))?.isDirectory() ?? false;
 }
 
-/** The hot path uses the raw descriptor, because `FileHandle`'s promises cost a tenth of the time of an append. */
+/** The hot path uses the raw descriptor, because `FileHandle`'s promises would account for a tenth of the time of an append. */
 class NodeFile implements DiskFile {
   readonly #path: string;
   readonly #handle: FileHandle;
@@ -107,7 +106,9 @@ class NodeFile implements DiskFile {
     return writeAll(this.#handle, offset, bytes);
   }
 
-  /** Uses one thread pool call instead of two. O_DSYNC equals `sync` only on Linux (open(2)). macOS does not flush the disk's cache. */
+  /**
+   * O_DSYNC needs one thread pool call instead of two. It replaces `sync` only on Linux (open(2)): macOS does not flush the disk's cache.
+   */
   async writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
     this.#syncing ??= open(this.#path, constants.O_WRONLY | constants.O_DSYNC);
     await writeAll(await this.#syncing, offset, bytes);

@@ -15,7 +15,7 @@ export const KEYS_FILE = "keys.json";
  * The source of a node's cluster keys:
  *
  * - `file`: the key file that the node was started with;
- * - `operator`: a key file that has changed since. Its key overrides the cluster's record until the cluster has recorded that key;
+ * - `operator`: a key file that the operator has since changed. Its key overrides the cluster's record until the record includes it;
  * - `record`: the replicated state;
  * - `grant`: another node, on request.
  */
@@ -38,11 +38,11 @@ export interface Grant {
 export interface StoredKeys {
   readonly ring: KeyRing;
   readonly origin: (typeof ORIGINS)[number];
-  /** The SHA-256 of the key file's last key, in hex, so that an unchanged file is not applied twice. Null if there was no file. */
+  /** The hex SHA-256 of the key last read from the key file, so that an unchanged file is not applied twice. Null if there was no file. */
   readonly fileDigest: string | null;
-  /** The newest record that this node has read in the replicated state; null if none. */
+  /** The version of the newest key record that this node has read from the replicated state; null if it has read none. */
   readonly record: RecordVersion | null;
-  /** The record from which another node has granted the keys. Null once this node has read that record or a newer one. */
+  /** The version of the record behind the keys that another node has granted. Null once this node has read that version or a newer one. */
   readonly granted: RecordVersion | null;
   /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
   readonly trusted: readonly string[];
@@ -116,7 +116,7 @@ export interface KeyReport {
   readonly inUse: number;
 }
 
-/** The default for a node that reports no keys is 0 in both fields. */
+/** For a node that reports no keys, both fields are read as 0. */
 export const KEY_REPORT = lenientObject<KeyReport>({ newest: uint, inUse: uint }, { newest: 0, inUse: 0 });
 
 /** Returns null for this node and for unreachable nodes. */

@@ -82,7 +82,6 @@ export interface RecordedToken {
   readonly ttlMs: number;
   /** The expiry time on the leader's wall clock, adjusted when that clock is set. Null until a leader has seen the token. */
   readonly expiresMs: number | null;
-  /** The revision of the stored object. */
   readonly revision: number;
 }
 
@@ -148,9 +147,11 @@ export class JoinTokens {
   }
 
   /**
-   * Deletes expired tokens. The leader calls this periodically. Expiry uses the monotonic clock, so setting the wall clock does not affect
-   * it. The stored date matters only for a token inherited from another leader: it is read when the token is first seen, and on every call
-   * while the agent has just started. Resolves with the number of tokens found. Rejects as `ObjectsService` does.
+   * Deletes expired tokens, and resolves with the number of tokens found. The leader calls this periodically. Rejects like
+   * `ObjectsService`.
+   *
+   * Each token's deadline is tracked on the monotonic clock, so setting the wall clock does not affect it. The stored expiry date only lets
+   * a new leader work out that deadline. During `JUST_STARTED_MS` the wall clock may be wrong, so the date is read again on every call.
    */
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
@@ -217,8 +218,8 @@ export async function revocationWrite(
 }
 
 /**
- * Returns the writes that accompany the permanent removal of a node: `revocationWrite`, and the deletion of all join tokens. The removed node
- * may still have a token that it joined with or created. The list is empty without a cluster key. Rejects as `ObjectsService.get` does.
+ * Returns the writes that accompany the permanent removal of a node: `revocationWrite`, and the deletion of all join tokens, because the
+ * node may still have a token that it joined with or created. Returns none without a cluster key. Rejects as `ObjectsService.get` does.
  */
 export async function revokeNode(
   nodeId: string,

@@ -62,7 +62,7 @@ function isNewer(one: RecordVersion, other: RecordVersion | null): boolean {
 const TOKEN_TIMEOUT_MS = 5_000;
 const TOKEN_RETRY_MS = 2_000;
 const LOG_EVERY = 30;
-/** How long a node that already has keys tries its token. At boot, the network may come up later than the agent. */
+/** How long a node that already has keys keeps trying its token. One attempt is too few: at boot, the network may come up late. */
 const KNOWN_MS = 15_000;
 
 interface TokenFetchOptions extends Pick<Requester, "tls" | "clock"> {

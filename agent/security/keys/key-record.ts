@@ -9,7 +9,7 @@ export const KEY_RECORD: Parameters<ObjectsService["get"]>[0] = {
 };
 
 /**
- * The currently valid cluster keys. There is one, except during a rotation:
+ * The currently valid cluster keys. Normally there is only one. A rotation from key 5 to key 6 goes through these stages:
  * - keys 5, in use 5: the steady state;
  * - keys 5 and 6, in use 5: every node receives the new key and decrypts with both;
  * - keys 5 and 6, in use 6: every node encrypts with the new key;
@@ -39,7 +39,7 @@ export interface RecordedKey {
 
 /** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
-  // The node is already removed and its rotation is pending. A key created since then need not be rotated again.
+  // If the node is already removed and its rotation is under way, do not request another: the node never gets a key created since then.
   if (isKeyCompromised(record) && record.revoked.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
   return { ...record, nodes, revoked: [...new Set([...record.revoked, nodeId])], isDue: true };

@@ -133,8 +133,8 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {
     if (!isDone("inUse")) return null;
-    // A node removed since the new key was created knows that key too, so it stays revoked. So does a removed node that is listed as a
-    // member again: it can return only with a join token.
+    // Retiring the old key normally ends a revocation. But a node stays revoked if it was removed after the new key was created (`isDue`),
+    // because it knows that key too. It also stays revoked if it is listed as a member again, because it may return only with a join token.
     const revoked = record.revoked.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
     return { record: { ...record, keys: record.keys.slice(-1), revoked }, why: "retired the old key" };
   }
@@ -155,7 +155,7 @@ function firstRecord(view: KeysView, inUse: ClusterKey): KeyRecord {
   return { clusterId, keys, inUse: key.number, nodes, revoked, isDue };
 }
 
-/** Null if every node has what it needs. */
+/** Wraps the keys for the nodes that the record does not include yet. Returns null if there are none. */
 function withMissing(record: KeyRecord, view: KeysView): KeyRecord | null {
   const missing = new Map([...knownNodes(view)].filter(([nodeId]) => !record.nodes.has(nodeId)));
   if (missing.size === 0) return null;

@@ -14,15 +14,15 @@ export interface OperatorRequest {
 }
 
 /**
- * `operator.TIME.SIGNATURE` proves that the sender can read the agent's identity key, which every agent has in its data directory. The
- * token is valid for one request, at this agent and port, for a minute: a program that took the port while the agent was down cannot use
- * it.
+ * Returns `operator.TIME.SIGNATURE`, which proves that the sender can read the identity key in the agent's data directory. The token is
+ * valid for a minute, and only for one method and path at this agent and port. If another program took the port while the agent was down,
+ * the tokens that it received are useless: see `isOperatorToken`.
  */
 export function operatorToken(identity: KeyObject, request: OperatorRequest, wallMs: number): string {
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
-/** `upMs` is how long this agent has been listening. A token older than that was sent to another program and is rejected. */
+/** `upMs` is how long this agent has been listening. An older token is rejected, because it must have been sent to another program. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
