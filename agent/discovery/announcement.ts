@@ -84,9 +84,9 @@ export function decodeMessage(bytes: Buffer, hostName: string | null = null): Me
   }
   const { type, questions = [], answers = [], additionals = [] } = packet;
   if (type === "response") return hasMark ? parseAnswer([...answers, ...additionals]) : null;
-  const asksFor = (wanted: string | null, kind: string): boolean =>
+  const queries = (wanted: string | null, kind: string): boolean =>
     questions.some(({ type, name }) => name.toLowerCase() === wanted && [kind, "ANY"].includes(type));
-  return (hasMark && asksFor(SERVICE, "PTR")) || asksFor(hostName, "A") ? { kind: "query" } : null;
+  return (hasMark && queries(SERVICE, "PTR")) || queries(hostName, "A") ? { kind: "query" } : null;
 }
 
 function parseAnswer(records: readonly Answer[]): Message | null {

@@ -164,9 +164,9 @@ export function replicaHolders(peers: Peers, clusterId: string, nodeId: string):
   const holders = peersIn(peers, clusterId).filter(({ presence }) =>
     ["voter", "standby"].includes(presence.role),
   );
-  const rankOf = (peer: Peer): string => `${peer.nodeId > nodeId ? 0 : 1}${peer.nodeId}`;
+  const sortKeyOf = (peer: Peer): string => `${peer.nodeId > nodeId ? 0 : 1}${peer.nodeId}`;
   return holders
-    .sort((one, other) => (rankOf(one) < rankOf(other) ? -1 : 1))
+    .sort((one, other) => (sortKeyOf(one) < sortKeyOf(other) ? -1 : 1))
     .map((peer) => ({
       nodeId: peer.nodeId,
       isSound: peer.presence.raft.leader != null && mayStandIn(announcedConditions(peer)),

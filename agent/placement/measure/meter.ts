@@ -199,7 +199,7 @@ const DMI = "sys/class/dmi/id";
  * Detects the model on systems other than Linux. It runs in a child process because `systeminformation` is large and starts other programs.
  * That package is available only in a checkout. The bundle and the npm package omit it, since production boxes run Linux.
  */
-const ASK_SYSTEM = `
+const DETECT_MODEL = `
   import { cpus } from "node:os";
   import { system } from "systeminformation/system";
   const { manufacturer, model, version } = await system();
@@ -214,7 +214,7 @@ export async function nameMachine(options: {
 }): Promise<string | null> {
   const { files, logger, signal } = options;
   if (process.platform === "linux") return readName(files);
-  const program = ["--input-type=module", "--eval", ASK_SYSTEM];
+  const program = ["--input-type=module", "--eval", DETECT_MODEL];
   const limits = { cwd: import.meta.dirname, timeout: DEADLINE_MS, killSignal: "SIGKILL", signal } as const;
   return new Promise((resolve) => {
     execFile(process.execPath, program, limits, (error, stdout, stderr) => {

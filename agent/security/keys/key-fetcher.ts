@@ -93,7 +93,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
     // Use a new nonce for each attempt, since a late response to an earlier one may contain a retired key.
     const request = new KeyRequest({ cluster, identity, token: token.key });
     const granted = new AbortController();
-    const ask = async ({ url, login }: (typeof brokers)[number]) => {
+    const requestVia = async ({ url, login }: (typeof brokers)[number]) => {
       const requester = { cluster, nodeId, tls, login, clock };
       const grant = await requestUnauthenticated(url, requester, {
         timeoutMs: TOKEN_TIMEOUT_MS,
@@ -104,7 +104,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
       if (grant !== null) granted.abort();
       return grant;
     };
-    const grant = (await Promise.all(brokers.map(ask))).find((each) => each !== null);
+    const grant = (await Promise.all(brokers.map(requestVia))).find((each) => each !== null);
     if (grant !== undefined) {
       if (known !== null && !isOther(grant.version.clusterId)) return known;
       const keys = await ClusterKeys.begin(directory, identity, grant, members, known);
