@@ -10,6 +10,20 @@ export function msToEnter(deadline: Deadline): number {
   return Math.max(0, deadline.remainingMs - MARGIN_MS);
 }
 
+/** The reasons why the log cannot take more writes. */
+const BRAKES = {
+  snapshot: "The Raft log is full until another node has received a snapshot",
+  database: "The leader's database is still applying earlier writes",
+  majority: "A quorum has not yet stored earlier writes",
+};
+export type Brake = keyof typeof BRAKES;
+
+interface ProposalQueueOptions {
+  readonly clock: Clock;
+  /** Explains a timeout. */
+  readonly brake: () => Brake | null;
+}
+
 interface Waiting<Result> {
   readonly sinceMs: number;
   readonly timer: Timer;
@@ -19,11 +33,11 @@ interface Waiting<Result> {
 
 /** Requests that wait to enter the leader's log, in order of arrival. Each leaves the queue at its deadline. */
 export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
-  readonly #clock: Clock;
+  readonly #options: ProposalQueueOptions;
   readonly #waiting = new Map<Request, Waiting<Result>>();
 
-  constructor(clock: Clock) {
-    this.#clock = clock;
+  constructor(options: ProposalQueueOptions) {
+    this.#options = options;
   }
 
   get size(): number {
@@ -38,15 +52,18 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
   /** How long the oldest request other than `except` has waited, in milliseconds. 0 if there is none. */
   waitedMs(except: Request): number {
     for (const [request, { sinceMs }] of this.#waiting)
-      if (request !== except) return this.#clock.nowMs() - sinceMs;
+      if (request !== except) return this.#options.clock.nowMs() - sinceMs;
     return 0;
   }
 
   /** Settles through `settle` or `reject`. Rejects with `store-busy` at the request's deadline. */
   add(request: Request): Promise<Result> {
+    const { clock, brake } = this.#options;
     return new Promise((resolve, reject) => {
-      const timer = this.#clock.setTimer(msToEnter(request.deadline), () => this.reject(request, timedOut()));
-      this.#waiting.set(request, { sinceMs: this.#clock.nowMs(), timer, resolve, reject });
+      const timer = clock.setTimer(msToEnter(request.deadline), () =>
+        this.reject(request, timedOut(brake())),
+      );
+      this.#waiting.set(request, { sinceMs: clock.nowMs(), timer, resolve, reject });
     });
   }
 
@@ -74,9 +91,8 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
   }
 }
 
-export function timedOut(): TrivetError {
-  return new TrivetError(
-    "store-busy",
-    "The write timed out and was not applied. Increase the timeout, or try again later.",
-  );
+export function timedOut(brake: Brake | null): TrivetError {
+  const advice =
+    brake === null ? "Increase the timeout, or try again later" : `${BRAKES[brake]}. Try again later`;
+  return new TrivetError("store-busy", `The write timed out and was not applied. ${advice}.`);
 }

@@ -16,10 +16,10 @@ import { placedConfiguration } from "../consensus/membership-record.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { SnapshotManager, type SnapshotManagerOptions } from "../snapshot/snapshot-manager.ts";
 import { stopping } from "../sql-errors.ts";
-import type { Brake } from "./backpressure.ts";
 import { IndexReads } from "./index-reads.ts";
 import { Leadership } from "./leadership.ts";
 import { MemberChanges } from "./member-changes.ts";
+import type { Brake } from "./proposal-queue.ts";
 import { Proposer } from "./proposer.ts";
 import type { ReplicaStatus } from "./replica-status.ts";
 

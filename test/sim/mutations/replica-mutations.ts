@@ -86,8 +86,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "propose during another write's dry run",
     file: "replica/member/proposer.ts",
-    find: "if (this.#draining === null && !this.#needsDryRun(request))",
-    replace: "if (!this.#needsDryRun(request))",
+    find: "return this.#isDraining || this.#isBraked(request) ||",
+    replace: "return this.#isBraked(request) ||",
     seeds: 150,
   },
   {
