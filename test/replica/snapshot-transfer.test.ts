@@ -1,6 +1,8 @@
+import { setTimeout as delay } from "node:timers/promises";
 import { text } from "../../agent/platform/codec.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
+import type { PeerStatus } from "../../agent/raft/peers.ts";
 import {
   CHUNK_BYTES_MAX,
   CHUNK_REQUEST,
@@ -9,7 +11,10 @@ import {
   SNAPSHOT_CLOSE,
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
+  SnapshotServer,
 } from "../../agent/replica/snapshot/snapshot-server.ts";
+import { ManualClock } from "../platform/manual-clock.ts";
+import { scopeFor, testContext } from "../platform/test-scope.ts";
 import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 /** Snapshot transfers between real replicas, with faults that the simulator meets only by chance. "a" leads at the start. */
@@ -126,6 +131,72 @@ testMembers(
     t.ok(await reading, "the transfer was ended");
   },
 );
+
+testMembers(
+  "a full log holds back writes that are waiting for a dry run, but no reads",
+  async (t, members) => {
+    const { replica, sql } = members.get("a");
+    const id = await open(members, "e");
+    const body = new Uint8Array(ROW_BYTES);
+    const options = { timeoutMs: 50_000, transaction: false, session: null };
+    const ids = Array.from({ length: 150 }, (_, row) => row);
+    const writes = ids.map((row) =>
+      sql.execute([{ sql: "INSERT INTO kept SELECT ?, ?", parameters: [row, body] }], options),
+    );
+    let isReceiving = true;
+    const receiving = (async () => {
+      for (let offset = 0; isReceiving; offset++)
+        await Promise.all([readByte(members, "e", id, offset), delay(200)]);
+    })();
+    await members.until("the log is full", () => replica.status().logBytes > BOUND_BYTES / 2);
+    await sql.query([{ sql: "SELECT 1", parameters: [] }], { timeoutMs: 30_000, level: "strong" });
+    const early = await members.ids("a", "linearizable");
+    t.ok(
+      early.length * ROW_BYTES < BOUND_BYTES + 2 ** 20,
+      `${early.length} rows: at most one batch too many`,
+    );
+    t.strictSame(early, ids.slice(0, early.length), "the oldest writes went first");
+    isReceiving = false;
+    await receiving;
+    await request(members, "e", SNAPSHOT_CLOSE, text.encode(id));
+    await Promise.all(writes);
+    t.strictSame(
+      await members.ids("a", "linearizable"),
+      ids,
+      "the others follow once the transfer has ended",
+    );
+  },
+);
+
+testMembers("a receiver stays active while it fetches the entries that it missed", async (t, members) => {
+  const { replica, store } = members.get("a");
+  const clock = new ManualClock();
+  const peer = { ...replica.raft.peers?.[0], member: MemberSet.memberId("e"), match: 0 } as PeerStatus;
+  const raft = { base: replica.raft.base, timing: replica.raft.timing, commitIndex: 100, peers: [peer] };
+  const server = new SnapshotServer({
+    ...testContext(scopeFor(t, clock)),
+    clusterId: "one",
+    store,
+    raft,
+    transport: members.network.transportOf("a".repeat(32)),
+    assertIntact: () => undefined,
+  });
+  const id = await open(members, "e");
+  for (const name of ["app.db", "state.db"] as const) {
+    const end = CHUNK_REQUEST.encode({ id, name, offset: 2 ** 20, length: 1 });
+    await request(members, "e", SNAPSHOT_READ, end).catch(() => undefined);
+  }
+  await request(members, "e", SNAPSHOT_CLOSE, text.encode(id));
+  raft.commitIndex = 1_000;
+  const isActiveAt = (match: number): boolean => {
+    raft.peers = [{ ...peer, match }];
+    server.followReceiver();
+    clock.advance(3_000);
+    return server.isActive;
+  };
+  t.strictSame([20, 40, 60, 80, 100].map(isActiveAt), [true, true, true, true, true]);
+  t.notOk(isActiveAt(200), "a member that is slower than the clients does not throttle them forever");
+});
 
 testMembers("a dead receiver holds up the next one for a few seconds only", async (t, members) => {
   await members.write("a", 1, ROWS, 100);

@@ -97,6 +97,7 @@ export class SnapshotManager {
 
   /** Call this after each step of consensus. */
   progressed(): void {
+    this.server.followReceiver();
     const hasCorruptPage = this.state.isSettled && !this.state.isIntact;
     if (hasCorruptPage && this.#request === null) this.#setRequest({ reason: "doubtful" });
     else this.#maybeAbortAttempt();

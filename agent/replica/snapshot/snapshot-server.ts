@@ -120,8 +120,10 @@ interface Transfer {
   readonly ended: AbortController;
   /** In `following`, the snapshot is closed, and the receiver is fetching the log entries after it. */
   phase: "opening" | "sending" | "following";
-  /** The snapshot's last entry; a lower bound while it is being opened. */
+  /** The snapshot's last entry; a lower bound while it is being opened. In `following`, it advances with the receiver. */
   index: number;
+  /** The commit index when `following` began, or 0. Later entries are not progress, or a slow member could throttle writes forever. */
+  catchUpIndex: number;
   /** Set in `sending`. */
   snapshot: StoreSnapshot | null;
   /** The furthest offset that was read, over all files. Reading a chunk again is not progress. */
@@ -188,6 +190,15 @@ export class SnapshotServer {
     return this.#reachedIndex(transfer);
   }
 
+  /** Call this after each step of consensus. Counts the entries that a receiver fetches after its snapshot as progress. */
+  followReceiver(): void {
+    const transfer = this.#transfer;
+    if (transfer === null || transfer.index >= transfer.catchUpIndex) return;
+    const index = this.#reachedIndex(transfer);
+    if (index > transfer.index) this.#progressed(transfer);
+    transfer.index = index;
+  }
+
   /** Ends the current transfer, if any. Its receiver gets `snapshot-gone` with `reason`, and must start again. */
   end(reason: string): void {
     const transfer = this.#transfer;
@@ -246,6 +257,7 @@ export class SnapshotServer {
       ended: new AbortController(),
       phase: "opening",
       index: store.applied.index,
+      catchUpIndex: 0,
       snapshot: null,
       sentBytes: 0,
       installingSinceMs: null,
@@ -306,6 +318,7 @@ export class SnapshotServer {
       return;
     }
     transfer.phase = "following";
+    transfer.catchUpIndex = this.#options.raft.commitIndex;
     this.#release(transfer);
     this.#progressed(transfer);
   }
