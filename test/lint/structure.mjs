@@ -109,6 +109,20 @@ const WITHOUT_SCOPE = {
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
 };
 
+/** A hand-made retry loop: a pause for a retry interval or a backoff. */
+const OWN_RETRY = /\bpause(?:AtMost)?\(.*(?:RETRY|retryMs|backoff)/;
+/** These files do without `retry`, for the reason given. */
+const WITHOUT_RETRY = {
+  "platform/async/retry.ts": "it is the implementation",
+  "failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
+  "fleet/firmware/installer.ts": "its loop runs the steps, and pauses only before repeating one",
+  "replica/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
+  "replica/client/remote-datastore.ts": "it pauses only after every node has failed",
+  "replica/snapshot/snapshot-manager.ts":
+    "it must end in the same tick as its last check, or lose a new request",
+  "store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
+};
+
 const faults = [];
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
@@ -124,6 +138,8 @@ for (const file of files) {
   const ownLifetime = OWN_LIFETIME.exec(source)?.[0].trim();
   if (ownLifetime && !Object.keys(WITHOUT_SCOPE).some((path) => file.startsWith(path)))
     faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
+  if (OWN_RETRY.test(source) && !(file in WITHOUT_RETRY))
+    faults.push(`agent/${file} retries by hand: use retry() from platform/async/retry.ts, or Scope.every().`);
   // This file wires all folders together.
   if (file === "agent.ts") continue;
   const home = folderOf(file);

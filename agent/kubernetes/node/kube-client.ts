@@ -4,7 +4,7 @@ import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import type { Context } from "../../platform/async/context.ts";
-import { pauseAtMost } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
@@ -151,7 +151,9 @@ export class KubeMirror<Found extends KubeObject, Kept> {
 
   constructor(options: MirrorOptions<Found, Kept>) {
     this.#options = options;
-    void this.#run();
+    const { client, clock } = options;
+    // This rejects only when the client is closed.
+    retry({ clock, signal: client.signal }, RETRY_MS, () => this.#run()).catch(() => undefined);
   }
 
   /** Empty at first. While the API server is unavailable, this is the last known state. */
@@ -164,16 +166,14 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     return this.#isKnown;
   }
 
-  async #run(): Promise<void> {
-    const { client, path, clock, logger } = this.#options;
-    while (!client.signal.aborted) {
-      try {
-        await this.#watch(await this.#list());
-      } catch (reason) {
-        logger.log("debug", "Cannot watch Kubernetes objects. Retrying.", { path, reason });
-      }
-      await pauseAtMost(clock, RETRY_MS, client.signal);
+  async #run(): Promise<typeof AGAIN> {
+    const { path, logger } = this.#options;
+    try {
+      await this.#watch(await this.#list());
+    } catch (reason) {
+      logger.log("debug", "Cannot watch Kubernetes objects. Retrying.", { path, reason });
     }
+    return AGAIN;
   }
 
   /** Resolves with the version of the list. */

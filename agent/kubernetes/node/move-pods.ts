@@ -1,7 +1,8 @@
 import type { Takeovers } from "../../failover/lease.ts";
 import type { Mark, PodId } from "../../failover/records.ts";
 import type { Context } from "../../platform/async/context.ts";
-import { type Clock, pause } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
 import { ignore, type KubeClient, type KubeObject } from "./kube-client.ts";
@@ -237,22 +238,21 @@ async function listPods(client: KubeClient, node: string): Promise<readonly Pod[
  */
 export async function drain(client: KubeClient, node: string, clock: Clock): Promise<void> {
   const endMs = clock.nowMs() + DRAIN_MS;
-  const waitFor = async (step: string): Promise<void> => {
+  const again = (step: string): typeof AGAIN => {
     if (clock.nowMs() >= endMs) throw new TrivetError("not-drained", `timed out ${step}`);
-    await pause(clock, RETRY_MS, client.signal);
+    return AGAIN;
   };
-  while (!(await client.get<TaintedNode>(`/api/v1/nodes/${node}`))?.spec.unschedulable)
-    await waitFor("cordoning the Kubernetes node");
-  for (;;) {
+  await retry({ clock, signal: client.signal }, RETRY_MS, async () => {
+    const found = await client.get<TaintedNode>(`/api/v1/nodes/${node}`);
+    if (!found?.spec.unschedulable) return again("cordoning the Kubernetes node");
     const reasons: string[] = [];
     for (const { metadata } of await listPods(client, node)) {
       if (metadata.ownerReferences?.some(({ kind }) => kind === "DaemonSet")) continue;
       const refusal = metadata.deletionTimestamp ? null : await evict(client, metadata);
       reasons.push(`${metadata.namespace}/${metadata.name} (${refusal ?? "still terminating"})`);
     }
-    if (reasons.length === 0) return;
-    await waitFor(`evicting ${reasons.join(", ")}`);
-  }
+    return reasons.length === 0 ? null : again(`evicting ${reasons.join(", ")}`);
+  });
 }
 
 /** Resolves with null if the eviction was accepted, or else with the reason. */

@@ -1,5 +1,6 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import { type Clock, pause } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { bool } from "../../platform/codec.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -32,13 +33,12 @@ interface LeaverOptions extends MemberRequester {
  * Retries until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot leave, with
  * `no-cluster` if it is no longer a member, and when the signal aborts.
  */
-export async function untilReleased(options: LeaverOptions): Promise<void> {
-  const { leadership, clock, signal, isPresent } = options;
-  while (!(await (leadership.isLeader ? releaseHere(options) : requestLeave(options)))) {
-    await pause(clock, RETRY_MS, signal);
-    if (!isPresent())
+export function untilReleased(options: LeaverOptions): Promise<void> {
+  return retry(options, RETRY_MS, async () => {
+    if (!options.isPresent())
       throw new TrivetError("no-cluster", "This node's membership changed while it was leaving. Try again.");
-  }
+    return (await (options.leadership.isLeader ? releaseHere : requestLeave)(options)) ? undefined : AGAIN;
+  });
 }
 
 /** A leader releases itself, and keeps leading until another node takes over. */

@@ -1,7 +1,8 @@
 import fs from "node:fs";
 import { statfs } from "node:fs/promises";
 import { join } from "node:path";
-import { type Clock, pause } from "../clock.ts";
+import { AGAIN, retry } from "../async/retry.ts";
+import type { Clock } from "../clock.ts";
 import type { Logger } from "../logger.ts";
 import { isDiskFullError } from "./directory.ts";
 
@@ -58,8 +59,6 @@ export async function waitForFreeSpace(
   const message =
     "Disk full: the agent cannot start. Free some space. The agent will then start automatically.";
   logger.log("error", message, { path });
-  do {
-    await pause(clock, RETRY_MS, signal);
-  } while (isDiskFull(path));
+  await retry({ clock, signal }, RETRY_MS, async () => (isDiskFull(path) ? AGAIN : null));
   logger.log("info", "The disk has free space again.", { path });
 }

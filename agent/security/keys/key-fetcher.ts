@@ -3,11 +3,10 @@ import type { Bus } from "../../bus/bus.ts";
 import type { BrokerLogin } from "../../bus/open-broker-client.ts";
 import { type Requester, requestUnauthenticated } from "../../bus/unauthenticated-request.ts";
 import type { Context } from "../../platform/async/context.ts";
-import { pauseAtMost } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
 import { ClusterKeys, type RecordVersion } from "./cluster-keys.ts";
 import type { JoinToken } from "./join-tokens.ts";
 import { KeyRequest } from "./key-request.ts";
@@ -82,14 +81,15 @@ interface TokenFetchOptions extends Pick<Requester, "tls" | "clock"> {
 
 /**
  * Fetches the cluster keys with a join token. A new node retries indefinitely. A node that already has keys tries only briefly and then
- * keeps them, since its token may be a leftover. Rejects with `stopping` when aborted, or with a disk error.
+ * keeps them, since its token may be a leftover. Rejects with the signal's reason, or with a disk error.
  */
 export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<ClusterKeys> {
   const { token, brokers, tls, identity, directory, known, isOther, clock, logger, signal } = options;
   const { cluster, members } = token;
   const nodeId = nodeIdOfKey(publicKeyOf(identity));
   const knownEndMs = clock.nowMs() + KNOWN_MS;
-  for (let tries = 0; !signal.aborted; tries++) {
+  let tries = 0;
+  return retry(options, TOKEN_RETRY_MS, async () => {
     // Use a new nonce for each attempt, since a late response to an earlier one may contain a retired key.
     const request = new KeyRequest({ cluster, identity, token: token.key });
     const granted = new AbortController();
@@ -119,13 +119,12 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
       );
       return known;
     }
-    if (known === null && tries % LOG_EVERY === 0)
+    if (known === null && tries++ % LOG_EVERY === 0)
       logger.log(
         "warn",
         "No node has accepted the join token yet. If it is used up or expired, create a new one (trivet token create).",
         { brokers: brokers.map(({ url }) => url) },
       );
-    await pauseAtMost(clock, TOKEN_RETRY_MS, signal);
-  }
-  throw new TrivetError("stopping", "This node was stopped before it received the cluster key.");
+    return AGAIN;
+  });
 }
