@@ -30,7 +30,10 @@ const FOLDERS = {
     folders: ["raft", "log", "store", "bus", "platform"],
     packages: ["node:zlib"],
   },
-  "security/keys": { folders: ["replica", "bus", "platform"], packages: ["node:crypto"] },
+  "security/keys": {
+    folders: ["store/data/objects.ts", "replica", "bus", "platform"],
+    packages: ["node:crypto"],
+  },
   security: { folders: ["replica", "platform"], packages: ["node:crypto"] },
   placement: {
     layers: ["measure", "plan", "."],

@@ -318,9 +318,9 @@ t.test("KeyFollower accepts a record that existed before the node knew its clust
   followKeyRecord({
     objects: {
       // Like a founder's response, this one only arrives once there is a cluster.
-      get: async () => {
+      list: async () => {
         clusterId = CLUSTER_ID;
-        return { object, revision: 7 };
+        return { objects: [object], revision: 7, isComplete: true };
       },
       changes: ({ signal }) =>
         new Promise((_, reject) => signal.addEventListener("abort", () => reject(new Error("it is over")))),

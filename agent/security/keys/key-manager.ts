@@ -3,11 +3,13 @@ import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey } from "../../platform/identity-key.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
+import type { StoredObject } from "../../store/data/objects.ts";
 import { peerKeyReport } from "./cluster-keys.ts";
 import { formatJoinToken, JoinTokens, newTokenKey, type RecordedToken } from "./join-tokens.ts";
 import { fetchMissedKeys, type KeyFetchOptions } from "./key-fetcher.ts";
-import { KEY_RECORD, putKeyRecord, readKeyRecord } from "./key-record.ts";
+import { KEY_RECORD, KEY_RECORD_BODY, putKeyRecord, readKeyRecord } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
 
 const TIMEOUT_MS = 5_000;
@@ -125,50 +127,35 @@ function notRecorded(): TrivetError {
   );
 }
 
-const READ_TIMEOUT_MS = 10_000;
-/** The long-poll timeout. A node without a replica polls a different node each time. */
-const WAIT_MS = 30_000;
-const RETRY_MS = 500;
+/** More than the number of objects that share the key record's kind. */
+const OBJECTS_MAX = 16;
+/** Changes are applied at once. This interval is for keys that could not be saved. */
+const REAPPLY_MS = 60_000;
 
 interface KeyFollowOptions extends Pick<KeyManagerOptions, "scope" | "logger" | "clusterId" | "keys"> {
-  readonly objects: Pick<ObjectsService, "get" | "changes">;
+  readonly objects: Pick<ObjectsService, "list" | "changes">;
   /** Called when the key ring has changed. */
   readonly onRing: () => void;
 }
 
 /** Keeps this node's keys in sync with the key record, which it reads from the local replica or from another node. */
 export function followKeyRecord(options: KeyFollowOptions): void {
-  const { objects, scope } = options;
-  const { signal } = scope;
-  const followUntilFailure = async (): Promise<void> => {
-    try {
-      let after = await applyKeyRecord(options);
-      while (!signal.aborted) {
-        const page = await objects.changes({ after, filter: KEY_RECORD, waitMs: WAIT_MS, signal });
-        after = page.changes.length === 0 || signal.aborted ? page.revision : await applyKeyRecord(options);
-      }
-    } catch (error) {
-      // This node has no cluster, or its replica is out of service.
-      if (!isTrivetError(error)) throw error;
-    }
-  };
-  scope.every(RETRY_MS, followUntilFailure, "now");
+  const { kind, name } = KEY_RECORD;
+  const mirror = new ObjectMirror({ ...options, kind, limit: OBJECTS_MAX, read: (object) => object });
+  const task = options.scope.every(REAPPLY_MS, () => applyKeyRecord(mirror.all?.get(name), options));
+  mirror.onChanged(task.wake);
 }
 
-/** Reads and applies the record. Resolves with the revision of the read. */
-async function applyKeyRecord(options: KeyFollowOptions): Promise<number> {
-  const { objects, keys, onRing, logger } = options;
+async function applyKeyRecord(object: StoredObject | undefined, options: KeyFollowOptions): Promise<void> {
+  const { keys, onRing, logger } = options;
   const clusterId = options.clusterId();
-  const { record, revision, storeRevision } = await readKeyRecord(objects, "applied", READ_TIMEOUT_MS);
-  // The read may have waited for the node to join a cluster. Trust the record only if the cluster id was the same before and after.
-  if (clusterId === null || clusterId !== options.clusterId())
-    throw new TrivetError("no-cluster", "This node has just joined a cluster. Reloading the cluster keys.");
-  if (record === null || !(await keys.follow(record, { clusterId, revision }))) return storeRevision;
+  if (object === undefined || clusterId === null) return;
+  const record = KEY_RECORD_BODY.tryDecode(object.body);
+  if (record === null || !(await keys.follow(record, { clusterId, revision: object.revision }))) return;
   const { inUse, keys: all } = keys.ring;
   if (!keys.isWritten) logger.log("warn", "Failed to save the new cluster keys. Free some disk space.");
   logger.log("info", "The cluster keys have changed.", { inUse, keys: all.map(({ number }) => number) });
   onRing();
-  return storeRevision;
 }
 
 /**

@@ -66,19 +66,16 @@ export interface FoundKeyRecord {
   readonly record: KeyRecord | null;
   /** The revision of the object; 0 if there is none. */
   readonly revision: number;
-  /** The revision of the store at the time of the read. */
-  readonly storeRevision: number;
 }
 
 /** Rejects as `ObjectsService.get` does. */
 export async function readKeyRecord(
   objects: Pick<ObjectsService, "get">,
   level: "applied" | "weak",
-  timeoutMs = TIMEOUT_MS,
 ): Promise<FoundKeyRecord> {
-  const { object, revision: storeRevision } = await objects.get(KEY_RECORD, { level, timeoutMs });
+  const { object } = await objects.get(KEY_RECORD, { level, timeoutMs: TIMEOUT_MS });
   const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-  return { record, revision: object?.revision ?? 0, storeRevision };
+  return { record, revision: object?.revision ?? 0 };
 }
 
 /** Returns the write that replaces the record if it still has this revision. */
