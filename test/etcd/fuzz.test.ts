@@ -26,6 +26,8 @@ import { Garbage } from "./garbage.ts";
 
 const SEED = Number(process.env["TRIVET_SEED"] ?? randomInt(2 ** 31));
 const ROUNDS = IS_LONG ? 1_500 : 100;
+/** The lowest key. A corrupted range may cover any other key, and its deletion may still be on its way after the attack. */
+const HONEST_KEY = "\0";
 const MEGABYTE = "x".repeat(1_000_000);
 /** `MemoryMax` of the service. */
 const MEMORY_MIB_MAX = 600;
@@ -41,9 +43,9 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
       // Resets VmHWM (proc(5)).
       writeFileSync(`/proc/${leader.pid}/clear_refs`, "5");
       await keepsItsLeader(t, cluster, () => attack(t));
-      await honest.put("honest/a", name);
+      await honest.put(HONEST_KEY, name);
       t.equal(
-        String((await honest.range({ key: Buffer.from("honest/a") })).kvs[0]?.value),
+        String((await honest.range({ key: Buffer.from(HONEST_KEY) })).kvs[0]?.value),
         name,
         "others are served",
       );
