@@ -144,6 +144,10 @@ t.test(
   },
 );
 
+t.test("the store fails with a reason if its thread cannot be started", async (t) => {
+  await t.rejects(StoreNode.create({ workerUrl: new URL("http://localhost/") }), { code: "store-failed" });
+});
+
 t.test("a failing disk", async (t) => {
   for (const [fault, code] of [
     ["writeSync", "EIO"],

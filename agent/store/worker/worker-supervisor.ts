@@ -83,7 +83,7 @@ export class WorkerSupervisor {
   constructor(options: WorkerSupervisorOptions) {
     this.#options = options;
     this.#stall = new StallTimer(options.clock);
-    this.#stopped = this.#supervise();
+    this.#stopped = this.#supervise().catch((error: unknown) => this.#fail("store-failed", messageOf(error)));
   }
 
   /** True once the store has failed or closed. */
