@@ -1,5 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
-import { pause } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { mustRunAlone } from "../../replica/services/write-plan.ts";
@@ -147,7 +147,7 @@ export class QueuedWrites {
   async #write(statements: readonly SqlStatement[], transaction: boolean): Promise<void> {
     const { sql, clock } = this.#options;
     let mayBeApplied = false;
-    for (;;) {
+    await retry({ clock }, RETRY_MS, async () => {
       const timeoutMs = Math.max(1, Math.min(ATTEMPT_MS, this.#endsMs - clock.nowMs()));
       try {
         this.#session ??= { id: await sql.openSession({ timeoutMs }), sequence: 0 };
@@ -156,21 +156,21 @@ export class QueuedWrites {
         const results = await sql.execute(statements, { transaction, session, timeoutMs });
         this.#session.sequence += 1;
         this.#logFailures(results, transaction);
-        return;
+        return null;
       } catch (error) {
         const code = isTrivetError(error) ? error.code : "internal";
-        const { outcome, retry } = errorTraits(code);
+        const traits = errorTraits(code);
         const isExpired = code === "session-expired" && !mayBeApplied;
-        if ((retry === undefined && !isExpired) || this.#isEnding()) {
+        if ((traits.retry === undefined && !isExpired) || this.#isEnding()) {
           // The next batch must not be mistaken for a retry of this one.
           this.#session = null;
           throw mayBeApplied ? outcomeUnknown(error) : error;
         }
         if (isExpired) this.#session = null;
-        mayBeApplied ||= this.#session !== null && outcome === "unknown";
-        await pause(clock, RETRY_MS);
+        mayBeApplied ||= this.#session !== null && traits.outcome === "unknown";
+        return AGAIN;
       }
-    }
+    });
   }
 
   #logFailures(results: CommandResult, transaction: boolean): void {

@@ -1,6 +1,5 @@
-import { pause } from "../clock.ts";
+import { type Clock, pause } from "../clock.ts";
 import type { Random } from "../random.ts";
-import type { Scope } from "./scope.ts";
 
 /** An attempt returns this to be tried again. */
 export const AGAIN = Symbol("again");
@@ -10,7 +9,7 @@ export const AGAIN = Symbol("again");
  * fixed wait in milliseconds. Rejects if an attempt does, or with the signal's reason if the signal aborts before the next attempt.
  */
 export async function retry<T>(
-  { clock, signal }: Pick<Scope, "clock" | "signal">,
+  { clock, signal }: { readonly clock: Clock; readonly signal?: AbortSignal },
   backoff: Backoff | number,
   attempt: () => Promise<T | typeof AGAIN>,
 ): Promise<T> {
