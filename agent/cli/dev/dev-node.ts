@@ -135,7 +135,7 @@ export class DevNode {
     if (ERROR_LINE.test(line)) this.#lastError = line;
   }
 
-  /** `byItself` is true unless a signal ended the process. An agent that exits by itself before it ever serves would fail again. */
+  /** `byItself` is false if a signal ended the process. If an agent exits by itself before it has ever served, a restart is futile. */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
     if (this.#options.scope.isClosed) return;
@@ -159,7 +159,7 @@ export class DevNode {
     const status = child && (await readStatus(this.#view.api).catch(() => undefined));
     if (!child || this.#child !== child || this.#options.scope.isClosed) return POLL_EVERY_MS;
     this.#hasServed ||= status !== undefined;
-    // Without a response, the agent is still starting or too busy, so its last status is stale.
+    // If the poll fails, a starting node stays "starting". A node that was up loses its old status, and is shown as not responding.
     if (status !== undefined || this.#view.state === "up")
       this.#change({ state: "up", pid: child.pid, status, reason: status ? "" : "is not responding" });
     return performance.now() < this.#watchEndMs ? POLL_SOON_MS : POLL_EVERY_MS;

@@ -40,8 +40,8 @@ const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
  * replaced, which is safe because nodes are identified by key. Rejects with `command-failed` if the data is for a different
  * number of nodes, the nodes are already running, or the file is unreadable.
  *
- * `site` selects a separate port range, because clusters that start simultaneously cannot see each other's ports. Pass null for a
- * single cluster.
+ * `site` selects a port range of its own, since clusters that start at the same moment could otherwise pick the same free ports. Pass
+ * null for a single cluster.
  */
 export async function loadDevPlan(directory: string, count: number, site: string | null): Promise<DevPlan> {
   const path = join(directory, "dev.json");
