@@ -70,7 +70,7 @@ class RolloutRun {
   #newestSeen = 0;
   /** The time since which each site has been silent or applying. */
   readonly #waitingSinceMs = new Map<string, number>();
-  /** The version of the furthest step seen on the broker or a site, or 0 before the first step. The broker may revert to an older one. */
+  /** The version of the furthest step seen on the broker or a site, or 0. It is remembered because the broker may lose that step. */
   #reached = 0;
 
   constructor(options: RunOptions) {
