@@ -106,9 +106,6 @@ interface DevCluster {
 async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes): Promise<void> {
   const { plans, directory, flags, hasKubernetes } = cluster;
   const nodes: DevNode[] = [];
-  // The scope's timers do not keep the process alive, and all nodes may be waiting for a restart.
-  const alive = setInterval(() => undefined, 60_000);
-  scope.defer(() => clearInterval(alive));
   scope.defer(() => Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS))));
   let end: (failure?: DevNode) => void = () => undefined;
   const ended = new Promise<DevNode | undefined>((resolve) => {
