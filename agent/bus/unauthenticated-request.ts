@@ -25,7 +25,7 @@ export interface Requester extends Pick<BrokerClientOptions, "nodeId" | "login" 
 
 export interface UnauthenticatedRequest<Result> {
   /** Builds the request for the node `to`, or returns null to skip that node. */
-  readonly ask: (to: string) => Uint8Array | null;
+  readonly encode: (to: string) => Uint8Array | null;
   /** Parses a response, or returns null if it is invalid. */
   readonly read: (response: Buffer) => Result | null;
   /** The timeout per broker. */
@@ -40,7 +40,7 @@ export interface UnauthenticatedRequest<Result> {
 export function requestUnauthenticated<Result>(
   url: string,
   { cluster, nodeId, tls, login, clock }: Requester,
-  { ask, read, timeoutMs, signal }: UnauthenticatedRequest<Result>,
+  { encode, read, timeoutMs, signal }: UnauthenticatedRequest<Result>,
 ): Promise<Result | null> {
   const address = parseBrokerUrl(url);
   if (address === null || signal.aborted) return Promise.resolve(null);
@@ -66,7 +66,7 @@ export function requestUnauthenticated<Result>(
     const timer = clock.setTimer(timeoutMs, giveUp);
     signal.addEventListener("abort", giveUp, { once: true });
     const inbox = inboxTopic(cluster, nodeId);
-    const asked = new Set([nodeId]);
+    const contacted = new Set([nodeId]);
     client.on("connect", () => client.subscribe([inbox, BROKER_ID_TOPIC, presenceFilter(cluster)]));
     client.on("message", (topic, payload) => {
       if (topic === inbox) {
@@ -76,10 +76,10 @@ export function requestUnauthenticated<Result>(
       }
       const to =
         topic === BROKER_ID_TOPIC ? payload.toString("latin1") : (parseNodeTopic(topic)?.nodeId ?? "");
-      if (!isNodeId(to) || asked.has(to) || asked.size > RECEIVERS_MAX) return;
-      const request = ask(to);
+      if (!isNodeId(to) || contacted.has(to) || contacted.size > RECEIVERS_MAX) return;
+      const request = encode(to);
       if (request === null) return;
-      asked.add(to);
+      contacted.add(to);
       client.publish(
         inboxTopic(cluster, to),
         Buffer.concat([Buffer.from([UNAUTHENTICATED_REQUEST]), request]),
@@ -93,11 +93,11 @@ export function requestUnauthenticated<Result>(
 
 /** Returns a client ID that no link uses. It is random, because a second client with the same ID would end the connection. */
 function newRequesterId(nodeId: string): string {
-  return `${nodeId}-asks-${randomBytes(4).toString("hex")}`;
+  return `${nodeId}-request-${randomBytes(4).toString("hex")}`;
 }
 
 export function isRequesterId(clientId: string): boolean {
-  return /^[0-9a-f]{32}-asks-[0-9a-f]{8}$/.test(clientId);
+  return /^[0-9a-f]{32}-request-[0-9a-f]{8}$/.test(clientId);
 }
 
 export function unauthenticatedResponse(response: Uint8Array): Buffer {

@@ -86,9 +86,9 @@ export interface Servers {
 
 /** `whenServed` must wait until this node belongs to a cluster, reject at the deadline, and never throw synchronously. */
 export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Promise<Servers>): Datastore {
-  const route = <T>(deadline: Deadline, ask: (servers: Servers) => Promise<T>): Promise<T> => {
+  const route = <T>(deadline: Deadline, call: (servers: Servers) => Promise<T>): Promise<T> => {
     const servers = whenServed(deadline);
-    return servers instanceof Promise ? servers.then(ask) : ask(servers);
+    return servers instanceof Promise ? servers.then(call) : call(servers);
   };
   return {
     write: (command, deadline) => route(deadline, ({ writer }) => writer.write(command, deadline)),

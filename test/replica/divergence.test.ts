@@ -3,9 +3,9 @@ import {
   DIGEST_STRIDE,
   type Digest,
   DigestRing,
+  type Divergence,
   digestsAgree,
-  type Judgement,
-  judge,
+  findDivergence,
 } from "../../agent/replica/consensus/divergence.ts";
 
 /** `7a`: after entry 7 the hash is `a`. */
@@ -22,7 +22,7 @@ function judgeOf(
     readonly silent?: readonly string[];
     readonly isLeaderDamaged?: boolean;
   } = {},
-): Judgement {
+): Divergence {
   const members = Object.keys(reported);
   const { voters = members, outgoing = [], silent = [], isLeaderDamaged = false } = others;
   const responsive = new Set(voters.filter((voter) => !silent.includes(voter)));
@@ -30,7 +30,7 @@ function judgeOf(
     members.map((member) => [member, digestsOf(...(reported[member]?.split(" ") ?? []).filter(Boolean))]),
   );
   const configuration = { voters, outgoing, learners: [] };
-  return judge({ leader: members[0] ?? "", configuration, digests, responsive, isLeaderDamaged });
+  return findDivergence({ leader: members[0] ?? "", configuration, digests, responsive, isLeaderDamaged });
 }
 
 t.test("digestsAgree() compares the newest index that both have", async (t) => {
@@ -77,16 +77,19 @@ t.test("DigestRing can compare busy members whose batches end at different entri
   }
 });
 
-t.test("judge() uses the oldest differing entry, which the others will eventually report", async (t) => {
-  // Each member reports newer entries than the previous one, so they never share their newest entry.
-  const reported = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024y 2048y 2070y" };
-  t.same(judgeOf(reported), { kind: "leader-diverged", successor: "B" });
-  const follower = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024x 2048x 2070x" };
-  t.same(judgeOf(follower), { kind: "members-diverged", members: ["B"] });
-});
+t.test(
+  "findDivergence() uses the oldest differing entry, which the others will eventually report",
+  async (t) => {
+    // Each member reports newer entries than the previous one, so they never share their newest entry.
+    const reported = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024y 2048y 2070y" };
+    t.same(judgeOf(reported), { kind: "leader-diverged", successor: "B" });
+    const follower = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024x 2048x 2070x" };
+    t.same(judgeOf(follower), { kind: "members-diverged", members: ["B"] });
+  },
+);
 
 t.test(
-  "judge() does not trust a leader with a damaged replica unless another member confirms it",
+  "findDivergence() does not trust a leader with a damaged replica unless another member confirms it",
   async (t) => {
     const reported = { a: "5a", b: "5x", c: "" };
     const silent = ["c"];
@@ -101,12 +104,12 @@ t.test(
   },
 );
 
-t.test("judge() blames no member if none differs", async (t) => {
+t.test("findDivergence() blames no member if none differs", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5a", C: "4z" }), { kind: "members-diverged", members: [] });
   t.same(judgeOf({ A: "5a" }), { kind: "members-diverged", members: [] });
 });
 
-t.test("judge() names a follower that differs from leader and majority", async (t) => {
+t.test("findDivergence() names a follower that differs from leader and majority", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "5a" }), { kind: "members-diverged", members: ["B"] });
   t.same(judgeOf({ A: "5a", B: "5x", C: "5a 6q", D: "5a", E: "5y" }), {
     kind: "members-diverged",
@@ -114,7 +117,7 @@ t.test("judge() names a follower that differs from leader and majority", async (
   });
 });
 
-t.test("judge() waits for a reachable voter that has not reported yet", async (t) => {
+t.test("findDivergence() waits for a reachable voter that has not reported yet", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "" }), { kind: "undecided", members: ["B"] });
   t.same(judgeOf({ A: "5a", B: "5x", C: "" }, { silent: ["C"] }), {
     kind: "members-diverged",
@@ -122,41 +125,47 @@ t.test("judge() waits for a reachable voter that has not reported yet", async (t
   });
 });
 
-t.test("judge() does not take agreement on an earlier entry as agreement on a later one", async (t) => {
-  const open = judgeOf({ A: "4o 5a", B: "5x", C: "4o" });
-  t.same(open, { kind: "undecided", members: ["B"] }, "C may agree with B");
-  t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5x" }), { kind: "leader-diverged", successor: "B" });
-  t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5a" }), { kind: "members-diverged", members: ["B"] });
-  const reported = { A: "4o 5a", B: "4o 5x", C: "4o 5y", D: "4o", E: "4o" };
-  t.same(
-    judgeOf(reported),
-    { kind: "undecided", members: ["B", "C"] },
-    "the earlier agreement of B and C no longer counts",
-  );
-});
-
-t.test("judge() waits for a voter that diverged before and has not reported this entry", async (t) => {
-  // B diverged at 270 and has fetched a snapshot since. It has not reported 303 yet (simulator seed 7508).
-  const before = { A: "270a 303x", B: "270b", C: "270a 303c" };
-  t.same(
-    judgeOf(before),
-    { kind: "members-diverged", members: ["B"] },
-    "B has diverged, but C is not blamed yet",
-  );
-  t.same(judgeOf(before, { silent: ["B"] }), { kind: "members-diverged", members: ["B", "C"] });
-  t.same(judgeOf({ ...before, B: "303c" }), { kind: "leader-diverged", successor: "B" });
-  t.same(judgeOf({ ...before, B: "303x" }), { kind: "members-diverged", members: ["C"] });
-});
+t.test(
+  "findDivergence() does not take agreement on an earlier entry as agreement on a later one",
+  async (t) => {
+    const open = judgeOf({ A: "4o 5a", B: "5x", C: "4o" });
+    t.same(open, { kind: "undecided", members: ["B"] }, "C may agree with B");
+    t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5x" }), { kind: "leader-diverged", successor: "B" });
+    t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5a" }), { kind: "members-diverged", members: ["B"] });
+    const reported = { A: "4o 5a", B: "4o 5x", C: "4o 5y", D: "4o", E: "4o" };
+    t.same(
+      judgeOf(reported),
+      { kind: "undecided", members: ["B", "C"] },
+      "the earlier agreement of B and C no longer counts",
+    );
+  },
+);
 
 t.test(
-  "judge() blames no member if two that differ from the leader have reported no common entry",
+  "findDivergence() waits for a voter that diverged before and has not reported this entry",
+  async (t) => {
+    // B diverged at 270 and has fetched a snapshot since. It has not reported 303 yet (simulator seed 7508).
+    const before = { A: "270a 303x", B: "270b", C: "270a 303c" };
+    t.same(
+      judgeOf(before),
+      { kind: "members-diverged", members: ["B"] },
+      "B has diverged, but C is not blamed yet",
+    );
+    t.same(judgeOf(before, { silent: ["B"] }), { kind: "members-diverged", members: ["B", "C"] });
+    t.same(judgeOf({ ...before, B: "303c" }), { kind: "leader-diverged", successor: "B" });
+    t.same(judgeOf({ ...before, B: "303x" }), { kind: "members-diverged", members: ["C"] });
+  },
+);
+
+t.test(
+  "findDivergence() blames no member if two that differ from the leader have reported no common entry",
   async (t) => {
     const reported = { A: "275x 303x", B: "260b 275b", C: "288c 303c" };
     t.same(judgeOf(reported), { kind: "undecided", members: ["B", "C"] });
   },
 );
 
-t.test("judge() blames the leader when a majority agrees on a different state", async (t) => {
+t.test("findDivergence() blames the leader when a majority agrees on a different state", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "5x" }), { kind: "leader-diverged", successor: "B" });
   t.same(judgeOf({ A: "5a", B: "5x", C: "4z 5x", D: "5x", E: "5a" }), {
     kind: "leader-diverged",
@@ -164,18 +173,18 @@ t.test("judge() blames the leader when a majority agrees on a different state", 
   });
 });
 
-t.test("judge() picks a reachable member of the majority as the new leader", async (t) => {
+t.test("findDivergence() picks a reachable member of the majority as the new leader", async (t) => {
   const reported = { A: "5a", B: "5a", C: "5x", D: "5x", E: "5x" };
   t.same(judgeOf(reported, { silent: ["C"] }), { kind: "leader-diverged", successor: "D" });
   t.same(judgeOf(reported, { silent: ["C", "D", "E"] }), { kind: "leader-diverged", successor: "C" });
 });
 
-t.test("judge() does not pass leadership around among members that all differ", async (t) => {
+t.test("findDivergence() does not pass leadership around among members that all differ", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "5y" }), { kind: "members-diverged", members: ["B", "C"] });
   t.same(judgeOf({ A: "5a", B: "5x" }), { kind: "members-diverged", members: ["B"] }, "nor between two");
 });
 
-t.test("judge() gives learners no vote, but detects their divergence", async (t) => {
+t.test("findDivergence() gives learners no vote, but detects their divergence", async (t) => {
   const voters = ["A", "B", "C"];
   t.same(judgeOf({ A: "5a", B: "5a", C: "5a", D: "5x", E: "5x", F: "5x" }, { voters }), {
     kind: "members-diverged",
@@ -184,7 +193,7 @@ t.test("judge() gives learners no vote, but detects their divergence", async (t)
   t.same(judgeOf({ A: "5a", B: "5x" }, { voters: ["A"] }), { kind: "members-diverged", members: ["B"] });
 });
 
-t.test("judge() needs a majority of both sets while the voters are being changed", async (t) => {
+t.test("findDivergence() needs a majority of both sets while the voters are being changed", async (t) => {
   const reported = { A: "5a", B: "5x", C: "5x", D: "5a", E: "5a" };
   const voters = ["A", "B", "C"];
   t.match(judgeOf(reported, { voters }), { kind: "leader-diverged", successor: "B" });

@@ -31,7 +31,7 @@ function clientOf(bus: Bus, options: IClientOptions, shown: ConnectionOptions = 
 }
 
 let guests = 0;
-const newId = (nodeId = GUEST): string => `${nodeId}-asks-${String(++guests).padStart(8, "0")}`;
+const newId = (nodeId = GUEST): string => `${nodeId}-request-${String(++guests).padStart(8, "0")}`;
 
 /** Resolves with whichever happens to the client first. */
 const fateOf = (client: MqttClient): Promise<string> =>
@@ -65,7 +65,7 @@ t.test("a client without a cluster certificate", async (t) => {
     const tls = new TlsClient({ certificate: null, siteAuthorities: null });
     const requester = { cluster: CLUSTER, nodeId: GUEST, tls, login: null, clock: systemClock };
     const found = await requestUnauthenticated(urlOf(a), requester, {
-      ask: (to) => Buffer.from(`to ${to}`),
+      encode: (to) => Buffer.from(`to ${to}`),
       read: (bytes) => bytes.toString(),
       ...{ timeoutMs: 10_000, signal: new AbortController().signal },
     });

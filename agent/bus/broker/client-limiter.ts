@@ -41,10 +41,10 @@ export class ClientLimiter {
   /** The time until which each address has used up its rate, most recently charged last. */
   readonly #usedUntilMs = new Map<string, number>();
 
-  constructor(limits: BusLimits, clock: Clock, asksForCertificates = false) {
+  constructor(limits: BusLimits, clock: Clock, requiresCertificates = false) {
     this.#clock = clock;
     this.#quota = new ConnectionQuota(limits);
-    this.#strangers = asksForCertificates ? new ConnectionQuota(limits, true) : null;
+    this.#strangers = requiresCertificates ? new ConnectionQuota(limits, true) : null;
     this.#packetsPerMs = limits.brokerPacketsPerSecondMax / 1_000;
   }
 

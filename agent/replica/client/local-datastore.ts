@@ -145,7 +145,7 @@ export class LocalDatastore implements Datastore {
     if (level === "strong") return (await this.#leader.propose(BARRIER, deadline)).position;
     const { reads } = this.#options.replica;
     const method = level === "weak" ? COMMIT_INDEX : READ_INDEX;
-    return await this.#leader.ask(deadline, {
+    return await this.#leader.call(deadline, {
       repetition: "harmless",
       local: async () => (level === "weak" ? reads.committed : await reads.readIndex()),
       remote: async (leader, timeouts) =>

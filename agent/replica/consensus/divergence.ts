@@ -82,7 +82,7 @@ function allCommon(some: readonly Digest[], others: readonly Digest[]): readonly
   });
 }
 
-interface JudgementInput {
+interface DivergenceInput {
   readonly leader: MemberId;
   readonly configuration: Configuration;
   /** The last reported digests of each member, including the leader. */
@@ -93,7 +93,7 @@ interface JudgementInput {
   readonly isLeaderDamaged: boolean;
 }
 
-export type Judgement =
+export type Divergence =
   /** These members differ from the leader, and no majority agrees with them. */
   | { readonly kind: "members-diverged"; readonly members: readonly MemberId[] }
   /** A majority of the voters agrees on a state that is not the leader's. `successor` is one of them, preferably one that responds. */
@@ -106,7 +106,7 @@ export type Judgement =
  * is right, because clients were answered from its state. Voters that do not respond are not waited for. A leader with a corrupt page is
  * right only if another member agrees with it.
  */
-export function judge(input: JudgementInput): Judgement {
+export function findDivergence(input: DivergenceInput): Divergence {
   const { leader, configuration, digests, responsive, isLeaderDamaged } = input;
   const voters = [...votersOf(configuration)];
   const isQuorum = (members: readonly MemberId[]): boolean =>

@@ -6,7 +6,13 @@ import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { ResultDigest } from "../../store/data/types.ts";
 import { isBehind } from "../consensus/applier.ts";
-import { type Digest, DigestRing, digestsAgree, type Judgement, judge } from "../consensus/divergence.ts";
+import {
+  type Digest,
+  DigestRing,
+  type Divergence,
+  digestsAgree,
+  findDivergence,
+} from "../consensus/divergence.ts";
 import { DISK_STATES, type DiskState } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Replica } from "../member/replica.ts";
@@ -93,7 +99,7 @@ interface MemberReportsOptions extends Context {
 /**
  * Reports changes in a member's health to the leader: its result hashes, its disk state, and whether its database is stuck or lagging.
  *
- * The leader uses the hashes to detect divergence (see `judge`). A diverged follower learns this from the response to its report. A
+ * The leader uses the hashes to detect divergence (see `findDivergence`). A diverged follower learns this from the response to its report. A
  * diverged leader transfers leadership to a member of the majority. Snapshots come from the leader, so a diverged successor would send back
  * the same bad state.
  */
@@ -210,8 +216,8 @@ export class MemberReports {
     }
     // Verdicts that relied on the leader's corrupt replica must be made again.
     if (replica.status().replicaDamage !== null) this.#divergedReports.clear();
-    const condemned = this.#divergedReports.get(member);
-    if (condemned !== undefined && isSameReplica(condemned, report)) {
+    const diverged = this.#divergedReports.get(member);
+    if (diverged !== undefined && isSameReplica(diverged, report)) {
       // mark: divergence: a report describes a replica that will be quarantined
       this.#reports.set(member, { ...report, digests: [] });
       return "differs";
@@ -223,8 +229,8 @@ export class MemberReports {
   #verdictOn(report: MemberReport): Verdict {
     const { replica, logger } = this.#options;
     const { member, digests } = report;
-    const judgement = this.#decide();
-    switch (judgement.kind) {
+    const divergence = this.#decide();
+    switch (divergence.kind) {
       case "undecided":
         return "unknown";
       case "leader-diverged":
@@ -232,11 +238,11 @@ export class MemberReports {
         logger.log("error", "Replica diverged: this leader's results differ from the majority's.", {
           member: replica.status().memberId,
         });
-        replica.snapshots.quarantine("diverged", judgement.successor);
-        replica.leadership.yieldTo(judgement.successor);
+        replica.snapshots.quarantine("diverged", divergence.successor);
+        replica.leadership.yieldTo(divergence.successor);
         return "unknown";
       case "members-diverged":
-        if (!judgement.members.includes(member))
+        if (!divergence.members.includes(member))
           return digestsAgree(digests, this.#ring.digests) ? "same" : "unknown";
         // The member will quarantine this replica. Drop its digests, so that they cannot influence decisions about later entries.
         this.#divergedReports.set(member, report);
@@ -246,35 +252,35 @@ export class MemberReports {
   }
 
   /** Waits for reports from all responsive members. After `UNDECIDED_MS`, decides from the available reports. */
-  #decide(): Judgement {
+  #decide(): Divergence {
     const { clock, logger, replica } = this.#options;
     const { peers } = replica.status();
     const responsive = (peers ?? []).filter(({ isActive }) => isActive).map(({ member }) => member);
-    const judgement = this.#judge(new Set(responsive));
-    if (judgement.kind !== "undecided") {
+    const divergence = this.#findDivergence(new Set(responsive));
+    if (divergence.kind !== "undecided") {
       this.#undecidedSinceMs = null;
-      return judgement;
+      return divergence;
     }
     if (this.#undecidedSinceMs === null) {
       // mark: divergence: results differ, and more reports are needed
       const message =
         "Replicas diverged: some members' results differ from this leader's. Waiting for a majority to decide which are correct.";
-      logger.log("error", message, { members: judgement.members });
+      logger.log("error", message, { members: divergence.members });
       this.#undecidedSinceMs = clock.nowMs();
     }
-    if (clock.nowMs() - this.#undecidedSinceMs < UNDECIDED_MS) return judgement;
-    const final = this.#judge(new Set());
+    if (clock.nowMs() - this.#undecidedSinceMs < UNDECIDED_MS) return divergence;
+    const final = this.#findDivergence(new Set());
     // If the result is still undecided, keep the start time, so that the error is not logged again.
     if (final.kind !== "undecided") this.#undecidedSinceMs = null;
     return final;
   }
 
-  #judge(responsive: ReadonlySet<MemberId>): Judgement {
+  #findDivergence(responsive: ReadonlySet<MemberId>): Divergence {
     const { memberId, voters, outgoing, learners, replicaDamage } = this.#options.replica.status();
     const configuration = { voters, outgoing, learners };
     const members = membersOf(configuration);
     const received = [...this.#reports.values()].filter(({ member }) => members.has(member));
-    return judge({
+    return findDivergence({
       leader: memberId,
       configuration,
       digests: new Map([

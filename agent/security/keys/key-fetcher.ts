@@ -35,7 +35,7 @@ export async function fetchMissedKeys(
   const grant = await bus.requestUnauthenticated({
     timeoutMs: BROKER_TIMEOUT_MS,
     signal: scope.signal,
-    ask: (to) => (trusted.includes(to) ? request.encode(to) : null),
+    encode: (to) => (trusted.includes(to) ? request.encode(to) : null),
     read: (response) => {
       const found = request.read(response, trusted);
       // Ignore a grant from a node that is just as out of date as this one.
@@ -98,7 +98,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
       const grant = await requestUnauthenticated(url, requester, {
         timeoutMs: TOKEN_TIMEOUT_MS,
         signal: AbortSignal.any([signal, granted.signal]),
-        ask: (to) => (members.includes(to) ? request.encode(to) : null),
+        encode: (to) => (members.includes(to) ? request.encode(to) : null),
         read: (response) => request.read(response, members),
       });
       if (grant !== null) granted.abort();

@@ -119,7 +119,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     file: "replica/client/local-datastore.ts",
     find: "await this.#leader.propose(BARRIER, deadline)",
     replace: `
-      await this.#leader.ask(deadline, {
+      await this.#leader.call(deadline, {
         repetition: "harmless",
         local: () => new Promise(() => undefined),
         remote: () => new Promise(() => undefined),
