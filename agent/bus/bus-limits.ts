@@ -31,7 +31,7 @@ export const DEFAULT_BUS_LIMITS = {
   keepaliveS: 4,
   ...limitsForElections(10_000),
   ...limitsForHeartbeats(150),
-  /** Larger datagrams are not duplicated during a detour. Each takes a single route, a proven one if possible. */
+  /** While the shortest route is silent, datagrams up to this size go over several routes. A larger one takes one, proven if possible. */
   copyBytesMax: 4 * KIB,
   reconnectMinMs: 100,
   reconnectMaxMs: 3_000,
@@ -47,7 +47,7 @@ export const DEFAULT_BUS_LIMITS = {
   reconnectLateAfterMs: 60_000,
   /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   redundantRetryMs: 60_000,
-  /** The minimum interval between reclaiming the epoch from another agent with this identity, if it is alive and if it has stopped. */
+  /** The minimum interval between new epochs when another agent uses this identity: while that agent runs, and after it has stopped. */
   retakeMs: 60_000,
   retakeAfterEndMs: 1_000,
   /** The size of the peer table, and how long a node that is down stays in it. */
@@ -93,7 +93,7 @@ export type BusLimits = Readonly<typeof DEFAULT_BUS_LIMITS>;
 /** Derives limits from Raft's heartbeat interval. A detour must start before followers time out, by default after six heartbeats. */
 export function limitsForHeartbeats(heartbeatMs: number) {
   return {
-    /** A path counts as silent, and is avoided, after this long without a confirmation. Slow confirmations raise it up to the maximum. */
+    /** A path without a confirmation for `silenceMs` is silent, and is avoided. On a slow path, this timeout grows up to `silenceMsMax`. */
     silenceMs: 3 * heartbeatMs,
     silenceMsMax: 20 * heartbeatMs,
     /** The interval at which a silent path is retried. */
@@ -114,24 +114,24 @@ export function limitsForElections(electionMsMax: number) {
   };
 }
 
-/** Pings must not cost more than an idle cluster's heartbeats, so a link is pinged once per four of them, and at most every 4 s. */
+/** Pings must not cost more than an idle cluster's heartbeats, so the keep-alive is four heartbeat intervals, but at least 4 s. */
 export function keepaliveSFor(idleHeartbeatMs: number): number {
   return Math.max(DEFAULT_BUS_LIMITS.keepaliveS, Math.round((4 * idleHeartbeatMs) / 1_000));
 }
 
-/** TCP probes a connection only after a silence in which MQTT should have pinged. */
+/** TCP's keep-alive is 2.5 times MQTT's, so that TCP sends probes only if the MQTT pings have stopped. */
 export function tcpKeepaliveMs({ keepaliveS }: Pick<BusLimits, "keepaliveS">): number {
   return 2_500 * keepaliveS;
 }
 
-/** A timeout that fires later than this multiple of its delay shows that this process itself is slow. */
+/** If a timeout fires after more than this multiple of its delay, this process itself is running slowly. */
 const LATE_FACTOR = 1.25;
 
 /**
- * Returns a link's limits for its next connection, after one has failed. Timeouts start short, so that a dead box or a cut cable is noticed
- * quickly. A box that is starved of CPU would miss them on every connection and never recover, so they back off like TCP's (RFC 6298, 5.5).
+ * Returns the limits for a link's next connection after a failure. Timeouts start short, so that a dead box or a cut cable is noticed
+ * quickly. A box that is starved of CPU would miss them every time and never connect, so they back off like TCP's (RFC 6298, 5.5).
  *
- * The kernel of a slow box still accepts connections. If the TCP connection fails, the other side is down, and the timeouts are reset.
+ * Even a slow box accepts TCP connections, because its kernel does that. So if TCP cannot connect, the box is down: reset the timeouts.
  */
 export function limitsAfterFailure(
   configured: BusLimits,

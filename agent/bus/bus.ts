@@ -50,7 +50,7 @@ const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
     "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
   "wrong-key":
     "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
-  // This is normal after a restart, until the others see the new process.
+  // This is normal after a restart, until the peers have received the new process's presence.
   misdirected: null,
   malformed: null,
 };
@@ -339,7 +339,7 @@ export class Bus {
     this.#mesh.publishPresence();
   }
 
-  /** Like `Datagrams.receive`. An unauthenticated request is charged to its sender like a datagram that fails to decrypt. */
+  /** Like `Datagrams.receive`. Returns false for an unauthenticated request too, so that it counts against its sender's rate. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
     if (payload[0] !== UNAUTHENTICATED_REQUEST) return this.#datagrams.receive(payload, tlsPeer);
     this.#onUnauthenticatedRequest?.(payload.subarray(1));

@@ -10,9 +10,9 @@ export interface Envelope {
   readonly epoch: number;
   /** Unique and increasing within the epoch. */
   readonly seq: number;
-  /** The sender's number for the path that this copy takes. Other copies have the same `seq`. Null if it wants no confirmation. */
+  /** The sender's number for the path of this copy; copies on other paths have the same `seq`. Null if no confirmation is wanted. */
   readonly path: number | null;
-  /** The receiver's paths on which the sender has received datagrams since its last confirmation. */
+  /** Confirmations: the paths over which the receiver's datagrams have arrived since the last ones, by the receiver's path numbers. */
   readonly heard: readonly number[];
   readonly kind: string;
   readonly body: Uint8Array;

@@ -7,7 +7,7 @@ import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter }
 
 /**
  * The first bytes of unauthenticated requests and responses, which a node without a valid cluster key uses to obtain one. No other packet
- * starts with them. The bus only carries the payloads, so they must authenticate their sender and be useless to eavesdroppers.
+ * starts with these bytes. The bus does not protect the payloads, so the caller must authenticate and encrypt them itself.
  */
 export const UNAUTHENTICATED_REQUEST = 4;
 export const UNAUTHENTICATED_RESPONSE = 5;

@@ -16,7 +16,7 @@ export type DiskState = (typeof DISK_STATES)[number];
 
 /** This fraction of the watermark is reserved for operations that must not fail: votes, a checkpoint, and freeing space. */
 const RESERVE_PART = 1 / 4;
-/** Leaving a state takes this factor more free space than its threshold, so that a disk near the threshold does not flap. */
+/** To return to a better state, free space must exceed the threshold by this factor, so that the state does not flap. */
 const HYSTERESIS = 1.125;
 
 /** Returns the state of a disk with `freeBytes`, given its previous state. A watermark of 0 disables the check. */
@@ -42,9 +42,9 @@ export function describeShortfall(bytes: number): string {
   return `${Math.ceil(bytes / 1024 / 1024)} MiB more free space`;
 }
 
-/** The polling interval. A disk can fill at its full write speed, but the space below the watermark lasts longer than this. */
+/** The polling interval. Even at full write speed, using up the space below the watermark takes longer than this. */
 const POLL_MS = 1_000;
-/** With this much space above the watermark, polling slows down. The disk of a small device cannot fill it between two polls. */
+/** With this much space above the watermark, polling slows down, because a small device cannot write that much between two polls. */
 const SLOW_POLL_BYTES = 1024 ** 3;
 const SLOW_POLL_MS = 5_000;
 

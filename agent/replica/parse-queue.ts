@@ -20,7 +20,7 @@ export class ParseQueue {
     this.#clock = clock;
   }
 
-  /** Resolves when the caller must check `statements`, without further delay. The limit on received requests also bounds this queue. */
+  /** Resolves when it is the turn of `statements`; check them at once. The limit on received requests also bounds this queue. */
   wait(statements: readonly { readonly sql: string }[]): Promise<void> {
     if (isShortSql(statements)) return Promise.resolve();
     const turn = this.#next;

@@ -21,7 +21,7 @@ export interface ReplicaLog {
 }
 
 interface RequestContext {
-  /** The monotonic time at which the sender gives up. A duplicate that arrives late by another path gets as much time as the original. */
+  /** The monotonic time at which the sender gives up. It is counted from arrival, so a late duplicate gets the full timeout again. */
   readonly deadlineMs: number;
 }
 

@@ -18,7 +18,7 @@ export type SnapshotRequest =
   /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's commit index at that time. */
   | { readonly reason: "behind"; readonly leader: MemberId; readonly commitIndex: number }
   | { readonly reason: "empty" }
-  /** `reference` had the correct state when the divergence was found. */
+  /** `reference` is the member that had the correct state when the divergence was found. */
   | { readonly reason: "diverged"; readonly reference: MemberId | null }
   | { readonly reason: "doubtful" };
 
@@ -56,7 +56,7 @@ export function minSnapshotIndex(
   member: Pick<RequestingMember, "baseIndex" | "appliedIndex">,
 ): number {
   if (reason === "behind") return member.appliedIndex + 1;
-  // Reads may have seen everything that is applied, so the replica must not go back.
+  // Clients may have read everything that is applied, so the snapshot must not be older than the replica.
   return Math.max(member.baseIndex, member.appliedIndex);
 }
 

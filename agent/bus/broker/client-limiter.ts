@@ -7,14 +7,14 @@ import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
-/** The costs of accepting a connection and of a datagram that fails to decrypt, measured in packets. */
+/** Accepting a connection, and receiving a datagram that fails to decrypt, are charged as this many packets. */
 const CONNECTION_COST = 50;
 export const WASTED_COST = 10;
 /** The number of member addresses to remember. */
 const FAMILIAR_MAX = 512;
-/** An idle address can save up this much of its rate for a burst. */
+/** An idle address can save up this many milliseconds' worth of its packet rate, and spend them in a burst. */
 const BURST_MS = 100;
-/** An address that is further over its rate than this may not open new connections. */
+/** An address may not open new connections while its packets exceed its rate by more than this many milliseconds' worth. */
 const DEBT_MS_MAX = 1_000;
 /** The number of addresses whose usage is remembered. */
 const ADDRESSES_MAX = 1_024;
@@ -38,7 +38,7 @@ export class ClientLimiter {
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #packetsPerMs: number;
-  /** The time until which each address has used up its rate, most recently charged last. */
+  /** For each address, the time at which its rate will have paid off the packets charged so far. The most recently charged is last. */
   readonly #usedUntilMs = new Map<string, number>();
 
   constructor(limits: BusLimits, clock: Clock, requiresCertificates = false) {
@@ -182,9 +182,9 @@ class FairReader {
 type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPerAddressMax">;
 
 /**
- * Decides which connections the embedded broker keeps at its limit. Anyone who can reach the port can open connections, so each address has
- * its own quota, and the address with the most connections loses one first. If all have equally many, the new connection is refused. With
- * `evictsOldest`, the oldest address loses one instead, so that idle connections cannot lock others out.
+ * Decides which connections the embedded broker keeps when it is full. Anyone who can reach the port can connect, so each address has its
+ * own limit, and the address with the most connections loses one first. If all have equally many, the new connection is refused. With
+ * `evictsOldest`, the address that has been connected longest loses one instead, so that idle connections cannot lock others out.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: QuotaLimits;

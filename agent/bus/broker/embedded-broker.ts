@@ -18,7 +18,7 @@ import { addressOf, ClientLimiter, WASTED_COST } from "./client-limiter.ts";
 import { TopicFanout } from "./topic-fanout.ts";
 
 type AedesClient = ReturnType<Aedes["handle"]>;
-/** `payload` may be a view, so copy it to keep it. Returns false if the message wasted work, which is charged to its publisher. */
+/** `payload` may be a view, so copy it to keep it. Returns false for a useless message, which then counts against its publisher's rate. */
 type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 
 interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
@@ -29,21 +29,21 @@ interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
   readonly limits: BusLimits;
 }
 
-/** A client with a smaller backlog than this gets messages without a check of the total backlog. */
+/** While a client's backlog is below this, messages are forwarded to it without adding up the backlogs of all clients. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
 /** The return code of a SUBACK, in place of the granted QoS (MQTT 3.1.1, 3.9.3). */
 const SUBSCRIPTION_REFUSED = 0x80;
 
 /**
- * After aedes has accepted a datagram for this node, further ones on that connection bypass aedes for this long. The next one then goes
- * through aedes again, which rechecks the access rules and sees that the client is alive [MQTT-3.1.2-24].
+ * Once aedes has accepted a datagram for this node, later datagrams on the same connection bypass aedes for this long. After that, one goes
+ * through aedes again, so that aedes rechecks the access rules and sees that the client is alive [MQTT-3.1.2-24].
  */
 const SHORTCUT_MS = 250;
 
 /**
- * aedes supports clusters of brokers. Every four intervals it publishes the wills of brokers that have been silent for three, judged by the
- * wall clock. A clock step, such as the first NTP sync on a box without an RTC, would make it publish the wills of our live clients. The
- * longest interval that fits `setInterval` prevents that.
+ * aedes supports clusters of brokers: every four heartbeats, it publishes the wills of the clients of any broker that has been silent for
+ * three. It uses the wall clock, so a clock step (such as the first NTP sync on a box without an RTC) would make it publish the wills of
+ * our own live clients. We prevent that with the longest heartbeat whose fourfold still fits `setInterval`.
  */
 const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 
@@ -262,7 +262,7 @@ export class EmbeddedBroker implements Route {
     if (shortcut === undefined || this.#options.clock.nowMs() >= shortcut.untilMs || socket.destroyed)
       return 0;
     const packet = decodePublish(bytes, this.#options.limits.packetBytesMax);
-    // Other subscribers need aedes.
+    // If the topic has other subscribers, the packet must go through aedes to reach them.
     if (packet?.topic !== shortcut.topic || this.#fanout.subscriberCount(shortcut.topic) > 1) return 0;
     const tlsPeer = this.#access.member(socket)?.nodeId ?? null;
     const isUseful = this.#ownInboxes.get(packet.topic)?.(packet.topic, packet.payload, tlsPeer);
@@ -315,7 +315,7 @@ export class EmbeddedBroker implements Route {
       if (packet.qos !== 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
     }
-    // aedes writes after this turn of the event loop, in which one busy socket can bring 2 MiB. So count the pending writes.
+    // aedes writes to the socket only after this turn of the event loop. A busy publisher can send 2 MiB by then, so count those bytes.
     if (this.#pendingBytes.size === 0) this.#options.clock.defer(() => this.#pendingBytes.clear());
     this.#pendingBytes.set(client, (this.#pendingBytes.get(client) ?? 0) + packet.payload.length);
     return true;

@@ -40,7 +40,7 @@ const CONFIRM_KIND = "$confirm";
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
 
-/** Limits on early datagrams. A flood only displaces older ones. They are kept longer than the delays of two brokers differ. */
+/** Limits on `EarlyDatagram`s; the oldest are dropped first. The time limit exceeds the difference in latency between two brokers. */
 const EARLY_COUNT_MAX = 64;
 const EARLY_BYTES_MAX = 256 * 1024;
 const EARLY_MS_MAX = 1_000;
@@ -54,8 +54,8 @@ interface EarlyDatagram {
 
 export interface SendOptions {
   /**
-   * True if the datagram ends an exchange, so confirming it would cost an extra datagram. It is then confirmed only on a detour. If it is
-   * lost, the receiver must ask again, and the second response must not use this option, or a dead path would go unnoticed.
+   * True for the last datagram of an exchange, whose confirmation would cost an extra datagram. It is confirmed only if it takes a detour.
+   * If it is lost, the receiver must repeat its request. Do not set this on the second response, or a dead path would go unnoticed.
    */
   readonly isLast: boolean;
 }
@@ -195,7 +195,7 @@ export class Datagrams {
   ): SendResult {
     const { counters, cluster, clock, health, limits, cipher } = this.#options;
     const { routes: all, isDetour } = this.#choose(to);
-    // Heartbeats soon prove a route. Duplicating large datagrams would only add load to nodes that are already slow.
+    // Send a large datagram over one route only: duplicates would add load to slow nodes, and heartbeats will soon show which route works.
     const routes = body.byteLength > limits.copyBytesMax ? all.slice(-1) : all;
     if (routes.length === 0) {
       counters.droppedNoRoute += 1;

@@ -151,7 +151,7 @@ interface Queue {
   deadlineMs: number;
 }
 
-/** The polling interval for a congested route. At 256 KiB per poll, it allows more than 100 MB/s. */
+/** The polling interval for a congested route. Each poll can send 256 KiB, so throughput can still exceed 100 MB/s. */
 const POLL_MS = 2;
 
 /**

@@ -26,9 +26,9 @@ export interface Choice {
 }
 
 /**
- * Chooses the routes for a datagram from `candidates`, which is sorted shortest first. Normally that is just the first route. If it is silent,
- * copies go over the following routes up to the first proven one, and silent routes are retried occasionally. The receiver keeps whichever
- * copy arrives first.
+ * Chooses the routes for a datagram from `candidates`, which is sorted shortest first. Normally that is just the first route. If that route
+ * is silent, the datagram is sent over each following route, up to and including the first proven one. Silent routes are skipped, except
+ * for an occasional retry. The receiver keeps whichever copy arrives first.
  *
  * If all routes are silent, they are tried in turn, because the node may come back on any of them.
  */
@@ -190,7 +190,7 @@ export class PathConfirmations {
     const heard = this.#heard.get(nodeId);
     if (heard === undefined) return NONE;
     this.#heard.delete(nodeId);
-    // The timer would wake an idle process for nothing.
+    // With nothing left to confirm, cancel the timer so that it does not wake an idle process.
     if (this.#heard.size === 0) this.#overdue.cancel();
     return [...heard.paths];
   }

@@ -48,8 +48,8 @@ export interface DecryptedDatagram {
 }
 
 /**
- * The node at the other end of the connection that carries a packet, as its certificate proves. Null without TLS, and if a broker stands
- * between the connection and this process.
+ * The node at the other end of the TLS connection that carries a packet, as proved by its certificate. Null without TLS, or if the packet
+ * was relayed by a broker outside this process.
  */
 export type TlsPeer = string | null;
 
@@ -114,8 +114,8 @@ export interface ClusterCipherOptions {
  * A direct datagram travels over TLS from sender to receiver, so it needs no second encryption. It is accepted only if the certificate
  * belongs to the channel's sender. The channel ID is not secret. It only filters out other processes, revoked nodes and retired keys.
  *
- * A node signs its process key in its presence, so no member can impersonate another. A last will is only signed, because the broker stores
- * it at connect time and that cluster key may since have been retired. It reveals nothing except which connection ended.
+ * A node signs its process key in its presence, so no member can impersonate another. A last will is signed but not encrypted: the broker
+ * stores it at connect time, and the cluster key may be retired before it is published. It reveals only which connection ended.
  */
 export class ClusterCipher {
   readonly #encryptor = new Encryptor();
@@ -185,7 +185,7 @@ export class ClusterCipher {
     if (plain === null) return "wrong-key";
     const message = this.#verify(nodeId, "presence", [process], plain);
     if (typeof message === "string") return message;
-    // The others have completed a key rotation that this node missed while stopped, and may no longer accept the old key.
+    // If the sender uses a newer key, this node missed the end of a key rotation. Switch too, because peers may reject the old key.
     if (ringKey.number > this.#inUse.number) this.#inUse = ringKey;
     const publicKey = plain.subarray(0, PUBLIC_KEY_BYTES);
     if (nodeId !== this.#nodeId) this.#addPeer({ nodeId, publicKey, process, epoch: message.epoch });

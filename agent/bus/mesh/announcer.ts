@@ -13,7 +13,7 @@ interface AnnouncerOptions extends Pick<Context, "scope" | "clock"> {
 
 /**
  * Holds this node's presence, numbers its revisions, and decides when to publish it. Changes are published promptly, at most once per
- * `presenceIntervalMs`. The commit index changes constantly, so it alone triggers only an occasional update.
+ * `presenceIntervalMs`. The commit index changes constantly, so a change to it alone is published only every `presenceCommitIntervalMs`.
  */
 export class Announcer {
   readonly #options: AnnouncerOptions;
@@ -43,7 +43,7 @@ export class Announcer {
     else if (body.raft.commit !== this.#published.commit) this.repeatSlowly();
   }
 
-  /** Republishes, within the rate limit: the presence has changed, or a broker has lost or contradicted it. */
+  /** Republishes, within the rate limit. Call this when the presence has changed, or when a broker holds a wrong one or none. */
   repeat(): void {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceIntervalMs);
   }

@@ -71,14 +71,14 @@ export class BrokerLink implements Route {
   readonly #address: BrokerAddress | null;
   readonly #inbox: string;
   readonly #backoff: Backoff;
-  /** Ends the present state: the wait, the handshake, or the time with raised timeouts. */
+  /** The timer of the current state: the reconnect delay, the handshake timeout or, while the link is up, `RELAX_MS`. */
   readonly #stateTimeout: Timeout;
   /** The configured limits, or a copy with raised timeouts. */
   #limits: BusLimits;
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
-  /** The ping responses since the broker last delivered a message. */
+  /** The number of ping responses since the broker last delivered a message. */
   #pings = 0;
   #fault = NOT_TRIED;
   #nodeId: string | null = null;
@@ -350,7 +350,7 @@ export class BrokerLink implements Route {
 
   #noteFault(client: MqttClient, fault: LinkFault): void {
     if (this.#client !== client) return;
-    // Errors that `mqtt` reports after this node ended the connection explain nothing.
+    // Once this node has ended the connection, further errors from `mqtt` are side effects and must not replace the real reason.
     if (this.#state === "connecting" || this.#state === "up") this.#fault = fault;
   }
 
@@ -370,7 +370,7 @@ export class BrokerLink implements Route {
       );
     // Keep backing off if the broker accepts connections and drops them at once, rather than retrying ten times a second.
     if (wasUp && clock.nowMs() - this.#upSinceMs > limits.reconnectMaxMs) this.#backoff.reset();
-    // A node with another cluster key is of no use, and each attempt costs both sides a handshake.
+    // Do not hurry to reconnect to a node with another cluster key: it cannot help, and each attempt costs both sides a handshake.
     const isUrgent = owner.isAlone && this.#foreignNode === null;
     this.#schedule(this.#backoff.nextMs(isUrgent ? limits.reconnectAloneMaxMs : undefined));
     owner.linkDown(this, wasUp);

@@ -60,7 +60,7 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   start(): void {
     const { broker, cluster, nodeId, scope, receive } = this.#options;
-    // An echo comes from this node's own link, if that link leads back to this broker.
+    // Ignore `ECHO`. It arrives here when one of this node's own links turns out to lead to this broker.
     broker?.subscribe(
       inboxTopic(cluster, nodeId),
       (_topic, payload, tlsPeer) => payload.equals(ECHO) || receive(payload, tlsPeer),
@@ -178,12 +178,12 @@ export class BrokerMesh implements BrokerLinkOwner {
   keysChanged(members: readonly string[], revoked: readonly string[]): void {
     const { broker, peers, clock } = this.#options;
     broker?.disconnectOutdated(members);
-    // Other nodes may no longer have a valid key. Without a new handshake, a removed node would keep receiving presence.
+    // A non-member may have lost its key in the rotation, so force a new TLS handshake. Otherwise it would keep receiving presence.
     for (const link of this.#links.values())
       if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
     for (const nodeId of revoked)
       for (const name of peers.brokersOf(nodeId)) peers.forgetStatement(name, nodeId, clock.nowMs());
-    // The new keys may decrypt presence, and open links, that the old ones did not.
+    // With the new keys, retry the presence messages that could not be decrypted and the brokers that refused this node.
     for (const name of this.heard.readAgain()) this.#links.get(name)?.start();
   }
 
@@ -204,7 +204,7 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   linkOwner(link: BrokerLink): void {
     const { nodeId, limits, broker } = this.#options;
-    // The broker may retain a presence from the parked link, and no will replaces it. So republish over the remaining link.
+    // Parking publishes no last will, so the broker may keep the parked link's presence. Overwrite it through the remaining route.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
     if (link.nodeId === nodeId || broker?.hasClientAt(link.localEndpoint) === true) {
       link.park("this is the node's own broker", limits.redundantRetryMs);
@@ -223,7 +223,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     health.forgetPath(link.path);
     this.heard.forgetBroker(link.url);
     if (link.foreignNode !== null) this.heard.refusedBy(link.url, link.foreignNode);
-    // With no link left, the other links should not wait out their long backoff.
+    // If that was the last working link, reconnect the others now instead of waiting for their backoff.
     if (wasUp && this.isAlone) for (const other of this.#links.values()) if (other !== link) other.start();
     if (link.nodeId === null || link.parked || this.#findUp(({ nodeId }) => nodeId === link.nodeId)) return;
     for (const other of this.#links.values()) if (other.nodeId === link.nodeId) other.unpark();
@@ -255,7 +255,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     const { epoch, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
     if (message === null) {
-      // Nodes that subscribe later would otherwise get no valid presence for this node.
+      // Republish, or nodes that subscribe later would get no valid presence for this node.
       announcer.repeatSlowly();
       return;
     }
@@ -266,7 +266,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   #isOpen(connection: number): boolean {
-    // If two URLs lead to the same broker, it retains the latest message from either link.
+    // Accept any open link: if two URLs lead to the same broker, the retained message may have come through either one.
     return (
       connection === OWN_CONNECTION || this.#findUp((link) => link.connection === connection) !== undefined
     );
@@ -289,7 +289,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 }
 
-/** The share of links reserved for discovered brokers, however many peers are known, because the rest of the cluster may be there. */
+/** The share of links reserved for discovered brokers. However many peers are known, the rest of the cluster may be on one of those. */
 const FOUND_SHARE = 1 / 4;
 
 /**

@@ -21,15 +21,15 @@ interface EpochOptions extends Context {
   readonly onTaken: () => void;
 }
 
-/** A duplicate agent counts as gone after this many `retakeMs` intervals without reclaiming the epoch. */
+/** A duplicate agent counts as gone if it has not announced a newer epoch for this many `retakeMs` intervals. */
 const TRIES_MISSED = 2.5;
 
 /**
- * This node's current epoch. Peers accept only a node's newest epoch, so another process that uses this
- * identity with a newer epoch cuts this node off until it takes an even newer one. It does so:
- * - promptly, if the other process has stopped or may be just an old retained message;
- * - promptly the first time and then at a slow pace, if the other process is alive. Two live agents therefore disrupt each other only
- *   briefly, because the one that held the epoch in between reclaims it at once. A non-member yields to a cluster member.
+ * Holds this node's epoch. Peers accept only a node's newest epoch, so another process with the same identity and a newer epoch cuts this
+ * node off. This node then takes an even newer epoch:
+ * - promptly, if the other process has stopped, or if its presence may be just an old retained message;
+ * - promptly the first time and then once per `retakeMs`, if the other process is alive. The agent that has waited longer takes over again
+ *   at once, so two live agents disrupt each other only briefly. A non-member always waits before it overtakes a cluster member.
  *
  * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
  */

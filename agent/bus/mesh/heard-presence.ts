@@ -29,7 +29,7 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
 
-/** A node that uses this cluster's name with a different cluster key, or either side has none. Anyone can forge this, so it is a hint. */
+/** A node with this cluster's name whose key does not match ours, or only one of us has a key. Only a hint: anyone can forge it. */
 export interface KeyMismatch {
   readonly nodeId: string;
   readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
@@ -38,7 +38,7 @@ export interface KeyMismatch {
 /** A presence that could not be decrypted. It is kept so that a new key can decrypt it, because brokers do not send it again. */
 interface Undecrypted extends KeyMismatch {
   readonly broker: string;
-  /** Null if the node runs the broker itself, and refused the connection. */
+  /** Null if no presence was received, because the node's own broker refused the connection. */
   readonly payload: Buffer | null;
 }
 
@@ -74,7 +74,7 @@ export class HeardPresence {
         read: (raw) => this.#read(broker, raw),
       });
     this.#queues.set(broker, queue);
-    // One byte over the limit is enough for the message to be rejected later.
+    // Truncate an oversized message to save memory. The one extra byte makes `#read` still reject it as too large.
     queue.add({ nodeId, payload: payload.subarray(0, limits.presenceBytesMax + 1), isLive });
   }
 
@@ -137,7 +137,7 @@ export class HeardPresence {
       if (isSelf) onOwnPresence(null, isLive);
     } else if (isSelf) onOwnPresence(message, isLive);
     else {
-      // A retained presence is only reliable on an agent's broker, where it does not outlive its connection.
+      // An agent's broker never retains a presence beyond its connection. On any other broker, a retained presence may be stale.
       const mayBeStale = !isLive && (owner ?? null) === null;
       // On a site broker, a new presence may be a replay from a node that is gone, so the node must confirm it.
       const isClaim = mayBeStale || (isSiteBroker && !peers.isPresent(subject, broker));
@@ -151,7 +151,7 @@ export class HeardPresence {
     const { cipher, onDecryptFailed, nodeId } = this.#options;
     const result = cipher.decryptPresence(subject, payload);
     if (typeof result !== "string") return result;
-    // A node that has gone needs no advice about keys.
+    // Log no advice about keys for a last will, because its node is gone.
     if (payload[0] === SIGNED_WILL) return null;
     onDecryptFailed(result, subject);
     if (result !== "malformed" && result !== "misdirected" && subject !== nodeId)
@@ -182,7 +182,7 @@ interface PresenceQueueOptions {
   readonly read: (raw: RawPresence) => void;
 }
 
-/** Each broker may use 1/`SHARE` of the time for its presence messages. A quiet broker can save up its share of `BURST_MS`. */
+/** One broker's presence messages may take 1/`SHARE` of the thread's time. Unused time can be saved up over `BURST_MS`. */
 const SHARE = 20;
 const BURST_MS = 2_000;
 /** The maximum number of queued messages about unknown nodes. */

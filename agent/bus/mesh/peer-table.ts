@@ -14,8 +14,8 @@ import { isNewerEpoch, OWN_CONNECTION, type PresenceBody, type PresenceMessage }
  * message is therefore only a claim until the node republishes it or sends a datagram; see `PresenceProbes`.
  *
  * Brokers report a node's death at different times, and one may be slow. So the table emits `suspect`, a hint that may be wrong, once both
- * direct connections are gone: ours to its broker, and its own to ours. Losing just one may only mean that a broker or port is down, which
- * all nodes would notice at once. `down` means that no broker reaches the node.
+ * direct connections are gone: ours to the peer's broker, and the peer's to ours. Losing just one may only mean that a broker or port is
+ * down, which all nodes would notice at once. `down` means that no broker reaches the node.
  */
 /** The name of this node's own broker. Other brokers are named by their URL. */
 export const OWN_BROKER = "own";
@@ -26,7 +26,7 @@ export interface Peer {
   /** The newest announced presence, which is kept while the node is down. Null if only its last will was seen. */
   readonly presence: PresenceBody | null;
   readonly up: boolean;
-  /** True if there is an uncontradicted sign that the node has died. False once it is down. */
+  /** True if the node is still up, but both direct connections to it have ended and it has not announced itself since. */
   readonly suspect: boolean;
 }
 
@@ -44,7 +44,7 @@ export type PeerEvent =
 interface Statement {
   /** The number of the node's connection to the broker; null if it is not connected. */
   readonly connection: number | null;
-  /** True if the statement may be a stale retained message. */
+  /** True if this statement comes from a presence that may be stale or replayed, and the node has not confirmed it yet. */
   readonly isClaim: boolean;
 }
 
@@ -59,9 +59,9 @@ interface PeerRecord {
   epoch: number;
   revision: number;
   presence: PresenceBody | null;
-  /** Each broker's statement about `epoch`. */
+  /** What each broker says about the node in this epoch, by broker name. */
   readonly statements: Map<string, Statement>;
-  /** The connections of that epoch that are known to have ended, newest last. */
+  /** The node's connections in this epoch that are known to have ended, newest last. */
   readonly ended: Set<number>;
   up: boolean;
   suspect: boolean;
@@ -134,7 +134,7 @@ export class PeerTable {
       record = newRecord(message, nowMs);
       this.#records.set(message.nodeId, record);
     }
-    // A late will or a stale retained message of an earlier process says nothing about this one.
+    // Ignore a late will or a stale retained message from an earlier epoch: it says nothing about the current process.
     if (isNewerEpoch(record.epoch, message.epoch)) return true;
     if (message.epoch !== record.epoch) this.#beginEpoch(record, message.epoch, nowMs);
     if (message.up && record.ended.has(message.connection)) return true;
@@ -239,7 +239,7 @@ function newRecord({ nodeId, epoch }: PresenceMessage, nowMs: number): PeerRecor
   };
 }
 
-/** True if there is a direct connection: the node is present on this node's broker, or is seen on its own. */
+/** True if there is a direct connection: the peer is connected to this node's broker, or this node is connected to the peer's. */
 function isDirect({ statements }: PeerRecord): boolean {
   return [...statements].some(
     ([broker, statement]) =>
@@ -252,10 +252,10 @@ function isPresence({ connection, isClaim }: Statement): boolean {
   return connection !== null && !isClaim;
 }
 
-/** Records an `up` message. It also clears suspicion, unless it is a claim, which may predate the sign of death. */
+/** Records an `up` message. This clears `suspect`, unless the message is a claim, which may be older than the lost connections. */
 function takePresence(record: PeerRecord, broker: string, connection: number, isClaim: boolean): void {
   const known = record.statements.get(broker);
-  // A broker may resend as retained a message that it has just delivered live.
+  // A broker may deliver a message live and then again as retained. That must not turn a confirmed presence back into a claim.
   const isKnown = known?.connection === connection && !known.isClaim;
   record.statements.set(broker, { connection, isClaim: isClaim && !isKnown });
   if (!isClaim) record.suspect = false;

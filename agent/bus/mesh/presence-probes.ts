@@ -3,9 +3,9 @@ import { Backoff } from "../../platform/async/retry.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import type { Claim } from "./peer-table.ts";
 
-/** The first retry comes quickly, because a probe may be lost or arrive before the node knows this one. */
+/** The first retry comes quickly, because a probe may be lost, or may arrive before the peer has this node's presence. */
 const PROBE_MS_MIN = 50;
-/** A dead node costs one datagram per interval until it is forgotten. A returning node announces itself. */
+/** A dead node costs one probe per interval until it is forgotten. The interval can be long, because a returning node announces itself. */
 const PROBE_MS_MAX = 60_000;
 
 interface PresenceProbesOptions extends Pick<Context, "scope" | "random"> {

@@ -85,10 +85,10 @@ export class RequestClient {
   }
 
   /**
-   * Handles a reply from epoch `sender`. Returns false if it is malformed or no request is waiting for it.
+   * Handles a reply. `sender` is the epoch of the node that sent it. Returns false if it is malformed or no request is waiting for it.
    *
-   * A duplicate of the request may have reached the node's next process. An error or a `working` reply from that process says nothing about
-   * what the previous process did.
+   * If that node has restarted, its new process may have received a duplicate of the request. An error or a `working` reply from the new
+   * process says nothing about what the old process did.
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
     const reply = REPLY.tryDecode(body);

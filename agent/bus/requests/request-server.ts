@@ -105,7 +105,7 @@ export class RequestServer {
     const left = (this.#runningByPeer.get(from) ?? 1) - 1;
     if (left > 0) this.#runningByPeer.set(from, left);
     else this.#runningByPeer.delete(from);
-    // The sender stops waiting at its deadline.
+    // Do not reply after the deadline, because the sender has stopped waiting.
     if (!controller.signal.aborted) this.#reply(from, reply);
   }
 

@@ -45,7 +45,7 @@ interface Interval {
 }
 
 interface Watcher extends Interval {
-  /** The first revision that the feed missed while this watcher was sleeping, or null. */
+  /** The first revision that the feed skipped, because of a snapshot or a restore, while this watcher was sleeping. Otherwise null. */
   missedFrom: number | null;
   /** Wakes the watcher. The feed saw no change to its keys before revision `next`. */
   readonly wake: (next: number) => void;
@@ -162,7 +162,7 @@ export class ChangeFeed {
     }
   }
 
-  /** Resolves with the revision to continue from. This keeps a watcher of idle keys up to date, however often other keys change. */
+  /** Waits for a change to the keys, and resolves with the revision to continue from. Revisions that change only other keys are skipped. */
   #sleep({ first, end }: Interval, { deadline, signal }: WatchOptions): Promise<number> {
     return new Promise((resolve) => {
       const wake = (next: number): void => {
@@ -222,7 +222,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** Detects a restore. In the key space, every revision has changes unless a restore skipped it. */
+/** Detects a restore: every revision of the key space has at least one change, except the revisions that a restore skips. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

@@ -24,7 +24,7 @@ import type { ReadLevel } from "../sql-service.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
 import { LeaderClient, PROPOSE } from "./leader-client.ts";
 
-/** The minimum timeout for reading a page of keys or objects, even near the deadline. Cancelling a read restarts the store's thread. */
+/** The minimum timeout for reading a page of keys or objects, even near the deadline, because a timeout restarts the store's thread. */
 const PAGE_MS_MIN = 1_000;
 
 /** Asks the leader for the index that a linearizable read must wait for. */
@@ -120,7 +120,7 @@ export class LocalDatastore implements Datastore {
     const { replica, clock } = this.#options;
     const { proposal, term } = PROPOSE_REQUEST.decode(body);
     if (proposal.kind === "sql") await this.#parseQueue.wait(proposal.statements);
-    // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
+    // Reject a late duplicate that was sent for an earlier term. Its sender may already have reported the write as not applied.
     if (!replica.leadership.leadsIn(term)) throw notLeader();
     const deadline = Deadline.at(clock, deadlineMs);
     const applied = replica.proposer.propose(checkProposal(proposal), deadline);

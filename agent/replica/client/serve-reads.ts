@@ -68,7 +68,7 @@ export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
 
 /** This node times out this much earlier than the requester, so that the requester receives the actual error. */
 const NOTICE_MS = 250;
-/** Each waiting watch occupies one of the slots for requests from other nodes. Most slots must stay free. */
+/** The limit on waiting watches. Each occupies one of the slots for requests from other nodes, and most of those must stay free. */
 const WAITING_MAX = 256;
 /** Must stay below the bus's message limit of 16 MiB. */
 const PAGE_BYTES_MAX = 12 * 1024 * 1024;

@@ -153,7 +153,7 @@ export class Applier {
   async #applyBatch(): Promise<void> {
     const { entries, store, onApplied, onBatch } = this.#options;
     const from = this.#appliedIndex + 1;
-    // Every member ends a batch at this index, so that busy members have hashes at the same indexes to compare.
+    // Every member ends a batch at each multiple of `DIGEST_STRIDE`, so that all have digests at the same indexes to compare.
     const stride = Math.ceil(from / DIGEST_STRIDE) * DIGEST_STRIDE;
     const to = Math.min(this.#target, stride, this.#appliedIndex + this.#batchEntriesMax);
     const batch = entries(from, to, BATCH_BYTES_MAX);
@@ -194,7 +194,7 @@ function readMembership({ configuration }: ReplicatedState): AppliedMembership |
 
 /** Longer than the normal lag of a busy member, even on slow hardware. */
 const BEHIND_MS = 5_000;
-/** A leader's commit index is trusted only after this long, because its first heartbeats report a lower index. */
+/** A new leader's commit index is trusted only after this long, because its first heartbeats report an index that is too low. */
 const LEADER_KNOWN_MS = 1_000;
 
 interface ApplyPosition {
@@ -214,7 +214,7 @@ interface ApplyPosition {
  */
 export class ApplyLag {
   readonly #clock: Clock;
-  /** The latest time as of which the database had all committed entries. Null if there has been no such time since startup. */
+  /** The database has every entry that was committed before this time. Null if it has not caught up since startup. */
   #asOfMs: number | null = null;
   /** Null while all entries known to be committed are applied. */
   #round: { readonly toIndex: number; readonly sinceMs: number } | null = null;

@@ -25,7 +25,7 @@ import { decodeMessage, encodeMessage } from "./message-codec.ts";
 /** Large enough that two members are unlikely to pick the same random term. */
 const TERM_LEAP_MAX = 1_000_000;
 
-/** The share of an election timeout by which the timer may fire before the deadline. */
+/** A timer is kept, rather than reset, if it would fire early by less than this share of an election timeout. See `#setTimer`. */
 const EARLY_SHARE_MAX = 0.75;
 
 /** The changes that one consensus step made. */
@@ -74,7 +74,7 @@ export class Consensus {
   readonly #time: RaftTime;
   readonly #writes: LogWrites;
   readonly #nodeId: string;
-  /** Two clusters can claim the same node if their founders did not see each other. A kind per cluster keeps their votes and entries apart. */
+  /** Includes the cluster ID. Two clusters that were founded separately may both claim this node, and their messages must not mix. */
   readonly #datagramKind: string;
   /** Closing this scope stops all input and output. It closes early if the disk fails or an invariant breaks. */
   readonly #scope: Scope;
@@ -266,7 +266,7 @@ export class Consensus {
   }
 
   #send(message: Message): void {
-    // If this response is lost, the leader sends another heartbeat without offering quiescence.
+    // Accepting quiescence needs no confirmation. If the response is lost, the leader sends another heartbeat, without the offer.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
     const { transport } = this.#options;
     transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), { isLast });

@@ -13,16 +13,16 @@ export interface Digest {
   readonly hash: Uint8Array;
 }
 
-/** Every member ends a batch at each multiple of this, and so knows its hash there. */
+/** Every member ends a batch at each multiple of this index, so all members have a digest there. */
 export const DIGEST_STRIDE = 1_024;
-/** How many digests of each kind a member keeps. The leader can check a follower that is this many strides behind. */
+/** How many digests of each kind (see `DigestRing`) a member keeps. The leader can check a follower that is this many strides behind. */
 const KEPT = 256;
 /** How many digests of each kind a member reports. */
 const REPORTED = 16;
 
 /**
- * A member's digests, of two kinds. Busy members end their batches at different entries, and are compared at the multiples of
- * `DIGEST_STRIDE`. A quiet cluster may not reach the next multiple for days, so its members are compared at their last batches.
+ * Keeps two kinds of digests: at multiples of `DIGEST_STRIDE`, and after the latest batches. Busy members are compared at the multiples,
+ * because their other batches end at different entries. An idle cluster may not reach one for days, so it uses the latest.
  */
 export class DigestRing {
   #recent: Digest[] = [];
@@ -102,9 +102,9 @@ export type Divergence =
   | { readonly kind: "undecided"; readonly members: readonly MemberId[] };
 
 /**
- * Decides which members need a snapshot. A majority of the voters is right. Without one (two voters, or three that all differ) the leader
- * is right, because clients were answered from its state. Voters that do not respond are not waited for. A leader with a corrupt page is
- * right only if another member agrees with it.
+ * Decides which members need a snapshot. The state of a majority of the voters counts as correct. Without a majority (two voters, or three
+ * that all differ), the leader's state does, because clients got their results from it. Unresponsive voters are not waited for. If the
+ * leader has a corrupt page, its state counts only if another member agrees with it.
  */
 export function findDivergence(input: DivergenceInput): Divergence {
   const { leader, configuration, digests, responsive, isLeaderDamaged } = input;
@@ -114,7 +114,7 @@ export function findDivergence(input: DivergenceInput): Divergence {
   const digestsOf = (member: MemberId): readonly Digest[] => digests.get(member) ?? [];
   const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
     allCommon(digestsOf(one), digestsOf(other));
-  // The oldest index at which a member differs from the leader. The newest would move with each report, ahead of the others' reports.
+  // Use the oldest index at which a member differs from the leader. The newest advances with each report, so others might never reach it.
   const divergedAt = (member: MemberId): number | null =>
     commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
   // Agreement before `index` proves nothing, because the two may have diverged since.

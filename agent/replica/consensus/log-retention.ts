@@ -13,7 +13,7 @@ export function logBoundBytes(retainBytes: number): number {
   return HELD_FACTOR * retainBytes;
 }
 
-/** After a run that freed nothing, the next one waits until the log has grown by `retainBytes` divided by this. */
+/** After a compaction that freed nothing, the next one waits until the log has grown by `retainBytes / RETRY_FRACTION`. */
 const RETRY_FRACTION = 8;
 
 type RetainedLog = Pick<Raft, "firstIndex" | "lastIndex" | "applicableIndex" | "logBytes" | "entries">;
@@ -30,13 +30,13 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
   readonly retainBytes: number;
   readonly log: RetainedLog;
   readonly appliedIndex: () => number;
-  /** False while the log is the only record of something, because the database lacks it or cannot be trusted. */
+  /** False while the log holds the only copy of some data, because the database lacks that data or cannot be trusted. */
   readonly mayDrop: () => boolean;
   /** Resolves with the last entry that is durable in the database. While a snapshot is open, that is the snapshot's last entry. */
   readonly checkpoint: () => Promise<LogPosition>;
   /** The receiver of a snapshot needs the entries after this index. Null if there is no receiver. */
   readonly heldIndex: () => number | null;
-  /** True if writes wait for that receiver while the log is full. If not, a full log calls `endSnapshot`. */
+  /** True if a full log makes writes wait for the snapshot's receiver. If false, a full log aborts the transfer with `endSnapshot`. */
   readonly waitsForReceiver: () => boolean;
   readonly endSnapshot: () => void;
   /** Followers that are catching up need the entries after this index. Infinity if there are none. */
@@ -46,8 +46,8 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
 }
 
 /**
- * Keeps the log near `retainBytes`. Above that size it cuts the log to half, so that runs are rare. It drops only entries that are durable
- * in the database. Up to `logBoundBytes`, it also keeps the entries that other members still need.
+ * Keeps the log near `retainBytes`. Above that size, a run compacts it to half, so that runs are rare. Only entries that are durable in the
+ * database are dropped. Entries that other members still need are kept, up to `logBoundBytes`.
  */
 export class LogRetention {
   readonly #options: LogRetentionOptions;
@@ -76,8 +76,8 @@ export class LogRetention {
   }
 
   /**
-   * True while the log is above its bound. If the replica cannot apply the entries, the member must then refuse new ones: dropping
-   * unapplied entries would leave them on fewer members than acknowledged them.
+   * True while the log exceeds its bound. If the replica cannot apply the entries, the member must then refuse new ones. It must not drop
+   * unapplied entries instead, because it has acknowledged them, and the leader counts on this member to have them.
    */
   get isFull(): boolean {
     return this.#options.log.logBytes > this.#boundBytes;
@@ -86,7 +86,7 @@ export class LogRetention {
   #isDue(): boolean {
     const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
     if (log.logBytes > this.#thresholdBytes) return true;
-    // Writes may be waiting, so the log will not grow to the threshold.
+    // During a snapshot transfer, a full log may be blocking writes, so it would never grow to the threshold.
     if (this.isFull && heldIndex() !== null) return true;
     return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log.logBytes > retainBytes;
   }
@@ -96,7 +96,7 @@ export class LogRetention {
     const { logBytes, firstIndex, lastIndex } = log;
     this.#maybeEndSnapshot();
     const held = heldIndex();
-    // A transfer can end at any time, and must not leave a full log that waits for more writes.
+    // During a transfer, cap the threshold at the bound. Otherwise the log could be full when the transfer ends, with no run due.
     const thresholdBytesMax = held === null ? Number.POSITIVE_INFINITY : this.#boundBytes;
     this.#thresholdBytes = Math.min(logBytes + retainBytes / RETRY_FRACTION, thresholdBytesMax);
     this.#retryIndex = appliedIndex() < lastIndex ? lastIndex : null;
@@ -121,7 +121,7 @@ export class LogRetention {
     endSnapshot();
   }
 
-  /** Followers are ignored if the entries that they need exceed the bound. They then get a snapshot. */
+  /** Returns the index after which followers need entries. Infinity if those exceed the bound: the followers then get a snapshot. */
   #neededByFollowers(log: RetainedLog): number {
     const needed = this.#options.neededFrom();
     const surplus = chooseBase(log, this.#boundBytes, log.lastIndex);

@@ -27,8 +27,8 @@ export async function foundCluster(log: ReplicaLog, voters: readonly MemberId[])
 }
 
 /**
- * Durably initializes an invited member's log before it joins. The log is empty, but is in the founder's first term, which has no election.
- * A log that is later found without a term is therefore known to be lost.
+ * Durably initializes an invited member's log before it joins. The log has no entries, but records term 1, in which no election is held. So
+ * if a later start finds a log without a term, the log is known to have been lost.
  */
 export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
   const hardState = { term: 1, vote: null, commit: 0 };
@@ -125,9 +125,9 @@ export interface StorePositions {
 }
 
 /**
- * Returns true if the databases are consistent with the log. Their newest entry must be in the log, or precede it (the databases are then
- * incomplete). An entry is applied only after it is durable in the log, or through a snapshot (see `alignLog`). So only corruption can
- * leave the log behind the databases.
+ * Returns true if the databases are consistent with the log: their newest entry is in the log, or precedes the log's start (in which case
+ * the databases are incomplete). An entry is applied only once it is durable in the log, or through a snapshot (see `alignLog`). So only
+ * corruption can leave the log behind the databases.
  */
 export function isOneHistory({ newest, pendingInstall }: StorePositions, recovered: StartupLog): boolean {
   const { base, entries } = pendingInstall === null ? recovered : alignedTo(pendingInstall, recovered);
@@ -154,8 +154,8 @@ export function assertOneHistory(store: StorePositions, recovered: StartupLog): 
 }
 
 /**
- * The error for corrupt databases after an unclean shutdown of the log. Only the databases could prove that the log is complete
- * (`assertOneHistory`). A power cut on a card that ignores syncs can both truncate the log and corrupt the databases.
+ * The error for corrupt databases after an unclean shutdown. Without the databases, nothing can prove that the log is complete (see
+ * `assertOneHistory`), and it may not be: on an SD card that ignores syncs, one power cut can both truncate the log and corrupt them.
  */
 export function logUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(

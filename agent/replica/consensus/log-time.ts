@@ -9,7 +9,7 @@ type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 export const SLOWED_MS_MAX = 5_000;
 /** Leases last whole seconds, so smaller clock jumps do not matter. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader cannot distinguish a fast clock from a period without writes. It treats shorter gaps as idle periods. */
+/** A new leader cannot tell whether its clock is ahead or the cluster was idle. A gap shorter than this counts as idle time. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
 const STEP_REPORTED_MS = 3_600_000;
@@ -50,7 +50,7 @@ export class LogTime {
     this.#follow(log, appliedMs);
     const { timeMs, wallMs, nowMs } = this.#last;
     const leapMs = Math.round(this.#clock.wallMs() - wallMs - (this.#clock.nowMs() - nowMs));
-    // Use one threshold for both directions. Otherwise every term of a leader with a fast clock would shorten the leases.
+    // Use the same threshold in both directions. Otherwise leases would get shorter each time a node with a fast clock became leader.
     const hasLeapt = Math.abs(leapMs) >= (this.#isLastOwn ? LEAP_MS_MIN : GAP_MS_MAX);
     return timeMs !== 0 && hasLeapt ? leapMs : 0;
   }

@@ -65,11 +65,11 @@ export class LogWrites {
   #shortage: { readonly sinceMs: number; readonly reason: string } | null = null;
   /** True from scheduling a retry until it has run. */
   #isRetrying = false;
-  /** Entries up to this index are committed, and are compacted or about to be. */
+  /** Entries up to this index are committed, and have been or are about to be compacted. */
   #baseIndex = 0;
-  /** A compaction to retry, because the log rejected it in a group with entries. */
+  /** A compaction to retry. The log rejected it because it was grouped with entries that did not fit. */
   #waitingBase: LogPosition | null = null;
-  /** The hard state that was written ahead of the waiting entries. Later writes must not revert it. */
+  /** The hard state that has skipped the queue of waiting entries. When the older writes in the queue follow, they must not revert it. */
   #ahead: HardState | null = null;
   #goingAhead: Promise<boolean> | null = null;
   /** The log's durable commit index. A hard state that skips the queue must carry exactly this value. */
@@ -125,7 +125,7 @@ export class LogWrites {
       return;
     }
     pending.state = "out";
-    // A delayed write may be older than the base, which is committed. The log's commit index must never decrease.
+    // A delayed write may carry a commit index below the log's base. Raise it, because the log's commit index must never decrease.
     const commit = Math.max(hardState.commit, this.#baseIndex, restored?.index ?? 0);
     const { term, vote } = this.#newest(hardState);
     log.append({ base: restored, hardState: { term, vote, commit }, entries }).then(
@@ -205,7 +205,7 @@ export class LogWrites {
     }
   }
 
-  /** Never rejects. Resolves with false if even these writes found no space, or if the log has failed. */
+  /** Performs the writes that skip the queue. Never rejects. Resolves with false if even they found no space, or if the log has failed. */
   #goAhead(): Promise<boolean> {
     this.#goingAhead ??= this.#writeAhead();
     return this.#goingAhead;

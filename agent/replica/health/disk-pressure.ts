@@ -18,7 +18,7 @@ const HAND_OVER_MS = 2_000;
 /** After a failed leadership transfer, a leader with a wrong clock keeps serving for this long before it tries again. */
 const HAND_OVER_RETRY_MS = 60_000;
 
-/** While the disk has space, free pages are kept for reuse up to the larger of these two limits. */
+/** While the disk has enough space, the databases keep free pages for reuse: this many bytes or this share of their size, if larger. */
 const KEPT_FREE_BYTES = 8 * 1024 * 1024;
 const KEPT_FREE_SHARE = 1 / 4;
 /** A vacuum step writes the pages that it moves, and the pages that point to them. */
@@ -55,7 +55,7 @@ export class DiskPressure {
   readonly #options: DiskPressureOptions;
   #fileBytesAtPoll: number;
   #isVacuuming = false;
-  /** The voters with enough space are not a majority. More writes would fill the other voters' disks until even a DELETE fails. */
+  /** True if the voters with enough space are not a majority. More writes would then fill the other disks until even a DELETE fails. */
   #areVotersShort = false;
   #isHandingOver = false;
   #isPaused = false;
@@ -119,13 +119,13 @@ export class DiskPressure {
       .catch((error: unknown) => onFailed(error))
       .finally(() => {
         this.#isHandingOver = false;
-        // If no successor has taken over by now, none may ever do so. Wrong timestamps are better than no writes.
+        // If the transfer failed, it may keep failing. Lead with the wrong clock for a while: wrong timestamps are better than no writes.
         this.#leadsUntilMs = clock.nowMs() + HAND_OVER_RETRY_MS;
         this.#checkClock();
       });
   }
 
-  /** Picks a voter with a wrong clock only if this disk is low and no other voter has space. */
+  /** Returns a voter with free space and a correct clock. If there is none and this disk is low, a wrong clock is acceptable. */
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();

@@ -99,23 +99,23 @@ interface MemberReportsOptions extends Context {
 /**
  * Reports changes in a member's health to the leader: its result hashes, its disk state, and whether its database is stuck or lagging.
  *
- * The leader uses the hashes to detect divergence (see `findDivergence`). A diverged follower learns this from the response to its report. A
- * diverged leader transfers leadership to a member of the majority. Snapshots come from the leader, so a diverged successor would send back
- * the same bad state.
+ * The leader uses the hashes to detect divergence (see `findDivergence`). A diverged follower learns this from the response to its report.
+ * A diverged leader transfers leadership to a member of the majority. Snapshots come from the leader, so a diverged successor would send
+ * back the same bad state.
  */
 export class MemberReports {
   readonly #options: MemberReportsOptions;
   readonly #ring = new DigestRing();
   /** The reports that this member received as the leader in `#term`. */
   readonly #reports = new Map<MemberId, MemberReport>();
-  /** The reports of diverged replicas, by member. A report in transit may still describe such a replica as trusted. */
+  /** The reports of replicas that were found to have diverged, by member. Later reports on the same replica get the same verdict. */
   readonly #divergedReports = new Map<MemberId, MemberReport>();
   /** When the current undecided divergence was first seen, or null if there is none. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
-  /** See `MemberReport`. A verdict applies to one replica only, not to its replacement. */
+  /** See `MemberReport`. Identifies the replica, so that a verdict on it is not applied to its replacement. */
   #replicaSinceMs: number;
-  /** Identifies the last report that the leader confirmed. Other reports are resent, because the replica may still be in use. */
+  /** Identifies the last report with the verdict `same`. Other reports are resent until they get it, as the replica may be in use. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
@@ -214,7 +214,7 @@ export class MemberReports {
       // mark: divergence: a report comes too late
       return "unknown";
     }
-    // Verdicts that relied on the leader's corrupt replica must be made again.
+    // If the leader's own replica is corrupt, earlier verdicts that relied on it may be wrong, so forget them.
     if (replica.status().replicaDamage !== null) this.#divergedReports.clear();
     const diverged = this.#divergedReports.get(member);
     if (diverged !== undefined && isSameReplica(diverged, report)) {
@@ -322,7 +322,7 @@ function isSameReplica(one: MemberReport, other: MemberReport): boolean {
   return one.epoch === other.epoch && one.replicaSinceMs === other.replicaSinceMs;
 }
 
-/** A member without a replica cannot serve requests, and would only pass leadership on. */
+/** False if the member has no trusted replica. As the leader, it could not serve requests and would only pass leadership on. */
 export function hasReplica({ digests }: MemberReport): boolean {
   return digests.length > 0;
 }

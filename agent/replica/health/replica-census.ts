@@ -32,7 +32,7 @@ interface CensusRequest {
   readonly configuration: Configuration;
   /** The position of a committed entry. */
   readonly position: LogPosition;
-  /** The entry may be uncommitted or from another history. Members that have compacted it cannot verify it, and do not count. */
+  /** True if the entry may be uncommitted or from another history. Members that have compacted it cannot verify it, and do not count. */
   readonly isDoubtful?: boolean;
   /** Members on this node do not count. */
   readonly withoutNode?: string;
@@ -43,10 +43,10 @@ interface CensusRequest {
 export type ReplicaCensus = (request: CensusRequest) => Promise<boolean>;
 
 /**
- * Responds to the other members' counts, and returns the function that counts the members that have the data. A node uses it before it
- * discards what might be the last replica.
+ * Returns a function that checks whether a quorum has the data, and responds to the same check from other members. A node runs the check
+ * before it discards what might be the last replica.
  *
- * Every count queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
+ * Every check queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
  * while its intact log keeps acknowledging entries.
  */
 export function startCensus({

@@ -14,7 +14,7 @@ import { notLeader } from "../sql-errors.ts";
 import { type MemberReport, successorAmong } from "./member-reports.ts";
 
 const TICK_MS = 1_000;
-/** No member may have an intact replica for this long before damage is accepted. That allows several reports from each member. */
+/** The leader accepts its corrupt replica once no member has had an intact one for this long. Each member can report several times. */
 const ACCEPT_DAMAGE_MS = 10_000;
 /** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
@@ -42,7 +42,7 @@ export class StoreWatchdog {
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
-  /** Since when this leader's corrupt replica has been the best one, or null if it is not. */
+  /** The time since which the leader's replica has been corrupt and no other member has had an intact one. Otherwise null. */
   #bestSinceMs: number | null = null;
 
   constructor(options: StoreWatchdogOptions) {
@@ -134,7 +134,7 @@ function noOtherIsIntact(status: ReplicaStatus, reports: ReadonlyMap<MemberId, M
     // A replica that the log can no longer bring up to date is useless too.
     return !report.isIntact || peer.state === "snapshot";
   };
-  // If a node rejoined as a new member, its report also covers its former member, which stays until the new member has a replica.
+  // Compare by node: a node that has rejoined is listed under its old member ID too until it has a replica, but only the new ID reports.
   const lacking = others.filter(lacksReplica).map(nodeIdOf);
   return others.length > 0 && others.every((member) => lacking.includes(nodeIdOf(member)));
 }

@@ -11,7 +11,7 @@ const BYTES_MAX = 256 * 1024;
 
 export type ReadLog = Pick<Raft, "firstIndex" | "commitIndex" | "entries">;
 
-/** Statements with these verbs change nothing unless an earlier statement created a table. */
+/** Statements with these verbs cannot change anything unless an earlier statement has created a table. */
 const ROW_VERBS = ["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"];
 
 /**
@@ -24,7 +24,7 @@ export class ClientWrites {
   /** The entries up to this index are committed and contain no client writes, so they need not be searched again. */
   #searchedIndex = 0;
   #hasFound = false;
-  /** Default keys are ignored only if the agents run Kubernetes, because only then is the API server restarted for a new datastore. */
+  /** True if the agents run Kubernetes. Only then do its default keys not count, because they restart the API server after a merge. */
   #hasKubernetes = false;
 
   /** `isOwn` returns true for an object that the cluster itself wrote. */
@@ -71,9 +71,9 @@ function needsTable(sql: string): boolean {
 }
 
 /**
- * The keys that Trivet's Kubernetes creates by default. Nodes that boot before their network is up each found a cluster and write these
- * keys within seconds, which must not prevent the clusters from merging. Unlisted keys count as user data. So a new default key in a future
- * Kubernetes release can block a merge, but cannot cause data loss.
+ * The keys that Trivet's Kubernetes creates by default. Nodes that boot before their network is up each bootstrap their own cluster and
+ * write these keys within seconds. That must not prevent the clusters from merging. All other keys count as user data, so a new default key
+ * in a future Kubernetes release can block a merge, but cannot cause data loss.
  */
 const DEFAULTS = [
   "(?:apiregistration.k8s.io|csinodes|events|flowschemas|ipaddresses|leases|minions)/.*",

@@ -5,12 +5,12 @@ import type { Store } from "../../store/store.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { SqlProposal } from "../proposal.ts";
 
-/** The timeout of a dry run. A write that passes may take longer on a slower node, but it ends. */
+/** The timeout of a dry run. A write that passes may take longer on a slower node, but is known to terminate. */
 export const DRY_RUN_MS = 5_000;
 /** The timeout for an indivisible write, such as an index on a large table. Other writes wait that long, too. */
 export const INDIVISIBLE_DRY_RUN_MS = 60_000;
 
-/** A new row changes one page of each B-tree, and may split off another. */
+/** A new row changes one page of each B-tree, and a page split may add a second. */
 const PAGES_PER_ROW = 2;
 
 /** True for a schema change that a client cannot split. That includes rebuilding a table with foreign keys off. */
@@ -40,13 +40,13 @@ export function insertedBytesMax(
   return Math.min(dataBytes, changedPages * PAGE_BYTES) + newBytes;
 }
 
-/** True if no unapplied entry can change the schema: the leader's last schema change is applied, and so are all entries of earlier leaders. */
+/** True if no unapplied entry can change the schema: this leader's last schema change and all earlier leaders' entries are applied. */
 export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, schemaIndex: number): boolean {
   const next = appliedIndex + 1;
   return next > raft.lastIndex || (next > schemaIndex && raft.termAt(next) === raft.term);
 }
 
-/** An indivisible write may rewrite the whole database. Every node needs that much free space for a snapshot anyway. */
+/** An indivisible write may rewrite the whole database. That is allowed, because every node needs as much free space for a snapshot. */
 export function writtenBytesMax(proposal: SqlProposal, { dataBytes }: Pick<Store, "dataBytes">): number {
   return Math.max(WRITTEN_BYTES_MAX, isIndivisible(proposal) ? dataBytes : 0);
 }

@@ -100,8 +100,8 @@ export class IndexReads {
   }
 
   /**
-   * Waits until this member has applied the entries that its log had at startup. After a power cut, the databases can be behind the log. If
-   * no leader appears in time to settle the last entries, the known committed entries are enough. Rejects with `not-serving` or `stopping`.
+   * Waits until this member has applied the entries that its log had at startup, because a power cut can leave the databases behind the
+   * log. If no leader appears in time, waits only for those known to be committed. Rejects with `not-serving` or `stopping`.
    */
   async waitReplayed(timeoutMs: number): Promise<void> {
     const { state, appliedIndex, waiters } = this.#options;

@@ -15,8 +15,8 @@ import { noLeader, writeTimeout } from "../sql-errors.ts";
 const LINGER_MS = 300;
 
 /**
- * After losing the leader, voters campaign in turn, separated by this fraction of an election timeout. The next voter then receives the
- * vote request before its own turn, even on a slow network, which avoids a split vote.
+ * After losing the leader, voters campaign one after another, this fraction of an election timeout apart. Even on a slow network, each
+ * voter then receives the previous voter's request before its own turn, which avoids a split vote.
  */
 const LEADER_LOST_RANK = 1 / 20;
 const LEADER_LOST_JITTER_MS = 10;
@@ -62,7 +62,7 @@ export class Leadership {
     return this.leader === this.#options.consensus.raft.id;
   }
 
-  /** True if Raft's role is leader, even while `isLeader` is temporarily false. `onChange` does not fire when `isLeader` recovers. */
+  /** True if the Raft role is leader, even while `isLeader` is false. `onChange` does not fire when `isLeader` turns true again. */
   get isElected(): boolean {
     return this.#options.consensus.raft.role === "leader";
   }
@@ -142,7 +142,7 @@ export class Leadership {
         logger.log("info", "Leadership was not transferred: no other voter is reachable.");
       }
     }
-    // Nodes that do not know the new leader yet then get a definite rejection, not an unknown outcome.
+    // Stay up briefly, so that nodes that still send to this member get a definite rejection instead of an unknown outcome.
     await pauseAtMost(clock, LINGER_MS, scope.signal);
   }
 

@@ -42,7 +42,7 @@ interface Period {
 }
 
 /**
- * Expires etcd leases on the leader. The same log entries also reclaim compacted history, so cleanup finishes without further client
+ * Expires etcd leases on the leader. Its `lease-expire` entries also delete compacted history, so that cleanup finishes even if no client
  * writes. No timer runs while there is no such work.
  *
  * Leases expire by the leader's wall clock. Holders cannot renew during an election, and a new leader's clock may be ahead. So after an
@@ -119,7 +119,7 @@ export class LeaseExpiry {
     this.#plan(pauseMs);
   }
 
-  /** Resumes where it left off after a rejection. If it started over, a busy leader might never finish, and no lease would expire. */
+  /** After a rejection, this resumes where it left off. If it started over, a busy leader might never finish, and no lease would expire. */
   async #renew(): Promise<void> {
     const period = this.#period;
     period.toRenew ??= new Set(await this.#findRenewable());

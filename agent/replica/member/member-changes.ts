@@ -55,8 +55,8 @@ export class MemberChanges {
     waiters.throwIfFailed();
     this.#assertPossible(target);
     await this.#assertReplicas(target, deadline);
-    // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even if it is not committed. A leader that
-    // can send but not receive could otherwise assign them voters that they cannot reach.
+    // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even uncommitted. Without this check, a
+    // leader that can send but not receive could give them a configuration whose voters they cannot reach.
     await deadline.race(reads.confirmLeadership(), noQuorum);
     waiters.throwIfFailed();
     const position = this.#propose(target);
@@ -141,7 +141,7 @@ function isTarget(applied: AppliedMembership | null, target: ConfigurationTarget
   return isSameSet(voters, target.voters) && isSameSet(learners, target.learners);
 }
 
-/** Without replicas among the new voters, their leader might have no source for a snapshot after the old voters leave. */
+/** The new voters need replicas, or there might be no source for a snapshot once the old voters have left. */
 function noReplica(): TrivetError {
   return new TrivetError(
     "no-replica",

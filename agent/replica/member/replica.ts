@@ -134,7 +134,7 @@ export class Replica {
       retainBytes: options.logRetainBytes,
       log: raft,
       appliedIndex,
-      // Keep the log while it is the only record of the membership, or of all data because the replica is out of service.
+      // Keep the log if the store has no membership yet, or if the replica is out of service. The log is then the only record.
       mayDrop: () => state.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
@@ -256,7 +256,7 @@ export class Replica {
     const { raft } = this;
     this.snapshots.setForked(raft.isForked);
     if (role) this.leadership.roleChanged();
-    // A leader without a usable replica searches for a successor on every step, because any response may reveal one.
+    // A leader without a usable replica looks for a successor on every step, because any response may show that a voter is reachable.
     if (role || this.state.fault !== null) {
       this.leadership.yieldIfFaulty();
       this.proposer.progressed();
@@ -295,13 +295,13 @@ export class Replica {
       return "database";
     }
     if (!this.#waitsForReceiver) return null;
-    // The second half of the log is released as the transfer advances. Otherwise a full log would stop all writes until the transfer ends.
+    // Let the log grow from half its bound to all of it as the transfer advances. This slows writes down, where a full log would stop them.
     if (this.raft.logBytes <= (boundBytes * (1 + this.snapshots.server.sentShare)) / 2) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
   }
 
-  /** Only the leader can hold writes back. On any other member, a full log ends the transfer. */
+  /** True if writes wait for a snapshot's receiver. Only the leader can delay writes; on other members, a full log ends the transfer. */
   get #waitsForReceiver(): boolean {
     return this.raft.role === "leader" && this.snapshots.server.isActive;
   }

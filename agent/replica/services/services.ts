@@ -55,7 +55,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
         return plan.complete(result);
-      // A retry gets the first attempt's results. That attempt may have dropped tables, so rebuild the plan for the earlier schema.
+      // A retry gets the first attempt's results. If that attempt dropped tables, their number differs, so plan for the old schema.
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, {
         wantsTransaction,

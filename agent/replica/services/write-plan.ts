@@ -101,7 +101,7 @@ export function planWrite(
         const found = preset ?? (end < 0 ? next.next().value : NOTHING_CHANGED);
         const needsHint = added.includes(nth) && found?.kind === "error";
         const result = needsHint ? { ...found, message: `${found.message}${hint}` } : found;
-        // The client expects no result for an added statement. Its error replaces the result of the previous statement, which caused it.
+        // The client expects no result for a statement that the planner added. If one fails, blame the previous statement, which caused it.
         if (added.includes(nth) && result?.kind === "error") all.pop();
         if (result !== undefined && (!added.includes(nth) || result.kind === "error")) all.push(result);
         if (result === undefined || (transaction && result.kind === "error") || mayEnd(preset)) break;
@@ -140,12 +140,12 @@ const HINT_AT_DROP =
 /**
  * Wraps statements in PRAGMA foreign_keys=OFF and ON if they implicitly rely on SQLite's default, which has foreign keys off:
  *
- * - Dropping a table must keep the rows that reference it, but SQLite would run their foreign key actions. Unless another table takes over
- *   the name, the drop fails while such rows exist. This protects a client that rebuilds a table in separate requests.
+ * - Dropping a table must keep the rows that reference it, but SQLite would run their foreign key actions. The drop fails if such rows
+ *   exist and no other table takes over the name. This protects a client that rebuilds a table in separate requests.
  * - A transaction that creates and fills tables, like a dump, may insert rows before the rows that they reference.
  *
- * After the client's own PRAGMA foreign_keys=ON, only the replacement of a dropped table is wrapped. drizzle-kit needs that, because it
- * turns foreign keys back on after the first of several table rebuilds.
+ * Once the client has sent PRAGMA foreign_keys=ON itself, statements are wrapped only if they replace a dropped table. drizzle-kit needs
+ * that, because it turns foreign keys back on after the first of several table rebuilds.
  */
 function relaxForeignKeys(
   given: readonly SqlStatement[],
@@ -248,7 +248,7 @@ export function isDumpStatement(check: SqlCheck): boolean {
 /** Enough tokens for a whole DROP TABLE or ALTER TABLE ... RENAME TO statement. */
 const DROP_OR_RENAME_TOKENS = 16;
 
-/** Marks all other statements as `undone` after a failure. A client that did not ask for a transaction checks each result separately. */
+/** After a failure, marks all other statements as `undone`, because a client that did not ask for a transaction checks each result. */
 function markUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];

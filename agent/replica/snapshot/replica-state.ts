@@ -31,7 +31,7 @@ type State =
   | { readonly kind: "sound" }
   /** In service, but the store keeps its `pendingInstall` marker until the log durably starts at the snapshot. */
   | { readonly kind: "installed" }
-  /** Out of service. An earlier marker stays until another installation finishes or the agent restarts. */
+  /** Out of service. A `pendingInstall` marker stays in the store until another installation finishes or the agent restarts. */
   | { readonly kind: "faulty"; readonly fault: ReplicaFault };
 
 /**
@@ -95,7 +95,7 @@ export class ReplicaState {
 
   /** Resumes with the same replica. The store must have finished its batch. */
   returnToService(): void {
-    // Only a settled replica can become doubtful, so it returns as sound. Any other fault may have interrupted an installation.
+    // A doubtful replica has no unfinished installation, so it returns as sound. Any other fault may have interrupted one.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
     this.#options.applier.release("snapshot");
     this.#maybeFinishInstall();
@@ -118,7 +118,7 @@ export class ReplicaState {
           "snapshot-unfit",
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
-      // The applier's last batch may have passed the snapshot. Later changes, such as a growing log, do not harm the installation.
+      // Check again, because the last batch may have applied entries beyond the snapshot. Later changes, such as new entries, are safe.
       const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(
@@ -130,9 +130,9 @@ export class ReplicaState {
       const waitsForLog = restore({ ...position, configuration });
       // mark: replica: a snapshot was installed
       logger.log("info", "Snapshot installed.", { index: position.index, reason: request.reason });
-      // If this snapshot does not change the log, the log may still be catching up with an earlier one.
+      // If this snapshot does not change the log, keep `#logFollowsTo`: the log may still be moving its base to an earlier snapshot.
       if (waitsForLog) this.#logFollowsTo = position.index;
-      // After a stop, the store's marker must stay for the next start.
+      // If the agent is stopping, do not finish the installation: the next start needs the store's `pendingInstall` marker.
       if (repairsFault() && !this.#options.scope.isClosed) this.#state = { kind: "installed" };
       onInstalled(position);
     } finally {

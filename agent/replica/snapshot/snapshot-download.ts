@@ -182,7 +182,7 @@ export class SnapshotDownload {
     } catch (error) {
       signal.throwIfAborted();
       if (!isStoreEnded(error)) throw error;
-      // The error's own code would stop this node, although only the source's store has failed.
+      // Only the source's store has failed. Change the error code, because the original would stop this node too.
       // mark: replica: the store of a snapshot's source has ended
       const message = `The source node's database stopped during the snapshot transfer: ${error.message}`;
       throw new TrivetError("source-failed", message, { cause: error });

@@ -65,7 +65,7 @@ export class SnapshotManager {
   /** The newest request. `#fetch` runs exactly while this is not null. */
   #request: SnapshotRequest | null = null;
   #attempt: Attempt | null = null;
-  /** The size of the last snapshot that was offered. No source is asked again before that much fits on the disk. */
+  /** The size of the last snapshot that a source offered. No new attempt starts until that much fits on the disk. */
   #offeredBytes: number | null = null;
   #lackBytes = 0;
   #hasLoggedDoubt = false;
@@ -187,7 +187,7 @@ export class SnapshotManager {
     try {
       let opened = await this.#open(attempt);
       if (request.reason === "doubtful") await this.#suspendCorrupt();
-      // Reads may have seen the entries that were applied while the snapshot was being opened.
+      // Reopen the snapshot if this member has applied entries beyond it in the meantime, because clients may have read them.
       if (opened.manifest.position.index < minSnapshotIndex(request, this.#member())) {
         await download.close();
         opened = await this.#open(attempt);
@@ -221,7 +221,7 @@ export class SnapshotManager {
     }
     const { leader, committed } = raft;
     if (!contradicts(opened.manifest, committed)) return opened;
-    // This replica may be the only one with those committed entries.
+    // Keep this replica, because it may be the only one with the committed entries that the snapshot contradicts.
     if (leader !== null && nodeIdOf(leader) === download.source) onForked();
     throw new TrivetError(
       "other-history",
@@ -230,8 +230,8 @@ export class SnapshotManager {
   }
 
   /**
-   * Updates `lackBytes`. After the download, the disk must still have the watermark free, or the reserve plus a full log if that is more.
-   * The current log counts as free space, because that sum already includes it. The check passes if the disk does not respond.
+   * Returns true if a snapshot of `bytes` fits, or if the disk does not respond. Updates `lackBytes`. The download must leave the watermark
+   * free, or the reserve plus space for a full log if that is more. The space that the log already uses counts towards this.
    */
   async #fits(bytes: number): Promise<boolean> {
     const { disk, raft, logBytesMax } = this.#options;
@@ -279,7 +279,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** Returns a diverged replica to service. It was compared with a corrupt replica, so it may be the only correct replica. */
+  /** Returns a diverged replica to service, because the replica that it was compared with is corrupt. It may be the only correct one. */
   async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.

@@ -42,8 +42,8 @@ export async function drillDivergence(options: DivergenceDrillOptions): Promise<
   await until("a wrong result is computed", () => isOut() || isComputed());
   const others = members().filter((node) => node !== odd);
   if (isOut() || others.length === 0) return;
-  // If no majority can outvote it, the leader is right, because its results were acknowledged (`findDivergence`). A change in flight can bring that
-  // about at any time before the verdict.
+  // If no majority can outvote it, the leader is right, because its results were acknowledged (`findDivergence`). A change in flight can
+  // bring that about at any time before the verdict.
   let isLeaderTrusted = false;
   const isFound = () => {
     const status = leader()?.process?.replica?.status();
