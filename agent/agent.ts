@@ -10,7 +10,7 @@ import { waitForFreeSpace } from "./platform/files/disk-space.ts";
 import { systemRandom as random } from "./platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "./platform/trivet-error.ts";
 
-/** Opens the parts of an agent. Each part uses only those above it, and is closed before them. */
+/** Opens the parts of an agent in order. Each part uses only those opened before it, and they are closed in reverse order. */
 async function openParts(agent: AgentContext) {
   const own = await openData(agent);
   const network = await openNetwork(agent, own);
@@ -27,7 +27,7 @@ async function openParts(agent: AgentContext) {
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, manager, logger, signal } = options;
-  // The signal keeps only the first error, which is right because later ones may be its consequences.
+  // `failed` keeps only the first error, because later errors may just be its consequences.
   const failed = new AbortController();
   const onFailed = (error: unknown): void => failed.abort(failedRunning(error));
   const scope: Scope = new Scope(clock, (error) => {
@@ -64,7 +64,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     });
     options.nodeNames.set(nodeId, settings.name);
     membership.start().catch((error: unknown) => {
-      // A stop ends the wait for a cluster, which is not a failure.
+      // A requested stop interrupts the wait for a cluster. Do not report that as a failure.
       if (!signal.aborted) failed.abort(error);
     });
     const reason = await Promise.race([signal, left.signal, failed.signal].map(aborted));
@@ -73,7 +73,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     report?.stopping();
     await membership.handOver();
   } catch (error) {
-    // A stop that interrupts the start is not a failure either.
+    // If a requested stop interrupted the startup, do not report the error as a failure.
     const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
     if (!isStop) failed.abort(error);
   }
@@ -82,8 +82,8 @@ export async function runAgent(options: AgentOptions): Promise<void> {
 }
 
 /**
- * A service manager does not restart an agent after a configuration error, so a failure at run time must never look like one. The next
- * start either repairs the fault or reports it.
+ * Wraps a run-time error so that it cannot look like a configuration error, after which a service manager would not restart the agent. The
+ * next start either repairs the fault or reports it.
  */
 function failedRunning(error: unknown): TrivetError {
   return new TrivetError("agent-failed", messageOf(error), { cause: error });

@@ -70,7 +70,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const response = await getObject(api, request);
     const decrypted = services.decrypt(kind, response.body);
     if (decrypted === null) return response;
-    // Secrets are stored encrypted, so this is the only route that can reveal them.
+    // Decrypted secrets need a higher role. They are stored encrypted, so no other route can reveal them.
     admit("local");
     return { ...response, body: decrypted };
   };

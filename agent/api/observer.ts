@@ -141,7 +141,7 @@ export class Observer {
 
 /** The label of requests that match no route. */
 const OTHER = "other";
-/** No route has this many path segments. */
+/** The most path prefixes that `routeLabel` tries. No route has this many segments. */
 const PARTS_MAX = 8;
 
 /** Returns the longest prefix of the URL's path that is in `routes`. */
@@ -171,10 +171,10 @@ function dashboardPage({ incoming }: ApiRequest, gzipped: Uint8Array): ApiRespon
   return { status: 200, headers: { ...PAGE_HEADERS, "content-encoding": "gzip" }, body: gzipped };
 }
 
-/** The response of `/overview`, to which each service adds its status. It has all that the dashboard shows, and no secrets. */
+/** The response of `/overview`. Each service adds its own status to it. It contains everything that the dashboard shows, and no secrets. */
 export interface Overview {
   readonly status: AgentStatus;
-  /** See `localApiUrls`. */
+  /** The API URLs of the members that run on this machine. */
   readonly localApis: readonly string[];
   readonly score: AgentScore;
   readonly nodes: readonly NodeSummary[];
@@ -185,7 +185,7 @@ export interface Overview {
 }
 
 const SAMPLE_MS = 5_000;
-/** Ten minutes. */
+/** Enough samples for ten minutes of history. */
 const SAMPLES_MAX = 120;
 
 /** A null field could not be measured in that interval. */

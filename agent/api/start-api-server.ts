@@ -36,7 +36,7 @@ export interface ApiServer {
   openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number>;
 }
 
-/** The limit applies to each kind of listener separately, so that flooding one leaves the others usable. */
+/** Each kind of listener may have this many connections, so that flooding one kind leaves the others usable. */
 const CONNECTIONS_MAX = 1_000;
 const REQUESTS_MAX = 2_000;
 const BODY_BYTES_TOTAL_MAX = fitToMemory(64 * 1024 * 1024);

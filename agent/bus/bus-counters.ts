@@ -8,7 +8,7 @@ export function newBusCounters() {
     received: 0,
     /** Packets that are neither a valid envelope nor a valid presence message. */
     droppedMalformed: 0,
-    /** These three count packets that failed to decrypt, by reason; see `DECRYPT_FAILURES`. */
+    /** This counter and the next two count packets that failed to decrypt, one for each reason; see `DECRYPT_FAILURES`. */
     droppedSenderKeyless: 0,
     droppedReceiverKeyless: 0,
     droppedWrongKey: 0,
@@ -22,9 +22,7 @@ export function newBusCounters() {
     droppedFragments: 0,
     /** Datagrams of a kind that has no handler. */
     droppedUnhandled: 0,
-    /** Datagrams not sent because there was no route. */
     droppedNoRoute: 0,
-    /** Datagrams not sent because the route was congested. */
     droppedCongested: 0,
     /** Presence messages that were invalid or did not fit in the peer table. Other counters may include them too. */
     droppedPresence: 0,

@@ -15,8 +15,9 @@ export const DEFAULT_BUS_LIMITS = {
   assemblyBytesPerSenderMax: 32 * MIB,
   assemblyBytesMax: 48 * MIB,
   assemblyTimeoutMs: 10_000,
-  /** The size of a replay window in sequence numbers, and the number of senders that have one. */
+  /** How many sequence numbers a replay window covers. */
   replayWindow: 8192,
+  /** The maximum number of senders that are tracked, each with its own replay window. */
   sendersMax: 512,
   /** Datagrams are dropped while a link's socket has a larger backlog than this. */
   linkQueueBytesMax: 2 * MIB,
@@ -31,11 +32,11 @@ export const DEFAULT_BUS_LIMITS = {
   keepaliveS: 4,
   ...limitsForElections(10_000),
   ...limitsForHeartbeats(150),
-  /** While the shortest route is silent, datagrams up to this size go over several routes. A larger one takes one, proven if possible. */
+  /** While the shortest route is silent, datagrams up to this size are copied to several routes. Larger ones use only one route. */
   copyBytesMax: 4 * KIB,
   reconnectMinMs: 100,
   reconnectMaxMs: 3_000,
-  /** The longest reconnect delay while no broker is connected, because all traffic is then waiting for the first one. */
+  /** The longest reconnect delay while no broker is connected. It is short, because nothing can be sent until a link is up. */
   reconnectAloneMaxMs: 400,
   /** How long the broker of a node that is down is retried, unless discovery still offers it. */
   deadBrokerRetryMs: 120_000,
@@ -47,14 +48,17 @@ export const DEFAULT_BUS_LIMITS = {
   reconnectLateAfterMs: 60_000,
   /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   redundantRetryMs: 60_000,
-  /** The minimum interval between new epochs when another agent uses this identity: while that agent runs, and after it has stopped. */
+  /** The minimum interval between new epochs while another agent with this node's identity is running. */
   retakeMs: 60_000,
+  /** The minimum interval between new epochs once the other agent has stopped. */
   retakeAfterEndMs: 1_000,
-  /** The size of the peer table, and how long a node that is down stays in it. */
+  /** The maximum number of nodes in the peer table. */
   peersMax: 256,
+  /** How long a node that is down stays in the peer table. */
   forgetPeerMs: 3_600_000,
-  /** The minimum interval between presence updates: normally, and when only the commit index has changed. */
+  /** The minimum interval between presence updates. */
   presenceIntervalMs: 100,
+  /** The minimum interval between presence updates if only the commit index has changed. */
   presenceCommitIntervalMs: 5_000,
   presenceBytesMax: 16 * KIB,
   /** A link is closed when this many presence messages are unacknowledged. */
@@ -80,7 +84,7 @@ export const DEFAULT_BUS_LIMITS = {
   brokerGuestsMax: 8,
   brokerGuestMs: 10_000,
   brokerGuestPacketBytesMax: 4 * KIB,
-  /** The backlog per client of the embedded broker, the total backlog, and the time a client has to drain its socket. */
+  /** Limits on data that the embedded broker's clients have not read: the bytes per client, the total bytes, and the time to read them. */
   brokerClientQueueBytesMax: 2 * MIB,
   brokerQueueBytesMax: 32 * MIB,
   brokerDrainTimeoutMs: 30_000,
@@ -90,7 +94,7 @@ export const DEFAULT_BUS_LIMITS = {
 
 export type BusLimits = Readonly<typeof DEFAULT_BUS_LIMITS>;
 
-/** Derives limits from Raft's heartbeat interval. A detour must start before followers time out, by default after six heartbeats. */
+/** Derives path timeouts from Raft's heartbeat. Traffic must leave a dead path before followers time out (six heartbeats by default). */
 export function limitsForHeartbeats(heartbeatMs: number) {
   return {
     /** A path without a confirmation for `silenceMs` is silent, and is avoided. On a slow path, this timeout grows up to `silenceMsMax`. */
@@ -98,18 +102,18 @@ export function limitsForHeartbeats(heartbeatMs: number) {
     silenceMsMax: 20 * heartbeatMs,
     /** The interval at which a silent path is retried. */
     probeMs: 6 * heartbeatMs,
-    /** The longest delay before a datagram is confirmed. It exceeds a heartbeat, so that confirmations can ride on other traffic. */
+    /** The longest delay before a datagram is confirmed. It exceeds the heartbeat interval, so that other traffic can confirm it. */
     confirmDelayMs: 1.4 * heartbeatMs,
   };
 }
 
-/** A link must not time out during a silence that Raft would still tolerate, which is twice the longest election timeout. */
+/** Derives link timeouts from the election timeout. Raft tolerates a silence of twice its longest election timeout, so links must too. */
 export function limitsForElections(electionMsMax: number) {
   const timeoutMs = Math.max(5_000, 2 * electionMsMax);
   return {
     /** The upper limit for the connect and ping timeouts when they back off; see `limitsAfterFailure`. */
     linkTimeoutMsMax: timeoutMs,
-    /** The time that a client of the embedded broker has for CONNECT. */
+    /** How long the embedded broker waits for a new client's CONNECT packet. */
     brokerConnectTimeoutMs: timeoutMs,
   };
 }
@@ -124,7 +128,7 @@ export function tcpKeepaliveMs({ keepaliveS }: Pick<BusLimits, "keepaliveS">): n
   return 2_500 * keepaliveS;
 }
 
-/** If a timeout fires after more than this multiple of its delay, this process itself is running slowly. */
+/** If a timer takes this many times its delay to fire, this process itself is running slowly. */
 const LATE_FACTOR = 1.25;
 
 /**

@@ -63,15 +63,15 @@ export interface BusOptions extends Context {
   readonly nodeId: string;
   /** Must be newer at each start of this node; see `CurrentEpoch`. */
   readonly epoch: number;
-  /** Persists a newer epoch. The bus takes one when another process has used this node's epoch or a later one. */
+  /** Persists a new epoch. The bus switches to a new epoch when another process has announced a newer one under this node's identity. */
   readonly keepEpoch: (epoch: number) => Promise<void>;
   /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
   readonly listen: ListenAddress | null;
-  /** With a certificate, the embedded broker uses TLS and accepts only this cluster's nodes. Otherwise it accepts any plain MQTT client. */
+  /** With a certificate, the embedded broker uses TLS and gives full access only to this cluster's nodes. Otherwise anyone may use it. */
   readonly certificate?: NodeCertificate | null;
   /** The URLs of brokers on which to meet other nodes: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
   readonly seeds: readonly string[];
-  /** Returns the known node IDs of the cluster. Their presence takes priority, so forged presence cannot crowd it out. */
+  /** Returns the known node IDs of the cluster. Their presence messages take priority, so that forged ones cannot crowd them out. */
   readonly members?: () => readonly string[];
   /** Credentials by URL, for the seeds that require them. */
   readonly logins?: ReadonlyMap<string, BrokerLogin>;
@@ -214,7 +214,7 @@ export class Bus {
     if (this.#options.scope.isClosed) return;
     const isFirst = !this.#announcer.announced;
     this.#announcer.announce(presence);
-    // Peers could not respond to probes before this node's first presence.
+    // Start probing again now, because peers cannot respond to probes until they have this node's presence.
     if (isFirst) this.#probes.begin();
   }
 
@@ -280,7 +280,7 @@ export class Bus {
     return this.#mesh.heard.mismatches.filter(({ nodeId }) => this.peers().get(nodeId)?.up !== true);
   }
 
-  /** Returns the nodes whose presence no key of this node decrypts. The messages may use a newer key or an older one, or be forged. */
+  /** Returns the nodes whose presence none of this node's keys can decrypt. Their key may be newer or older, or the message forged. */
   nodesWithOtherKey(): readonly string[] {
     return this.#mesh.heard.mismatches.flatMap(({ nodeId, fault }) =>
       fault === "wrong-key" ? [nodeId] : [],
@@ -339,7 +339,7 @@ export class Bus {
     this.#mesh.publishPresence();
   }
 
-  /** Like `Datagrams.receive`. Returns false for an unauthenticated request too, so that it counts against its sender's rate. */
+  /** Handles a packet from the inbox. Returns false if it counts against its sender's rate: it has a wrong key or is unauthenticated. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
     if (payload[0] !== UNAUTHENTICATED_REQUEST) return this.#datagrams.receive(payload, tlsPeer);
     this.#onUnauthenticatedRequest?.(payload.subarray(1));

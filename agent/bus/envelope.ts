@@ -2,17 +2,17 @@ import { list, nullable, struct, text, uint, view, where } from "../platform/cod
 import { EPOCH } from "./presence.ts";
 
 /**
- * One datagram, before encryption. It names no cluster, sender or receiver, because the channel proves all three (see `ClusterCipher`).
- * `body` may be a view of the receive buffer: copy it to keep it.
+ * One datagram, before encryption. It names no cluster, sender or receiver, because the encrypted channel identifies all three (see
+ * `ClusterCipher`). `body` may be a view of the receive buffer, so copy it to keep it.
  */
 export interface Envelope {
   /** The sender's epoch; see `CurrentEpoch`. */
   readonly epoch: number;
-  /** Unique and increasing within the epoch. */
+  /** Increases with each datagram within the epoch. Copies of a datagram that are sent on different paths have the same `seq`. */
   readonly seq: number;
-  /** The sender's number for the path of this copy; copies on other paths have the same `seq`. Null if no confirmation is wanted. */
+  /** The path that this copy is sent on, as numbered by the sender. Null if the sender wants no confirmation. */
   readonly path: number | null;
-  /** Confirmations: the paths over which the receiver's datagrams have arrived since the last ones, by the receiver's path numbers. */
+  /** Confirms the paths on which the receiver's datagrams have arrived since the last confirmation. It uses the receiver's path numbers. */
   readonly heard: readonly number[];
   readonly kind: string;
   readonly body: Uint8Array;

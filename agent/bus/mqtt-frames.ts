@@ -107,7 +107,7 @@ export function dropLargePackets(socket: Readable, remainingLengthMax: number, o
  */
 export class FrameGuard {
   readonly #remainingLengthMax: number;
-  /** An incomplete fixed header. Its bytes are already consumed, and its packet is counted. */
+  /** The start of a fixed header that was split across chunks. `take` has already consumed these bytes and counted the packet. */
   #head = EMPTY;
   /** The bytes remaining in the current packet. */
   #bytesLeft = 0;

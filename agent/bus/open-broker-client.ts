@@ -9,12 +9,11 @@ import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { dropLargePackets } from "./mqtt-frames.ts";
 import type { CurrentEpoch } from "./presence.ts";
 
-/** 64 bits are too many to guess over a network. */
+/** The number of secret hex digits in a client ID. Their 64 bits are too many to guess over a network. */
 const CLIENT_DIGITS = 16;
 /** The number of messages that a link may process before it yields to other work. */
 const MESSAGES_AT_ONCE = 64;
 
-/** The credentials for a broker. */
 export interface BrokerLogin {
   /** If empty, the node ID is used, so that a site broker's ACL can match this node's topics. */
   readonly user: string;
@@ -77,16 +76,16 @@ export function singleUseOptions(login: BrokerLogin | null, nodeId: string): ICl
 }
 
 /**
- * Formats one end of a connection identically on both sides, although an IPv6 socket prefixes IPv4 addresses (RFC 4291, 2.5.5.2). Returns
- * an empty string if the connection is closed.
+ * Formats an address and port so that both ends of a connection get the same string. It strips the prefix that an IPv6 socket adds to IPv4
+ * addresses (RFC 4291, 2.5.5.2). Returns an empty string if the connection is closed.
  */
 export function formatEndpoint(address: string | undefined, port: number | undefined): string {
   return address === undefined ? "" : `${address.replace("::ffff:", "")} ${port}`;
 }
 
 /**
- * The client ID is unique per broker URL and epoch. A connection therefore replaces only its own predecessor, and two agents with one
- * identity do not keep disconnecting each other. An attacker would have to guess the secret to take over the connection.
+ * Returns an MQTT client ID that is unique per broker URL and epoch. A broker disconnects the previous client with the same ID, so two
+ * agents with one identity must not share an ID. An attacker would have to guess `clientSecret` to take over the connection.
  */
 function linkClientId({ nodeId, url, epoch, clientSecret }: BrokerClientOptions): string {
   const digest = createHash("sha256").update(`${clientSecret} ${epoch.current} ${url}`).digest("hex");
@@ -96,11 +95,9 @@ function linkClientId({ nodeId, url, epoch, clientSecret }: BrokerClientOptions)
 export interface BrokerAddress {
   readonly host: string;
   readonly port: number;
-  /** True if the broker uses TLS. */
   readonly isSecure: boolean;
 }
 
-/** The default port of each scheme. */
 const PORTS: Readonly<Record<string, number>> = { "mqtt:": 1883, "mqtts:": 8883 };
 
 /** Parses an `mqtt://` or `mqtts://` URL. Returns null if it is invalid or has a wildcard host. */

@@ -91,7 +91,7 @@ export function requestUnauthenticated<Result>(
   });
 }
 
-/** Returns a client ID that no link uses. It is random, because a second client with the same ID would end the connection. */
+/** Returns a client ID that no link uses. It is random, because a broker disconnects a client when another connects with the same ID. */
 function newRequesterId(nodeId: string): string {
   return `${nodeId}-request-${randomBytes(4).toString("hex")}`;
 }

@@ -23,7 +23,7 @@ export const SETTING_FLAGS: readonly FlagSpec[] = [
 
 interface AgentSettings {
   readonly settings: Settings;
-  /** `clusterKey` and `token` are loaded from the files or values in the settings. Each is null if it is not configured or not usable. */
+  /** The key from the configured key file. Like `token`, it is null if it is not configured or not usable. */
   readonly clusterKey: ReturnType<typeof readClusterKey> | null;
   readonly token: JoinToken | null;
   /** Errors from reading the key or token on a node that already has stored cluster keys. They are not fatal, since it needs neither. */

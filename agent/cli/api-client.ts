@@ -103,7 +103,7 @@ export async function readResponse(api: ApiAddress, incoming: IncomingMessage): 
   return { api: api.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
 }
 
-/** Generous for a host on the same network. */
+/** The timeout for opening a connection. It is generous for a host on the same network. */
 const CONNECT_MS = 10_000;
 
 interface SentRequest {
@@ -159,14 +159,14 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
 
 function notConnected(cause: Error, { authorities }: ApiAddress): TrivetError {
   const code = "code" in cause ? String(cause.code) : cause.name;
-  // OpenSSL does not know the certificate's issuer.
+  // These OpenSSL codes mean that the certificate's issuer is unknown.
   const isUnknownIssuer = /^(?:SELF_SIGNED|UNABLE_TO)_/.test(code) && authorities === null;
   const hint = isUnknownIssuer ? " (pass the CA certificate with --api-ca FILE)" : "";
-  // The AggregateError for a host with several addresses has no message.
+  // Fall back to the code, because the AggregateError for a host with several addresses has no message.
   return new TrivetError("not-connected", `${cause.message || code}${hint}`, { cause });
 }
 
-/** A healthy agent responds in a fraction of this time. */
+/** The timeout for checking whether an agent responds. A healthy agent needs a fraction of this time. */
 const PROBE_MS = 1_000;
 
 /**
@@ -213,7 +213,7 @@ export async function firstApi<T>(
 /** The HTTP statuses that guarantee that nothing was done. */
 const NOT_DONE_STATUSES = [503];
 
-/** Converts an error response into the error for `firstApi`'s callback to throw. A status in `retryStatuses` makes it try the next agent. */
+/** Converts an error response into an error to throw inside `firstApi`, which tries the next agent if the status is in `retryStatuses`. */
 export function errorForFailover(response: ApiResponse, retryStatuses = NOT_DONE_STATUSES): TrivetError {
   const error = errorFromResponse(response);
   return retryStatuses.includes(response.status) ? new TrivetError("try-next-agent", error.message) : error;
@@ -241,7 +241,7 @@ export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text
   return new TrivetError("not-trivet", `Unexpected response from ${api}. Is it another program?`);
 }
 
-/** Longer than the agent's own timeouts. */
+/** The timeout of an admin request. It is longer than the agent's own timeouts. */
 const ADMIN_TIMEOUT_MS = 75_000;
 
 /** Sends an operator's request to an agent, at most once. Resolves with the response body or rejects with the agent's error. */

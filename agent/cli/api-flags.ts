@@ -94,7 +94,6 @@ function mayUse(path: string): boolean {
   }
 }
 
-/** The address and credentials of an agent's API. */
 export interface ApiAddress {
   /** `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. It contains no secrets, so it is safe to display. */
   readonly url: string;

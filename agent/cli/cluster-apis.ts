@@ -4,7 +4,7 @@ import type { ParsedArguments } from "./command.ts";
 import { fetchStatus } from "./format-status.ts";
 import { printable } from "./text-table.ts";
 
-/** `trivet dev` gives its nodes the ports after the default one. */
+/** The APIs of the other `trivet dev` nodes, which use the ports that follow the default port. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
 const DEFAULT_TIMEOUT_MS = 1_000;
 /** The timeout for `NEXT_APIS`. It is longer, because the command fails if none of them responds. */
@@ -40,8 +40,8 @@ async function findNeighbour(url: string): Promise<AgentStatus> {
 }
 
 /**
- * Recognizes a `trivet dev` node by its name and port. Normally a node lists the default API (node-1's) among its cluster's APIs, but
- * it cannot if node-1 was removed or has been down since this node started.
+ * Whether a `trivet dev` node belongs with the default API (node-1's), judging by its name and port. This covers a node that does not
+ * list that API among its cluster's APIs, because node-1 was removed or has been down since the node started.
  */
 function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);

@@ -41,7 +41,6 @@ export interface FlagSpec {
 
 /** A command line that has been validated against its command. */
 export interface ParsedArguments {
-  /** Whether the flag was given. */
   has(name: string): boolean;
   /** The last value given. */
   text(name: string): string | undefined;

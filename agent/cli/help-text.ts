@@ -103,7 +103,7 @@ complete -o default -F _trivet trivet
 `;
 }
 
-/** Subcommands come first, since the shell takes the first pattern that matches. */
+/** Returns the shell `case` branches that complete a command. Subcommands come first, since the shell takes the first match. */
 function casesFor(command: Command | CommandGroup, path: string): readonly string[] {
   const { subcommands = [] } = command;
   const flags = withCompanions("run" in command ? command.flags : []);

@@ -17,7 +17,7 @@ const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 
 async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
-  // An agent runs for years, so the other commands stay out of its memory.
+  // For `trivet agent`, do not load the other commands. They would occupy memory for as long as the agent runs, which may be years.
   const subcommands = first === agentCommand.name ? [agentCommand] : (await import("./commands.ts")).COMMANDS;
   const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
   return findCommand({ name: "trivet", summary: "", subcommands }, words);

@@ -21,8 +21,9 @@ export function startHelper(): { readonly logger: Logger; readonly signal: Abort
 interface HelperSocket {
   /** The `FileDescriptorName` in the socket unit. */
   readonly fdName: string;
-  /** A path to listen on instead, and the flag that selects it. Nothing would restart such a helper, so it stays when it is idle. */
+  /** If set, the helper listens here instead of on systemd's socket. It then keeps running when idle, since nothing would restart it. */
   readonly path: string | undefined;
+  /** The flag that sets `path`, for the error message. */
   readonly flag: string;
   readonly idleMs: number;
   readonly isBusy: () => boolean;

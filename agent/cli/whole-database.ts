@@ -53,7 +53,7 @@ export function fetchBackup(
 /** Saves the response of `/db/backup?QUERY` as `to`. */
 function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: string): Promise<Downloaded> {
   const path = `/db/backup?${query}${isOwn ? "&noleader" : ""}`;
-  // On a terminal, the progress line would be mixed into the output.
+  // Hide the progress line if the backup itself is written to the terminal, where the two would be mixed.
   const progress = new Progress("received", to !== "-" || !process.stdout.isTTY);
   return withStallTimeout(api, { progress }, async (meter, signal) => {
     try {
@@ -169,7 +169,7 @@ export interface TemporaryDirectory {
   readonly remove: () => Promise<void>;
 }
 
-/** The directory is also removed if a signal terminates the process. */
+/** Creates a temporary directory that is removed even if a signal terminates the process. */
 export async function createTemporaryDirectory(
   prefix = join(tmpdir(), "trivet-"),
 ): Promise<TemporaryDirectory> {

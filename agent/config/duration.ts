@@ -1,4 +1,4 @@
-/** The units that a bare number can have. */
+/** The length of each duration unit in milliseconds. */
 export const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 } as const;
 
 export type DurationUnit = keyof typeof UNIT_MS;
@@ -25,7 +25,7 @@ export function parseDuration(text: string, bareUnit?: DurationUnit): number | u
   let sum = 0;
   for (const [, amount, unit = ""] of withUnit.matchAll(/([\d.]+)([a-z\u00b5\u03bc]+)/g))
     sum += Number(amount) * (ALL_UNITS_MS[unit] ?? Number.NaN);
-  // In floating point, 1.1 hours are 3960000.0000000005 ms.
+  // Round away floating-point error, which would turn 1.1 hours into 3960000.0000000005 ms.
   return Number.isFinite(sum) ? Number(sum.toPrecision(15)) : undefined;
 }
 

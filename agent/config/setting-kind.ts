@@ -22,7 +22,6 @@ interface Range<Unit> {
   readonly unit: Unit;
 }
 
-/** A whole number from `min` to `max`. */
 export function integer(range: Range<string>): SettingKind<number> {
   return {
     placeholder: range.unit.toUpperCase(),
@@ -65,7 +64,7 @@ export function choice<const T extends string>(words: readonly T[]): SettingKind
 export const directory: SettingKind<string> = {
   placeholder: "DIR",
   allowed: "the value must be a directory path",
-  // In YAML, `null`, `~` and an empty value all mean null.
+  // Reject `null`, `~` and the empty string, which all mean null in YAML, instead of treating them as directory names.
   parse: (found) =>
     typeof found === "string" && !/^(?:null|~)?$/i.test(found) && !found.includes("\0")
       ? resolve(found)
@@ -132,7 +131,7 @@ export const listenAddress: SettingKind<HostPort> = {
   parse: (found) => (typeof found === "string" ? parseHostPort(found) : undefined),
 };
 
-/** `off` yields null. */
+/** A `HOST:PORT` address to listen on. `off` yields null. */
 export const optionalListenAddress: SettingKind<HostPort | null> = {
   placeholder: "HOST:PORT|off",
   allowed: `${listenAddress.allowed}, or "off"`,

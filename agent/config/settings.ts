@@ -56,8 +56,9 @@ export interface Machine {
   readonly isNetworked?: boolean;
   /** The directory for sockets, if the service manager provides one. */
   readonly runtimeDirectory?: string | undefined;
-  /** `cluster` and `brokers` come from this node's existing data or its join token. */
+  /** The cluster name from this node's existing data or its join token. */
   readonly cluster?: string;
+  /** The broker URLs from the join token. */
   readonly brokers?: readonly string[];
   /** Whether the data directory already contains cluster keys. */
   readonly hasKeys?: (dataPath: string) => boolean;

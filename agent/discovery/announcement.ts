@@ -22,11 +22,11 @@ type Message = { readonly kind: "query" } | ({ readonly kind: "answer" } & Annou
 const SERVICE = "_trivet._tcp.local";
 /** The version of the bus's topics and datagrams. */
 const PROTOCOL = "1";
-/** Every Trivet packet contains these bytes literally, because DNS name compression only points to an earlier occurrence. */
+/** Every Trivet packet contains these bytes. DNS name compression cannot hide them, because it leaves the first occurrence intact. */
 const MARK = Buffer.from("_trivet");
 /** The authoritative answer flag, which every mDNS response must set (RFC 6762 18.4). */
 const ANSWER_FLAGS = 1 << 10;
-/** The cache lifetimes of records that contain a host name or address, and of other records (RFC 6762 10). */
+/** Records that contain a host name or address are cached for two minutes, and all others for 75 minutes (RFC 6762 10). */
 const ADDRESS_TTL_S = 120;
 const POINTER_TTL_S = 4_500;
 const NODE_ID = /^[0-9a-f]{32}$/;

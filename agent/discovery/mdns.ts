@@ -37,7 +37,6 @@ export interface MdnsOptions extends Context {
   readonly host: string;
   readonly port: number;
   readonly interfaces: typeof networkInterfaces;
-  /** Called when `brokers` has changed. */
   readonly onChange: () => void;
 }
 
@@ -158,7 +157,7 @@ export class Mdns {
   }
 }
 
-/** Records an announcement received on `link` in `brokers`, which has one entry per node and network. Returns true if its URL changed. */
+/** Adds an announcement heard on `link` to `brokers`, which has one entry per node and network. Returns true if the node's URL changed. */
 export function recordBroker(
   brokers: Map<string, FoundBroker>,
   { nodeId, scheme, address, port, isGoodbye }: Announcement,

@@ -13,7 +13,7 @@ export interface ServedNetwork {
   readonly has: (address: string) => boolean;
 }
 
-/** The limit on interfaces. A machine that has more most likely has them for containers. */
+/** At most this many interfaces are used. Any beyond that most likely belong to containers. */
 const LINKS_MAX = 16;
 /** The bridge of the Kubernetes pods. No other box is reachable through it. */
 export const POD_BRIDGE = "trivet0";

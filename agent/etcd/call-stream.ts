@@ -134,7 +134,8 @@ export class CallStream {
 
 const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
 /**
- * The most that one entry counts for, which is the size of the largest read response. One revision's events may be larger but must be sent.
+ * One backlog entry is charged at most this much, the size of the largest read response. The events of one revision may be larger, but
+ * must still be sent.
  */
 const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
 /** A new large response waits while more than this many bytes have been queued within the last `FRESH_MS` and are still unsent. */
@@ -171,7 +172,7 @@ export class Backlog {
     );
   }
 
-  /** Counts `bytes` until `wait` settles. `onEvicted` must make it settle. */
+  /** Adds `bytes` to the backlog until `wait` settles. `onEvicted` is called if the client is evicted, and must make `wait` settle. */
   async hold<T>(bytes: number, wait: Promise<T>, onEvicted: () => void): Promise<T> {
     const counted = Math.min(bytes, ENTRY_BYTES_MAX);
     const release = (): void => {

@@ -26,7 +26,7 @@ const HEALTH_TIMEOUT_MS = 2_000;
 const [SERVING, NOT_SERVING] = [1, 2];
 /** Generated lease ids fit in a double without loss. Clients may choose larger ones. */
 const LEASE_ID_BYTES = 6;
-/** The same interval that kubeadm and k3s configure. */
+/** The default interval between a watch's progress notifications. kubeadm and k3s configure the same value for etcd. */
 const PROGRESS_MS = 5_000;
 
 export interface EtcdApiOptions extends MaintenanceOptions {
@@ -131,7 +131,7 @@ function buildHeader({ cluster, node, raft }: AgentStatus, revision: number): He
   };
 }
 
-/** Clients switch to these URLs, so a member's URL is listed only if it has the same scheme as `origin` and this client can reach it. */
+/** Lists the members. Clients switch to the listed URLs, so a URL is omitted unless this client can reach it with `origin`'s scheme. */
 function describeMembers(status: AgentStatus, origin: string): readonly EtcdMember[] {
   const { protocol, host } = new URL(origin.startsWith("unix:") ? "unix:" : origin);
   const way = { isNetwork: protocol === "https:", host };

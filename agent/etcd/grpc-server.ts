@@ -33,13 +33,13 @@ const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
 const CALL_BYTES = 24 * KIB;
 /** A streaming call may also buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
-/** The limit on concurrent unary calls per connection. Further calls wait here, because in the store's queue they would delay everyone. */
+/** The limit on concurrent unary calls per connection. Further calls queue here, so that they do not delay other clients in the store. */
 const RUNNING_MAX = 64;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
-/** How many election timeouts streams survive without a leader. As in etcd, an ordinary election does not end them. */
+/** Streams survive this many election timeouts without a leader, so that an ordinary election does not end them. etcd does the same. */
 const ELECTIONS_MAX = 3;
-/** A node without a cluster has no election timeout yet. */
+/** The election timeout to assume while the node has no cluster, and thus no timeout of its own. */
 const ELECTION_MS_DEFAULT = 1_000;
 
 interface GrpcServerOptions extends Context {
@@ -89,7 +89,7 @@ export class GrpcServer {
     });
   }
 
-  /** `origin`: see `GrpcCall`. */
+  /** Serves gRPC on a new connection. `origin` is the URL at which the client has reached this node. */
   accept(socket: Socket, origin: string): void {
     const evict = (): void => {
       if (socket.destroyed) return;
@@ -160,7 +160,7 @@ export class GrpcServer {
     if (request === null) throw new TrivetError("grpc-invalid", "the request has no message");
     stream.stopReceiving();
     return this.#unaryCalls.run((claim) => {
-      // The log and the bus each copy the request.
+      // Count the request three times, because the log and the bus each make a copy.
       claim(CALL_BYTES + 3 * request.byteLength);
       return running.run(() => {
         if (!stream.isOpen) throw new TrivetError("grpc-cancelled", "the client cancelled the request");

@@ -31,7 +31,7 @@ export interface EtcdAddresses {
 }
 
 interface ListenersOptions extends Context, EtcdAddresses {
-  /** `origin`: see `GrpcCall`. */
+  /** `origin` is the URL at which the client has reached this node. */
   readonly onHttp2: (socket: Socket, origin: string) => void;
   readonly onHttp1: (socket: Socket) => void;
 }
@@ -82,7 +82,7 @@ function createTlsAcceptor(
     requestCert: true,
     rejectUnauthorized: true,
     handshakeTimeout: SILENCE_MS,
-    // gRPC offers only h2. A client that offers both, such as curl, wants /health or /version.
+    // Prefer HTTP/1.1: gRPC clients offer only h2, so a client that offers both, such as curl, wants /health or /version.
     ALPNProtocols: ["http/1.1", "h2"],
   });
   const clients = new Map<Socket, X509Certificate>();
@@ -98,7 +98,7 @@ function createTlsAcceptor(
   });
   server.on("secureConnection", (socket) => {
     const peer = socket.getPeerX509Certificate();
-    // The key may have changed during the handshake.
+    // Check the client's certificate again, because the cluster key may have changed during the handshake.
     if (peer === undefined || !isTrusted(peer)) return void socket.destroy();
     clients.set(socket, peer);
     socket.on("close", () => clients.delete(socket));
@@ -107,7 +107,7 @@ function createTlsAcceptor(
   });
   let loaded = "";
   const begin = async (socket: Socket): Promise<void> => {
-    // The certificate changes with the machine's addresses and with the CAs.
+    // Reload the certificate if it is new. It is reissued when the machine's addresses or the CAs change.
     const { cert, key } = await certificate();
     if (cert !== loaded)
       server.setSecureContext({ cert, key, ca: node.clientAuthorities.map((each) => each.certificate) });

@@ -21,7 +21,7 @@ const WATCH_CREATE_REQUEST = message({
   /** 0 starts the watch at the next revision. */
   startRevision: int(3),
   progressNotify: bool(4),
-  /** 0: no puts, 1: no deletes. */
+  /** The events to omit: 0 omits puts, and 1 omits deletes. */
   filters: repeated(int(5)),
   prevKv: bool(6),
   /** 0 lets this node choose the id. */

@@ -10,7 +10,7 @@ import { RANGE_REQUEST, RANGE_RESPONSE } from "../store/data/kv-messages.ts";
 import type { GrpcCall } from "./grpc.ts";
 
 const MIB = 1024 * 1024;
-/** Writes wait while the store reads a page, and a page must fit a message on the bus. */
+/** Pages are small because writes wait while the store reads one, and because a page must fit into one message on the bus. */
 const PAGE_BYTES = 2 * MIB;
 /** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
 const LIMITED_BYTES = 24 * MIB;
@@ -38,7 +38,7 @@ export function rangeReader(
     const readLarge = async (): Promise<KvWritten> => {
       await call.untilDrained();
       return joinPages(request, read).catch((error: unknown) => {
-        // A compaction happened between two pages, or a spare got a page from a lagging node.
+        // Start over with linearizable reads if a compaction happened between two pages, or a spare got a page from a lagging node.
         if (!isTrivetError(error, "kv-compacted", "kv-future-revision")) throw error;
         return joinPages(request, (next) => read(next, false));
       });

@@ -17,7 +17,7 @@ import {
 
 /** The memory limit for all watches on a node. */
 const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
-/** A page of changes up to this size is not counted separately, since `Watch.bytes` allows for it. */
+/** A page of changes up to this size needs no memory limit of its own, because the fixed `WATCH_BYTES` per watch covers it. */
 const SMALL_PAGE_BYTES = 2 * 1024;
 /** The watch id in a progress response, and in the response that refuses a watch. */
 const NO_WATCH = -1;
@@ -132,7 +132,7 @@ class WatchStream {
   #takeTurn(watch: Watch, found: KvChanges | "quiet" | "woken"): Promise<void> | undefined {
     if (found === "woken") return undefined;
     if (found === "quiet") return this.#turns.run(() => this.#notifyProgress(watch));
-    // The client may never read, so a large page is not kept while waiting for a turn. It is read again instead.
+    // If this watch must wait for its turn, drop a large page and read it again later. A client that stops reading would keep it in memory.
     const kept = this.#turns.isFull && isLarge(found) ? null : found;
     return this.#turns.run(async () => {
       if (!watch.isEnded) await this.#sendPage(watch, kept ?? (await watch.read()));
@@ -166,8 +166,8 @@ class WatchStream {
   }
 
   /**
-   * After a lost connection, the client resumes all its watches from the revision in this response. So all events up to that revision must
-   * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
+   * Responds to a progress request with a revision, from which the client resumes its watches if it reconnects. So all events up to that
+   * revision must be sent first, and no later ones. If that is impossible, no response is sent (as in etcd), and the client asks again.
    */
   async #sendProgress(): Promise<void> {
     const revision = Math.max(await this.#currentRevision("none"), this.#reportedRevision);
@@ -178,7 +178,7 @@ class WatchStream {
       while (!watch.isEnded && watch.next <= revision) {
         const from = watch.next;
         await this.#sendPage(watch, await watch.read(), revision);
-        // The store is busy, or the page came from a lagging node.
+        // Give up if the watch did not advance, which happens when the store is busy or the page came from a lagging node.
         if (!watch.isEnded && watch.next === from) return;
       }
       await nextTurn(this.#shared.clock);
@@ -251,7 +251,7 @@ class Watch {
     this.#next = this.start;
   }
 
-  /** Every event before this revision has been taken. */
+  /** The first revision whose events have not been returned by `take` yet. */
   get next(): number {
     return this.#next;
   }
@@ -278,7 +278,7 @@ class Watch {
     return signal.aborted ? "woken" : "quiet";
   }
 
-  /** Interrupts `wait`. This advances `next` past recent revisions that changed only other keys, even if they have been compacted since. */
+  /** Interrupts `wait`, whose read then moves `next` past the revisions that changed only other keys, even if they are now compacted. */
   async wake(): Promise<void> {
     this.#wake.abort("woken");
     this.#wake = new AbortController();

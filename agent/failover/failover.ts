@@ -32,7 +32,7 @@ import {
 export interface FailoverReport {
   /** The name of the box that holds the site address; null if none does. */
   readonly holder: string | null;
-  /** Messages that say where the site address is and which boxes only vote. */
+  /** Status messages that say which box has the site address, and which boxes serve only as voters. */
   readonly notes: readonly string[];
   /** One message per problem, including what to do about it. */
   readonly problems: readonly string[];
@@ -61,9 +61,9 @@ const RETRY_MS = 300;
 const FENCE_POLL_MS = 50;
 /** How many rounds of failure detection run per election timeout. */
 const ROUNDS = 4;
-/** The fence starts only when the agent first writes a lease file, so obstacles to the site address are reported only after this long. */
+/** Problems with the site address are not reported for this long after startup, because the fence starts only with the first lease file. */
 const REPORT_DELAY_MS = 10_000;
-/** How long a box is skipped after it failed to bring up the site address. It is then tried again, the only way to detect a repair. */
+/** How long a box is skipped after it failed to bring up the site address. Only another attempt can show whether it has been repaired. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "it is configured with `kubernetes: vote`.",
@@ -87,7 +87,7 @@ export class Failover implements Service {
   readonly #options: FailoverOptions;
   readonly #fence: Fence;
   readonly #records: ObjectMirror<StoredRecord>;
-  /** Set while this box runs failure detection. */
+  /** The timer for the next round of failure detection. It is set only while this box is the detector. */
   readonly #nextRound: Timeout;
   readonly #startMs: number;
   readonly #grace = new ReconnectGrace();
@@ -242,7 +242,7 @@ export class Failover implements Service {
       this.#fault = null;
       return isRenewed;
     } catch (reason) {
-      // The status already reports a missing leader or API server.
+      // Warn only about a broken fence. The status already reports the other causes, such as a missing leader or API server.
       const fault = isTrivetError(reason, "no-fence") ? messageOf(reason) : null;
       const level = fault && fault !== this.#fault ? "warn" : "debug";
       this.#options.logger.log(level, "Cannot renew the failover lease.", { reason });
@@ -259,7 +259,7 @@ export class Failover implements Service {
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
     const endMs = clock.nowMs() + FENCE_MS;
-    // Stop waiting if the record changes, since the lease may predate that change.
+    // Stop waiting if this box's record changes, because the lease that the fence has may be based on the old record.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
       await delay(FENCE_POLL_MS);
@@ -279,7 +279,8 @@ export class Failover implements Service {
   }
 
   /**
-   * The leader detects failures. If the leader does not run failover, the lowest node id that does takes over, but is a few seconds slower.
+   * Whether this box should run failure detection. Normally the leader does. If the leader does not run failover, the job goes to the
+   * failover box with the lowest node id, which notices failures a few seconds later.
    */
   #isDetector(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;

@@ -16,12 +16,13 @@ export interface FailoverStatus {
   /** The site address that this box is able to hold. */
   readonly address: string | null;
   /**
-   * The state of the address on its interfaces. `failed` means that the box was recently chosen as holder but the address did not appear.
+   * `held` means that the site address is on one of the box's interfaces. `failed` means that the box was recently chosen to hold the
+   * address, but could not bring it up.
    */
   readonly addressState: "held" | "failed" | null;
   /** True if its kubelet is allowed to run. */
   readonly hasLease: boolean;
-  /** Why a box that was meant for Kubernetes only votes. Null for all other boxes. */
+  /** If the box was meant for Kubernetes but serves only as a voter, this is the reason. Otherwise null. */
   readonly vote: string | null;
   readonly problems: readonly string[];
 }
@@ -40,7 +41,7 @@ export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
 /** The current state of a box, as input to failure detection. */
 export interface Observation {
   readonly nodeId: string;
-  /** A `late` agent's kubelet is already being probed, so that the result is ready by the time the agent counts as `silent`. */
+  /** Probing of the kubelet starts when the agent is `late`, so that the result is ready by the time the agent counts as `silent`. */
   readonly agent: "heard" | "late" | "silent";
   /** Null if its agent does not run failover or has not been seen. */
   readonly announced: FailoverStatus | null;
@@ -48,18 +49,18 @@ export interface Observation {
   readonly isReady: boolean;
 }
 
-/** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `responded` includes a refusal. */
+/** `accepted`: the kernel accepted the connection, even if the kubelet is frozen. `responded`: TLS succeeded, or the box refused. */
 export type ProbeResult = "accepted" | "responded";
 /** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
 type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
 
-/** Several probes must fail, since a packet or two may be lost. */
+/** A box counts as dead only after this many probes in a row have failed, since a packet or two may be lost. */
 const PROBES_MIN = 3;
 const FROZEN_MS = 5_000;
 /** How long a box may be without a lease before it is marked as out. Its kubelet and exclusive pods are down during that time. */
 const ABSENT_MS = 20_000;
 
-/** Durations are sums of the intervals between rounds, so a pause of this process does not count against other boxes. */
+/** A box that may have failed. Its durations grow by a fixed interval per round, so a pause of this process is not blamed on the box. */
 interface Suspect {
   absentMs: number;
   unresponsiveMs: number;
@@ -78,7 +79,7 @@ const GRACE_MS = 10_000;
 export class ReconnectGrace {
   #leaderlessSinceMs: number | null = null;
   #endMs = 0;
-  /** The node ids of the leaders since the last time without a quorum. */
+  /** The node ids of all leaders seen since the quorum was last restored. These nodes get no grace period. */
   readonly #found = new Set<string>();
 
   /** Call this whenever the leader may have changed. `leader` is its node id, or null if there is none. */
@@ -108,7 +109,7 @@ export class FailureDetector {
     this.#probePort = probePort;
   }
 
-  /** Runs one round, `intervalMs` after the last, and returns the record changes to write. An awaited box is never marked as out. */
+  /** Runs one round, `intervalMs` after the last, and returns the record changes to write. `isAwaited` exempts a box from being marked. */
   round(
     records: Records,
     observe: (nodeId: string) => Observation,
@@ -117,7 +118,7 @@ export class FailureDetector {
   ): readonly RecordChange[] {
     const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...observe(nodeId) }));
     const suspects = new Map<string, Suspect>();
-    // After a site-wide power cut, every box needs some time to get its lease.
+    // A missing lease counts against a box only once some box is ready, because after a site-wide power cut no box has a lease at first.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
     const marked = boxes.map(({ nodeId, revision, record, agent, announced }): BoxRecord => {
       const isWell = agent === "heard" && (announced?.hasLease || !isAnyReady);
@@ -136,7 +137,7 @@ export class FailureDetector {
     const holder = chooseHolder(boxes);
     return boxes.flatMap(
       ({ nodeId, revision, record: before, agent, announced }, nth): readonly RecordChange[] => {
-        // Keep the record of a silent box with a kubelet, since it may still have pods. Removing the box from Kubernetes deletes it.
+        // Keep the record of a silent box with a kubelet, as it may still have pods. Removing the box from Kubernetes deletes the record.
         if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
         const record = { ...(marked[nth] ?? before), holdsAddress: nodeId === holder };
@@ -164,13 +165,13 @@ function failureReason(suspect: Suspect, agent: Observation["agent"], leaseMs: n
   return isAbsent ? "the agent has been unreachable for too long" : null;
 }
 
-/** Chooses the holder of the site address, or null if no box can hold it. A move drops connections, so the holder wins ties. */
+/** Returns the box that should hold the site address, or null if none can. The current holder wins ties, as a move drops connections. */
 function chooseHolder(boxes: readonly (Observation & { readonly record: BoxRecord })[]): string | null {
   const able = boxes.filter(
     ({ agent, announced, record }) =>
       announced?.address && !record.out && (agent === "heard" || (agent === "late" && record.holdsAddress)),
   );
-  // If all have failed, one of them keeps trying.
+  // Avoid boxes that have failed to bring up the address. If all of them have failed, choose one anyway, so that it keeps trying.
   const working = prefer(able, ({ announced }) => announced?.addressState !== "failed");
   const fit = prefer(working, ({ isReady }) => isReady);
   const holder = fit.find(({ record }) => record.holdsAddress) ?? fit[0];
@@ -184,8 +185,8 @@ function prefer<T>(all: readonly T[], isBetter: (one: T) => boolean): readonly T
 const KUBELET_PORT = 10_250;
 
 /**
- * Probes with a TLS handshake, which needs a live process and leaves nothing in its log. No data is sent, so the certificate is not
- * checked.
+ * Probes the kubelet with a TLS handshake, which only a live process can complete and which the kubelet does not log. The certificate is
+ * not checked, because no data is sent.
  */
 export const probeKubelet: Probe = (host, onResult) => {
   const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false, timeout: FROZEN_MS });

@@ -68,13 +68,13 @@ function findInterface(
 ): { readonly device: string; readonly obstacle: null } | { readonly obstacle: string } {
   const network = new BlockList();
   network.addSubnet(site.address, site.prefix);
-  // The fence adds the site address as a /32.
+  // Find this box's own addresses on that network. Skip /32 addresses, because that is how the fence adds the site address.
   const own = Object.entries(networkInterfaces())
     .flatMap(([name, addresses = []]) => addresses.map((each) => ({ name, ...each })))
     .filter(
       ({ family, address, cidr }) => family === "IPv4" && network.check(address) && !cidr?.endsWith("/32"),
     );
-  // Node lists an address under its label, such as eth0:1.
+  // Node may report an alias such as eth0:1 as the interface name, so strip the suffix.
   const device = own[0]?.name.replace(/:.*/, "");
   if (device === undefined)
     return { obstacle: "This box has no IP address on that network, or its cable is unplugged." };

@@ -44,7 +44,7 @@ import {
  * pauses the box and stops U as well, the pods run for the rest of the lease.
  */
 
-/** The default. A lease also lasts at least three election timeouts. */
+/** The default length of a lease. It is raised to three election timeouts if that is longer. */
 export const LEASE_MS = 10_000;
 /** The interval between renewals, as a fraction of the lease. */
 export const RENEWAL = 0.3;
@@ -54,7 +54,7 @@ export const LAST_LEASE = 3;
 const WAIT = 1.5;
 /** A working fence picks up a new lease within this time. */
 export const FENCE_MS = 2_000;
-/** The lease that a box records while its fence is broken. Other boxes then leave its exclusive pods alone for a day and a half. */
+/** A box records this lease length while its fence is broken, so that other boxes wait a day and a half before taking its pods over. */
 const UNFENCED_MS = 86_400_000;
 
 /** The part of the box's Kubernetes service that the lease uses. */
@@ -62,7 +62,7 @@ export interface LocalPods {
   readonly kubelet: string;
   /** Why the pods should move even though the agent is alive, or null. See `Mark.reason`. */
   readonly condition: string | null;
-  /** See `PodsLease`. Null while they are not known. */
+  /** The UIDs of the pods that the fence must not kill when the lease expires. Null until the box's pods are known. */
   readonly spared: readonly string[] | null;
   /** Resolves once the box's API server would show a new kubelet everything that was committed before this call. */
   catchUp(): Promise<void>;
@@ -81,7 +81,7 @@ interface LeaseOptions {
   readonly fence: Fence;
 }
 
-/** Implements rules 1 and 5, on the box that has the pods or the site address. */
+/** Renews this box's lease on its pods and the site address. Implements rules 1 and 5 at the top of the file. */
 export class Lease {
   readonly #options: LeaseOptions;
   /** The last pod lease that this agent has passed to the fence. */
@@ -104,7 +104,7 @@ export class Lease {
 
   /**
    * Makes one attempt to renew the lease, and passes the result to the fence. Resolves with false if it should be called again soon.
-   * Rejects as `ObjectsService`, the fence and `LocalPods` do. Calls must not overlap, and only the last one may have a longer `leaseMs`.
+   * Rejects as `ObjectsService`, the fence and `LocalPods` do. Calls must not overlap. Only the call at shutdown may raise `leaseMs`.
    */
   async renew(leaseMs: number): Promise<boolean> {
     const { nodeId, hasKubernetes, siteAddress, store, fence } = this.#options;
@@ -143,7 +143,7 @@ export class Lease {
     return this.#offer !== null && Math.abs(endMs - this.#offer.endMs) <= TICK_MS;
   }
 
-  /** Returns the lease length to record, which is L in the rules above. */
+  /** Returns the lease length to store in this box's record. This is L in the rules at the top of the file. */
   #lengthToState(leaseMs: number, stored: StoredRecord | null, inForce: PodsLease): number {
     const nowMs = this.#options.fence.uptimeMs();
     const { atMs = nowMs, endMs = 0 } = this.#offer ?? {};
@@ -163,10 +163,10 @@ export class Lease {
     const reason = pods?.condition ?? null;
     if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
     if (mark === null || !this.#options.hasKubernetes) return null;
-    // Let the lease expire, since that is what restarts a hung kubelet.
+    // The agent was alive when the box was marked, so the kubelet may be hung. Keep the mark until the lease expires, which restarts it.
     if (!mark.isSilent && !hasLapsed) return mark;
     if (!hasLapsed && !mark.taken) return null;
-    // A box that could not start its kubelet stays out.
+    // Keep the mark until this box's Kubernetes service is ready, because the two steps below need its API server.
     if (pods === null) return mark;
     await pods.delete(mark.taken ?? []);
     await pods.catchUp();
@@ -181,11 +181,11 @@ export interface Outage {
   readonly waitMs: number;
 }
 
-/** Implements rules 3 and 4, on the box that takes the pods over. */
+/** Takes over the pods of boxes that are marked `out`. Implements rules 3 and 4 at the top of the file. */
 export class Takeovers {
   readonly #store: RecordStore;
   readonly #clock: Clock;
-  /** By node id. */
+  /** The boxes that are marked `out`, by node id. `endMs` is when their exclusive pods are certain to have been killed. */
   #marks: ReadonlyMap<string, { readonly mark: Mark; readonly endMs: number }> = new Map();
 
   constructor(store: RecordStore, clock: Clock) {
@@ -205,7 +205,7 @@ export class Takeovers {
     this.#marks = new Map(marks);
   }
 
-  /** True while the wait for some box's fence is not over. */
+  /** True while any marked box may still be running its exclusive pods. */
   get isWaiting(): boolean {
     return [...this.#marks.values()].some(({ endMs }) => this.#clock.nowMs() < endMs);
   }
@@ -217,8 +217,8 @@ export class Takeovers {
   }
 
   /**
-   * Resolves with the pods that may be deleted now, or with null if the wait is not over or the box has come back. `list` returns the box's
-   * pods. Rejects as `list` and `ObjectsService` do.
+   * Resolves with the pods of a marked box that may be deleted now. Resolves with null if its fence may not have killed them yet, or if the
+   * box has come back. `list` returns the box's pods. Rejects as `list` and `ObjectsService` do.
    */
   async take(nodeId: string, list: () => Promise<readonly PodId[]>): Promise<readonly PodId[] | null> {
     const outage = this.outageOf(nodeId);

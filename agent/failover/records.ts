@@ -1,11 +1,11 @@
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { ObjectWrite, StoredObject } from "../store/data/objects.ts";
 
-/** Each box that runs failover creates a JSON record under its node id in the replicated store. All changes use compare-and-swap. */
+/** Each box that runs failover creates a JSON record under its node id in the replicated store. Updates use compare-and-swap. */
 export interface BoxRecord {
   /** An upper bound on the length of this box's leases. */
   readonly leaseMs: number;
-  /** The IPv4 address of its kubelet; null if it runs none. */
+  /** The IPv4 address of the box's kubelet, or null if the box runs none. */
   readonly kubelet: string | null;
   readonly holdsAddress: boolean;
   /** While this is set, the box gets no lease and its pods are moved. Only the box itself clears it. */
@@ -13,15 +13,15 @@ export interface BoxRecord {
 }
 
 export interface Mark {
-  /** The revision of the record before it was marked, which is unique among this box's marks. */
+  /** Identifies the mark among this box's marks. It is the revision that the box's record had just before it was marked. */
   readonly id: number;
-  /** Completes "shop-2 is out: ...". */
+  /** Why the box is out, as a clause that can follow "shop-2 is out: ". */
   readonly reason: string;
   /** False if the box's agent is alive, for example when it has marked itself. */
   readonly isSilent: boolean;
   /** Set once Kubernetes has been updated. It lists the pods that were deleted immediately and those that wait for the fence. */
   readonly pods?: { readonly moved: readonly PodId[]; readonly waiting: readonly PodId[] };
-  /** Set after the wait for the fence. Any box may delete these pods. */
+  /** The pods that were taken from the box after the wait for its fence. Once they are listed here, any box may delete them. */
   readonly taken?: readonly PodId[];
 }
 

@@ -4,7 +4,6 @@ export interface BrokerUrl {
   readonly login: { readonly user: string; readonly password: string } | null;
 }
 
-/** The default port of each scheme. */
 export const BROKER_PORTS: Readonly<Record<string, number>> = {
   "mqtt:": 1883,
   "mqtts:": 8883,

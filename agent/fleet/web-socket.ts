@@ -2,7 +2,7 @@ import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { createWebSocketStream, WebSocket } from "ws";
 
-/** Larger messages end the connection. A broker may send several packets in one. */
+/** A larger WebSocket message closes the connection. One message may contain several MQTT packets. */
 const MESSAGE_BYTES_MAX = 16 * 1024 * 1024;
 
 /** Runs MQTT over WebSocket (MQTT 3.1.1, 6) on an open socket. Many shop firewalls allow only web traffic. */

@@ -55,7 +55,7 @@ export class KubernetesAuthority {
 export interface Subject {
   readonly user: string;
   readonly group?: string;
-  /** The host names and IP addresses of a server. Without them, it is a client's certificate. */
+  /** A server's host names and IP addresses. Omit them for a client certificate. */
   readonly names?: readonly string[];
   /** The expiry as wall clock time. If omitted, the certificate never expires. */
   readonly untilMs?: number;

@@ -41,9 +41,9 @@ export const PORTS = {
   scheduler: 10259,
 } as const;
 
-/** One box of the cluster runs these. */
+/** The programs that run on only one box of the cluster. */
 export const CONTROLLERS = ["kube-controller-manager", "kube-scheduler"] as const;
-/** In the order in which status shows them. */
+/** All programs, in the order in which the status lists them. */
 export const PROGRAMS = [
   "kube-apiserver",
   "containerd",
@@ -56,11 +56,11 @@ export type ProgramName = (typeof PROGRAMS)[number];
 
 /** A box's name and addresses. */
 export interface BoxPlace {
-  /** The name of its Node. */
+  /** The name of the box's Kubernetes Node. */
   readonly name: string;
   /** IPv4. */
   readonly address: string;
-  /** From 1 to `SUBNET_MAX`. */
+  /** The third byte of the box's pod addresses, from 1 to `SUBNET_MAX`. */
   readonly subnet: number;
 }
 
@@ -68,22 +68,22 @@ export interface BoxPlace {
 export interface AuthorityCertificates {
   readonly root: string;
   readonly frontProxy: string;
-  /** Each authority's certificate as signed by its predecessor, newest first. */
+  /** One certificate per CA rotation, in which the old CA signs the new one. Newest first. */
   readonly crossSigned: readonly string[];
 }
 
 /** The desired state of Kubernetes on one box. */
 export interface BoxSpec extends BoxPlace {
-  /** A change means a different datastore, so the API server and its clients are restarted. */
+  /** A new cluster id means a different datastore, so changing it restarts the API server and its clients. */
   readonly clusterId: string;
-  /** 64 hexadecimal digits: see `KubernetesAuthority`. */
+  /** The secret from which `KubernetesAuthority` derives its keys, as 64 hex digits. */
   readonly secret: string;
   readonly certificates: AuthorityCertificates;
   /** The API server's `--etcd-servers`. */
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
   readonly nameservers: readonly string[];
-  /** The API server's clients start only once this is true, since early failures would make them back off. Running ones are not stopped. */
+  /** True once the API server has been ready. Its clients start only then, or they would back off. False never stops a running client. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */
@@ -133,7 +133,7 @@ const BOX_SPEC = object<BoxSpec>({
   others: shortList(object(PLACE)),
 });
 
-/** Both throw `bad-request`. A volume's directory is named after the UID of its claim. */
+/** These parsers throw `bad-request`. A volume name is `pvc-` followed by the UID of its claim. */
 export const parseBoxSpec = parser(BOX_SPEC);
 export const parseVolumeName = parser(matching("volume", /^pvc-[0-9a-f-]{36}$/));
 

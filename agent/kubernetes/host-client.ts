@@ -26,7 +26,6 @@ export interface HostVerbs {
   readonly "delete-volume": string;
 }
 
-/** An image on a box. */
 export interface Image {
   readonly name: string;
   readonly digest: string;
@@ -37,10 +36,10 @@ export interface Image {
 }
 
 const DEADLINE_MS = 120_000;
-/** Large images take many minutes on an SD card. */
+/** The timeout for an image import. Large images take many minutes on an SD card. */
 export const IMPORT_MS = 3_600_000;
 
-/** Rejects with `kubernetes-host`, and with the root program's reason. */
+/** Sends a command to the root program. Rejects with `kubernetes-host`, whose message includes the root program's reason. */
 export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
   verb: Verb,
   argument: HostVerbs[Verb],

@@ -11,7 +11,7 @@ export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
 /** Where the box's API server reaches the agent, unless the setting `etcd-socket` names another path. */
 export const ETCD_SOCKET = "/run/trivet/etcd.sock";
 
-/** Images, containers and volumes. It exists once Kubernetes has run on this box. */
+/** The directory for images, containers and volumes. It exists once Kubernetes has run on this box. */
 export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
 
 const MEMORY_BYTES_MIN = 2 ** 30;

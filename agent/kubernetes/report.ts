@@ -6,7 +6,7 @@ export interface BoxState {
   readonly running: readonly ProgramName[];
   /** The controller manager and the scheduler run here, or are starting or stopping. */
   readonly hasControllers: boolean;
-  /** Its Node is ready, and its programs run. */
+  /** True if the box's Node is ready and its programs are running. */
   readonly isReady: boolean;
   /** The number of pods that have not ended. */
   readonly pods: number;
@@ -15,7 +15,7 @@ export interface BoxState {
 }
 
 export interface BoxReport extends BoxState {
-  /** The name of its Node. */
+  /** The name of the box's Kubernetes Node. */
   readonly name: string;
   readonly address: string;
   /** True if the box's agent is reachable. An unreachable box is reported as running nothing. */
@@ -43,7 +43,7 @@ export function describeBoxState({ isUp, isReady, out }: BoxReport): string {
   return isReady ? "ready" : "not ready";
 }
 
-/** Such as "apiserver, containerd, kubelet". */
+/** Lists the box's running programs, for example "apiserver, containerd, kubelet". */
 export function formatPrograms({ running }: BoxReport): string {
   return running.map((name) => name.replace("kube-", "")).join(", ");
 }

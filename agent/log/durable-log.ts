@@ -160,8 +160,8 @@ export class DurableLog {
   }
 
   /**
-   * Appends only a base, keeping the term, the vote and all later entries. Works on a full disk, because space is reserved for it.
-   * Resolves once the obsolete segments have also been removed or recycled.
+   * Drops the entries up to `base`, keeping the term, the vote and all later entries. Works on a full disk, because space is reserved for
+   * the base record. Resolves once the obsolete segments have also been removed or recycled.
    */
   async compact(base: LogPosition): Promise<void> {
     const commit = Math.max(this.#hardState.commit, base.index);
@@ -180,7 +180,7 @@ export class DurableLog {
       if (this.#writer.failure === undefined)
         await this.#submit([encodeRecord({ kind: "closed" })], undefined);
     } catch (error) {
-      // Without the record, the next start simply recovers as it would after a crash.
+      // Ignore a full disk. Without the `closed` record, the next start simply recovers as it would after a crash.
       if (!isTrivetError(error, "log-full")) throw error;
     } finally {
       await this.#parts.pool.settle();

@@ -10,7 +10,6 @@ import {
 import { LOG_START } from "./log-types.ts";
 import { type FrameContent, frameBytes, readUint53, writeUint53 } from "./record-frame.ts";
 
-/** The version of the log's on-disk format. */
 export const LOG_FORMAT = 2;
 
 /** One record in the log's stream. An entry with an existing index replaces that entry and all later ones. */
@@ -90,7 +89,7 @@ export function encodeRecord(record: LogRecord): EncodedRecord {
   return { record, frame, bytes: frameBytes(frame.payload.length) };
 }
 
-/** A command's payload is not copied. */
+/** Converts a record to a frame. A command's frame shares its payload with the record instead of copying it. */
 function toFrame(record: LogRecord): FrameContent {
   const type = KINDS.indexOf(record.kind) + 1;
   const frame = ({ index, term }: LogPosition, payload: Uint8Array = EMPTY) => ({
@@ -180,7 +179,7 @@ function decodeSegment(last: LogPosition, payload: Buffer): SegmentRecord | unde
     number: payload.readUInt32LE(4),
     last,
   } as const;
-  // In another format, only `format` and `number` can be interpreted.
+  // If the log has a different format version, only `format` and `number` can be read.
   if (head.format !== LOG_FORMAT || payload.length < SEGMENT_FIXED_BYTES)
     return { ...head, bytes: 0, base: LOG_START, hardState: INITIAL_HARD_STATE };
   const base = { index: readUint53(payload, 8), term: readUint53(payload, 16) };

@@ -224,7 +224,7 @@ class Replay {
     throw logCorrupt(segmentName(hole.number), found);
   }
 
-  /** If the oldest segments were removed, the log may start with any sequence number. */
+  /** True if `sequence` is the expected next batch. The first batch may have any number if the oldest segments were removed. */
   #isNext(sequence: number): boolean {
     if (this.#tail !== undefined) return sequence === this.#tail.sequence + 1;
     return this.#first === 1 ? sequence === 1 : true;

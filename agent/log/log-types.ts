@@ -28,7 +28,7 @@ export interface LogContent {
   readonly base: LogPosition;
   /** Consecutive entries starting at `base.index + 1`. */
   readonly entries: readonly Entry[];
-  /** `commit` is a lower bound, never below `base.index`. */
+  /** The stored `commit` may lag behind the real commit index, but is never below `base.index`. */
   readonly hardState: HardState;
 }
 
@@ -38,7 +38,7 @@ export interface RecoveredLog extends LogContent {
   readonly tornBytes: number;
 }
 
-/** Acknowledged data is missing or malformed. This is the only error of the log that makes its files unusable. */
+/** Builds the error for acknowledged data that is missing or malformed. No other error means that the log's files are unusable. */
 export function logCorrupt(where: string, what: string, cause?: unknown): TrivetError {
   const next =
     "This node has stopped voting. The cluster keeps running if a quorum remains. " +

@@ -18,13 +18,13 @@ export interface LogItem {
   readonly records: readonly EncodedRecord[];
   /** The size of the records on disk. */
   readonly bytes: number;
-  /** The log drops the entries up to this position. It is written before the records. */
+  /** If set, the log drops the entries up to this position. The base record is written before `records`. */
   readonly base: LogPosition | undefined;
   /** The hard state after this item. It is written only if it has changed. */
   readonly hardState: HardState;
 }
 
-/** The end of the log: the offset of the next batch, and the sequence number of the last one. */
+/** The end of the log. The next batch is written at `offset`, and `sequence` is the number of the last batch. */
 export interface OpenTail {
   readonly segment: OpenSegment;
   readonly offset: number;
@@ -101,7 +101,7 @@ export class LogWriter {
     }
   }
 
-  /** Changes nothing if it rejects with `log-full`. */
+  /** Returns a segment with room for the items, starting a new one if needed. A `log-full` rejection changes nothing. */
   async #segmentFor(items: readonly LogItem[]): Promise<OpenSegment> {
     const { pool, reservedBytes } = this.#options;
     const bytes = maxBatchBytes(items);

@@ -151,7 +151,7 @@ interface ValidBatch {
 
 interface NoBatch {
   readonly kind: "none";
-  /** Describes the problem. */
+  /** Describes what was found instead of a valid batch. */
   readonly found: string;
 }
 

@@ -20,7 +20,6 @@ const FILL_BYTES = 256 * 1024;
  */
 const FILL_PAGE_BYTES = 4096;
 
-/** A segment that is open for writing. */
 export interface OpenSegment extends Segment {
   readonly file: DiskFile;
 }
@@ -47,7 +46,6 @@ export class SegmentPool {
     readonly logger: Logger;
     readonly segmentBytes: number;
     readonly prepared: readonly Segment[];
-    /** The next unused segment number. */
     readonly nextNumber: number;
   }) {
     this.#directory = options.directory;
@@ -88,7 +86,7 @@ export class SegmentPool {
       invariant(next !== undefined, "A new segment is missing from the pool");
       const file = await this.#directory.open(segmentName(next.number));
       try {
-        // If an earlier process extended the file and its sync failed, the extension may exist only in memory. Write it again.
+        // Rewrite any part beyond the standard size: an earlier process may have extended the file and then failed to sync it.
         const whole = Math.min(next.bytes, this.#segmentBytes);
         const size = await fillWithZeros(file, whole, Math.max(bytes, next.bytes, this.#segmentBytes));
         this.#prepared.shift();
@@ -107,7 +105,7 @@ export class SegmentPool {
     this.#unneeded.push(...segments);
     if (this.#unneeded.length === 0) return;
     this.#inBackground("remove obsolete segments", async () => {
-      // If an earlier attempt failed only at the sync, the file has already been renamed.
+      // Skip files that are already gone. An earlier attempt may have renamed or removed a file and then failed to sync the directory.
       const names = new Set(await this.#directory.list());
       for (let first = this.#unneeded[0]; first !== undefined; first = this.#unneeded[0]) {
         if (names.has(segmentName(first.number))) await this.#reclaim(first);

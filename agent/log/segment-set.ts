@@ -1,7 +1,6 @@
 import { invariant } from "../platform/invariant.ts";
 import { isEntry, type LogRecord } from "./log-record.ts";
 
-/** The minimum size of a segment file. */
 export const SEGMENT_BYTES_MIN = 4096;
 
 export interface Segment {

@@ -39,8 +39,8 @@ export function isOpenClusterReachable(peers: Peers): boolean {
 }
 
 /**
- * True if the cluster has lost its quorum, and its missing nodes are outnumbered by the nodes that could found a new cluster. The latter
- * are the cluster's remaining nodes, including this one, and the newcomers that it cannot admit without a quorum.
+ * True if the cluster has lost its quorum, and more nodes are available to found a new cluster than are missing from this one. The
+ * available nodes are the cluster's remaining nodes, including this one, and new nodes that cannot join for lack of a quorum.
  */
 export function isOutnumbered(
   peers: Peers,
@@ -56,11 +56,11 @@ export function isOutnumbered(
   });
   const isHere = (memberId: string): boolean =>
     memberId === cluster.memberId || others.some((peer) => isOrMayBe(peer, memberId));
-  // A node that is back under a new member ID has lost its data. If the cluster was blank, it had none, so it does not count as missing.
+  // A node that is back under a new member ID has lost its data and counts as missing, unless the cluster was blank and had no data.
   const hadNothing = wasBlank(peers, cluster.id);
   const isPresent = (id: string): boolean =>
     isHere(id) || (hadNothing && others.some(({ nodeId }) => nodeId === nodeIdOf(id)));
-  // A node may be listed under two member IDs.
+  // Count nodes rather than members, since one node may be listed under two member IDs.
   const away = new Set(cluster.members.filter((id) => !isPresent(id)).map(nodeIdOf));
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
@@ -70,7 +70,7 @@ function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
   return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
 }
 
-/** True if the nodes of all other members are up and belong to no cluster, so none of them has data of this cluster. */
+/** True if every other member's node is up but belongs to no cluster, which means that none of them still has this cluster's data. */
 export function isForgotten(
   peers: Peers,
   { memberId, members }: { readonly memberId: string; readonly members: readonly string[] },
@@ -96,7 +96,7 @@ export function isOutranked(peers: Peers, own: { readonly id: string; readonly s
   );
 }
 
-/** Returns a cluster with data, or null. Nodes that leave a blank cluster wait for that cluster even if it is briefly unreachable. */
+/** Returns another reachable cluster that has data, or null. A node leaving a blank cluster waits for it even if it drops out briefly. */
 export function clusterToFollow(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
 }
@@ -129,7 +129,7 @@ export function isSuccessor(one: string, other: string): boolean {
   return own !== undefined && before.includes(own);
 }
 
-/** True if `other` is neither `own` nor a predecessor of `own`, so joining it means leaving `own`. False if `own` is null. */
+/** True if a node of cluster `own` would have to leave it to join `other`. False if `own` is null, equals `other` or descends from it. */
 export function isOtherThan(own: string | null, other: string): boolean {
   return own !== null && own !== other && !isSuccessor(own, other);
 }
@@ -145,7 +145,7 @@ export function isOfAnotherCluster({ up, presence }: Peer, clusterId: string | n
 
 /** Bounds memory if cluster IDs are forged. Real sites have far fewer clusters. */
 const CLUSTERS_MAX = 64;
-/** Longer than a blank cluster needs to dissolve and join the other one. */
+/** How long another cluster must be visible before a warning is logged. A blank cluster dissolves and merges in less time. */
 const STAY_MS = 15_000;
 
 /**

@@ -31,9 +31,9 @@ export function isInternalWrite(write: ObjectWrite): boolean {
 }
 
 /**
- * True for a write that the cluster makes automatically. A cluster is blank if it has only such writes. That includes fleet documents,
- * which can be fetched from the broker again, and an enrolment that the box also has in a file. It excludes what an operator has created
- * and would lose: access tokens, join tokens, key rotation requests and any other enrolment.
+ * True for a write that the cluster makes automatically. A cluster is blank if it has only such writes. Fleet documents count, because they
+ * can be fetched from the broker again, and so does an enrolment that the box also has in a file. What an operator has created and would
+ * lose does not count: access tokens, join tokens, key rotation requests and any other enrolment.
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;

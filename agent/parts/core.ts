@@ -52,7 +52,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const hasToken = token !== null;
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
-  // A node with keys whose cluster has other members does not use the token here. It tries those members first: see `fetchMissedKeys`.
+  // Skip the token if this node already has keys and its cluster has other members. It asks those members first: see `fetchMissedKeys`.
   if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
@@ -167,7 +167,7 @@ export async function measureBox(
 }
 
 const METHOD = "echo";
-/** A slower round trip gets the worst score anyway. */
+/** The timeout of an echo request. A slower round trip would get the worst score anyway. */
 const TIMEOUT_MS = 2_000;
 const NOTHING = new Uint8Array();
 

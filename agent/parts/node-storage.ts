@@ -67,7 +67,7 @@ export class NodeStorage implements MemberStorage {
       this.#store = store;
       return { log, recovered, store };
     } catch (error) {
-      // Closing makes the databases durable. If they are ahead of the log, the next start then detects that too.
+      // Close the store to make the databases durable. If they are ahead of the log, the next start will then detect the same mismatch.
       await store.close();
       throw error;
     }

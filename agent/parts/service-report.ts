@@ -14,7 +14,7 @@ const FEEDS = 3;
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;
   readonly #clock: Clock;
-  /** Feeds the watchdog until the first status. */
+  /** Owns the timer that sends keep-alives to systemd's watchdog until the agent produces its first status. */
   readonly #starting: Scope;
   #lastText = "";
   #fedMs = Number.NEGATIVE_INFINITY;

@@ -258,7 +258,7 @@ function apiCertificate(
       Object.values(networkInterfaces()).flatMap((each) => each ?? []),
     ].flat();
     const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
-    // If the node's certificate has changed, the CA may have changed too.
+    // Reissue when the names change, and also when the node's own certificate changes, because the CA may have changed with it.
     const wanted = [node.credentials.cert, ...names].join();
     if (wanted !== certified) cert = node.certify(publicKey, [...new Set(names)]);
     certified = wanted;

@@ -75,9 +75,9 @@ interface VoterPolicy {
 }
 
 const MEMORY_BYTES_MIN = 64 * 1024 ** 2;
-/** A voter needs this many times the disk watermark in free space. */
+/** A voter's free disk space must be at least this multiple of `diskWatermarkBytes`. */
 const WATERMARKS_MIN = 2;
-/** Hysteresis: an obstacle clears only at this multiple of its threshold, so that a box near the limit does not flap. */
+/** A box that was short of disk or memory may vote again only at this multiple of the minimum, so that it does not flap at the limit. */
 const HYSTERESIS = 1.5;
 
 /** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */
@@ -160,7 +160,7 @@ export class ScoreCard {
     };
   }
 
-  /** The note for other nodes. Its values stay the same until they change significantly. */
+  /** The score and eligibility that this node announces. Small changes in the measurements leave the announced values as they are. */
   get note(): ScoreNote {
     const { clock, policy } = this.#options;
     if (clock.nowMs() - this.#notedMs < NOTE_MS) return this.#note;

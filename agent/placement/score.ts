@@ -29,7 +29,7 @@ interface FigureScore {
   readonly name: string;
   /** The measured value in the figure's unit (see `FIGURES`), or null if unknown. */
   readonly value: number | null;
-  /** `shown`, `worst` and `best` are the value and the two ends of its scale, formatted for display. */
+  /** The measured value, formatted for display. So are the two ends of its scale, below. */
   readonly shown: string;
   readonly worst: string;
   readonly best: string;
@@ -40,7 +40,6 @@ interface FigureScore {
   readonly advice: string | null;
 }
 
-/** A pure function of `measures`. */
 export function computeScore(measures: Measures): Score {
   const names = Object.keys(DIMENSION_WEIGHTS) as DimensionName[];
   const marks = FIGURES.map((figure) => {
@@ -86,7 +85,7 @@ const MARK_MIN = 0.05;
 
 /** A logarithmic scale, on which each doubling of a value changes the mark equally. */
 interface Scale {
-  /** Values at or beyond this get the mark `least`. It may be above or below `best`. */
+  /** Values at or beyond this get the lowest mark, `least`. `worst` may be greater or less than `best`. */
   readonly worst: number;
   /** Values at or beyond this get the mark 1. */
   readonly best: number;
@@ -117,9 +116,8 @@ interface FigureKind {
   readonly isMain?: true;
   readonly scale: Scale;
   readonly valueOf: (measures: Measures) => number | null;
-  /** Formats a value for display. */
   readonly describe: (value: number) => string;
-  /** Replaces `describe` if the measurements behind the value are more informative. */
+  /** Formats the underlying measurements. If present, this text is shown in place of the value, because it tells the operator more. */
   readonly explain?: (measures: Measures) => string;
   /** A sentence that explains how to raise the mark. */
   readonly advice: string;

@@ -92,7 +92,7 @@ export const ERRORS = {
   "store-damaged": { ...NODE_UNAVAILABLE, grpc: STOPPED, blocksStart: true },
   "store-stuck": { ...NODE_UNAVAILABLE, grpc: UNHEALTHY },
 
-  // Asking another node would not help.
+  // The cluster cannot serve now, so asking another node would not help.
   "disk-full": { ...CLUSTER_UNAVAILABLE, http: 507, grpc: NO_SPACE },
   "no-leader": { ...CLUSTER_UNAVAILABLE, grpc: NO_LEADER },
   recovering: CLUSTER_UNAVAILABLE,
@@ -306,7 +306,7 @@ export const ERRORS = {
 
   // The command line
   "try-next-agent": FAILED,
-  // The user sees only the message. So use `command-failed`, unless a caller needs to handle the failure by its code.
+  // The CLI shows only the message, not the code. So use `command-failed` unless a caller needs to recognize the failure.
   "command-failed": FAILED,
   interrupted: FAILED,
   "no-keys": FAILED,
@@ -318,7 +318,7 @@ export const ERRORS = {
   // Any part of the agent
   "agent-failed": FAILED,
   internal: FAILED,
-  // A malformed response may belong to a write that was applied.
+  // The outcome is unknown, because the malformed message may be the response to a write that was applied.
   "malformed-message": FAILED,
 } satisfies Record<string, ErrorTraits>;
 

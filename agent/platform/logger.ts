@@ -52,7 +52,7 @@ export function claimedUser(headers: Readonly<Record<string, unknown>>): LogFiel
   return typeof user === "string" ? { user: user.slice(0, 64) } : {};
 }
 
-/** A message may quote untrusted input, so control characters are replaced. They could forge a line or control a terminal. */
+/** Control characters are replaced, because a message may quote untrusted input that could forge a log line or control a terminal. */
 const CONTROLS = /\p{Cc}+/gu;
 
 /** A member id is the node id plus a suffix that changes each time the node rejoins. */

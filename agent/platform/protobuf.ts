@@ -22,7 +22,7 @@ interface Field<T> {
   readonly number: number;
   readonly kind: Kind<unknown>;
   readonly isRepeated: boolean;
-  /** A phantom field that only carries the type. */
+  /** Never set. This property exists only so that TypeScript can infer `T`. */
   readonly as?: T;
 }
 
@@ -152,7 +152,7 @@ class TableMessage<T> implements Message<T> {
 class Reader {
   readonly #bytes: Uint8Array;
   readonly #depth: number;
-  /** Shared with the readers of nested messages. */
+  /** How many more fields may be read. The readers of nested messages share this counter. */
   readonly #left: { fields: number };
   #at = 0;
 
@@ -171,7 +171,7 @@ class Reader {
     return true;
   }
 
-  /** A negative value takes ten bytes. */
+  /** Reads a signed 64-bit varint. A negative value takes ten bytes. */
   varint(): Integer {
     let low = 0;
     for (let shift = 0; shift < 28; shift += 7) {
@@ -262,7 +262,7 @@ class Writer {
   }
 }
 
-/** Returns a plain number for a one-byte encoding. */
+/** Returns the encoded bytes, or a plain number if there is only one byte. */
 function encodeVarint(value: Integer): number | readonly number[] {
   if (value >= 0 && value < 0x80) return Number(value);
   const encoded: number[] = [];

@@ -6,7 +6,7 @@ export function decodeUtf8(bytes: Buffer): string {
   throw new Error("invalid UTF-8 (convert the file, for example with iconv -f latin1 -t utf8)");
 }
 
-/** A URL has brackets around an IPv6 address. */
+/** Removes the brackets that a URL puts around an IPv6 address. */
 export function withoutBrackets(hostname: string): string {
   return hostname.replace(/^\[(.*)\]$/, "$1");
 }

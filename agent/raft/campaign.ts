@@ -90,9 +90,9 @@ export class Campaign implements Role {
   }
 
   /**
-   * Shortens the timeout, because two candidates in one term may split the vote. Only the candidate with the lower id retries early. The
-   * other candidate's rejection has just arrived, which shows how long a vote takes. Wait twice that long, so that the retry does not
-   * depose a leader that the voters are about to elect.
+   * Ends this campaign early, because another candidate in the same term may split the vote. Only the candidate with the lower id does
+   * this. Its rival's rejection has just arrived, so the time since the campaign began shows how long a vote takes. Wait twice that long,
+   * so that the next campaign does not depose a leader that the voters are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;

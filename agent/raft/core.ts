@@ -24,7 +24,7 @@ export interface RaftOptions {
   readonly limits: RaftLimits;
   /** Returns a float in [0, 1). This is the only source of randomness. */
   readonly random: () => number;
-  /** The largest random jump of the term after a start (see `Core.freshTerm`). Tests that count terms pass 0. */
+  /** The largest random amount that is added to `Core.freshTerm` at startup. Tests that count terms pass 0. */
   readonly termLeapMax: number;
   /** `base`, `entries` and `hardState` are the contents of the durable log. */
   readonly base: LogPosition;
@@ -66,13 +66,13 @@ export class Core {
   /** The highest commit index that a leader has reported. It may be far ahead of the log. */
   #leaderCommit = 0;
   /**
-   * The minimum term of the next campaign. It starts a random distance above the stored term, because the disk may have lost a vote in a
-   * later term despite a successful sync. Reusing that term could elect two leaders whose entries are indistinguishable.
+   * The minimum term of the next campaign. It starts a random distance above the stored term, because a faulty disk may have lost a vote in
+   * a later term. Campaigning in that term again could elect a second leader, whose entries could be mistaken for the first's.
    */
   freshTerm: number;
   /** The leader that has asked this member to fetch a snapshot since the last `takeEffects`. */
   snapshotFrom: MemberId | null = null;
-  /** This member is forked if a leader lacks entries that it has committed. This is that leader's term, or null once a leader has them. */
+  /** This member is forked if it has committed entries that a leader lacks. Holds that leader's term, or null if not forked. */
   forkedTerm: number | null = null;
   /** The position of an installed snapshot that has not been passed to the durable log yet. */
   #restored: LogPosition | null = null;
@@ -143,12 +143,11 @@ export class Core {
     return votersOf(this.configuration).has(this.id);
   }
 
-  /** The effective timing. See `Pace`. */
   get timing(): Timing {
     return this.pace.timing;
   }
 
-  /** The time at which the disk counts as stalled or full if the oldest pending write has not finished. Infinity if none is pending. */
+  /** The deadline for the oldest pending write. After it, the disk counts as stalled or full. Infinity if no write is pending. */
   get diskHangsMs(): number {
     return this.#hangsMs(0);
   }
@@ -231,7 +230,7 @@ export class Core {
     this.#durability.truncated(from);
   }
 
-  /** Records the leader's commit index. This implies nothing about the entries in the local log. */
+  /** Records the leader's commit index without committing anything here, because the local log may not match the leader's yet. */
   heardCommit(index: number): void {
     this.#leaderCommit = Math.max(this.#leaderCommit, index);
   }
@@ -261,7 +260,7 @@ export class Core {
    */
   restore({ index, term, configuration }: RestoredSnapshot): boolean {
     if (index <= this.applicable) {
-      // Still adopt the snapshot's configuration. If this member lost its state machine and compacted that entry, it has no other copy.
+      // Adopt the snapshot's configuration anyway. A member that lost its state machine and compacted the entry has no other copy.
       this.#configurations.rebase(index, configuration);
       return false;
     }

@@ -83,9 +83,9 @@ export class Durability {
   }
 
   /**
-   * Stops the pending writes from advancing `persisted` beyond `index`. This holds even if identical entries are appended again (the ABA
-   * problem): a write in between truncates them on disk, and a crash could happen right after it. They count as durable only once the write
-   * that stores them again has finished.
+   * Stops the pending writes from advancing `persisted` beyond `index`, even if identical entries are appended again later (the ABA
+   * problem). A write in between truncates those entries on disk, and a crash could follow it. So they count as durable only once they are
+   * rewritten.
    */
   #disown(index: number): void {
     for (const write of this.#openWrites) {

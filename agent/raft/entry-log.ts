@@ -7,7 +7,7 @@ const ENTRY_OVERHEAD_BYTES = 32;
 /** The approximate size of one member in a configuration. */
 const MEMBER_BYTES = 48;
 
-/** Returns the size that an entry counts as in all byte limits. */
+/** Returns the approximate size of an entry. All byte limits use this size. */
 export function entryBytes(entry: Entry): number {
   switch (entry.kind) {
     case "noop":

@@ -120,7 +120,7 @@ export class Follower implements Role {
     reportCommitted(this.#core, from, [{ index: baseIndex, term: baseTerm }]);
   }
 
-  /** Returns true if `message` is a sign of life. In that case the election timeout restarts after `pauseMs`. */
+  /** Returns true if `message` is fresh evidence that the leader is alive. If so, restarts the election timer, extended by `pauseMs`. */
   #heard(message: LeaderMessage, pauseMs = 0): boolean {
     const { term } = this.#core;
     invariant(this.#leader === null || this.#leader === message.from, `two leaders in term ${term}`);
@@ -137,8 +137,8 @@ export class Follower implements Role {
 }
 
 /**
- * Reports this member's commit index to the leader. The leader's log contains those entries too (Raft 5.4.3), unless a disk has
- * lost synced data. `places` are positions in the leader's log. If one conflicts with a committed entry, nothing is acknowledged.
+ * Reports this member's commit index to the leader, which has all committed entries unless a disk has lost synced data (Raft 5.4.3).
+ * `places` are positions in the leader's log. If one conflicts with an entry committed here, this member acknowledges nothing.
  */
 function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
   const { id, term, log, committed } = core;
@@ -185,7 +185,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
     core.sendAfterEverything({ ...response, index: previousIndex, hint, committed });
     return;
   }
-  // The leader's log contains every entry that this member has committed.
+  // The logs match up to this member's commit index, so the member is not forked.
   core.forkedTerm = null;
   const added = entriesToAdd(core, entries);
   const first = added[0];

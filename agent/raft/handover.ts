@@ -64,7 +64,7 @@ export class Handover {
     this.#target = null;
   }
 
-  /** Sends `timeout-now` if `from` is the target and has the whole log. Call this on every response, because that message may be lost. */
+  /** Sends `timeout-now` if `from` is the target and has the whole log. Call this on every response, since `timeout-now` may get lost. */
   maybeFinish(from: MemberId): void {
     if (this.#target?.to !== from) return;
     const { id, term, log, outbox } = this.#core;

@@ -90,9 +90,9 @@ export class Leader implements Role {
   }
 
   /**
-   * Commands after this index are not written or sent yet. The fixed cost of a batch is far higher than the cost of a command, so
-   * commands accumulate until the previous batch is committed (like Nagle's algorithm, RFC 896). A single command never waits,
-   * and no command waits beyond the next heartbeat.
+   * Commands after this index are not written or sent yet. The fixed cost of a batch is far higher than the cost of a command, so commands
+   * accumulate until the previous batch is committed (like Nagle's algorithm, RFC 896). A command does not wait if no batch is outstanding,
+   * and never waits beyond the next heartbeat.
    */
   get releasedIndex(): number {
     return this.#releasedIndex;
@@ -128,7 +128,6 @@ export class Leader implements Role {
     return this.#handover.begin(to);
   }
 
-  /** See `Raft.wake`. */
   wake(member: MemberId): void {
     this.#peers.find(member)?.quiescence.end(this.#core.nowMs);
   }
@@ -224,7 +223,7 @@ export class Leader implements Role {
       this.#handover.maybeFinish(from);
       return;
     }
-    // Up to the hint's index, the peer has no term above the hint's. This log's entries of higher terms cannot match, so skip them all.
+    // Up to `hint.index`, the peer has no term above `hint.term`. So skip the leader's entries of higher terms, which cannot match.
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
@@ -273,7 +272,7 @@ export class Leader implements Role {
     } else if (!configuration.voters.includes(id) && !this.#handover.isFinal) {
       // mark: raft: a leader that is voted out hands over
       this.#handover.beginFinal();
-      // Send heartbeats to announce the commit index. Once a successor is elected, its response carries the term that ends this leadership.
+      // Announce the commit index. If a successor has been elected, its response carries the higher term that makes this leader step down.
       this.#sendHeartbeats();
     }
   }
@@ -324,7 +323,7 @@ export class Leader implements Role {
     return this.#uncommittedBytes > this.#core.limits.uncommittedBytesMax ? "overloaded" : null;
   }
 
-  /** The time at which a pending disk write makes the leader transfer leadership. Infinity if no transfer can begin. */
+  /** If the oldest pending disk write has not finished by this time, the leader transfers leadership. Infinity if no transfer can begin. */
   get #diskHangsMs(): number {
     return this.#handover.canBegin ? this.#core.diskHangsMs : Number.POSITIVE_INFINITY;
   }

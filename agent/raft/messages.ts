@@ -21,7 +21,7 @@ export interface PreVoteRequest extends Header {
 interface PreVoteResponse extends Header {
   readonly kind: "pre-vote-response";
   readonly granted: boolean;
-  /** See `Core.freshTerm`. */
+  /** The sender's `Core.freshTerm`. The candidate campaigns in this term or a later one. */
   readonly freshTerm: number;
 }
 

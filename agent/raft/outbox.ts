@@ -33,7 +33,7 @@ export class Outbox {
   /** The write that contains the current term and vote. */
   #hardStateWrite = 0;
   #ready: Message[] = [];
-  /** Sorted by `after`. */
+  /** Messages that wait for a write to become durable, in the order of those writes. */
   readonly #heldForEntries: Held[] = [];
   readonly #heldForHardState: Held[] = [];
 
@@ -128,7 +128,7 @@ interface Held {
   readonly message: Message;
 }
 
-/** Whether `message` makes `other` redundant. Except for append and heartbeat responses, one per kind, peer and term is enough. */
+/** Whether `message` makes `other` redundant. For most kinds, one message per peer and term is enough. */
 function covers(message: Message, other: Message): boolean {
   if (message.kind !== other.kind || message.to !== other.to) return false;
   if (message.term !== other.term) return message.term > other.term;

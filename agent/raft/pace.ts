@@ -2,9 +2,9 @@ export interface Timing {
   readonly heartbeatMs: number;
   /** The base election timeout T. Each actual timeout is drawn from [T, 2T). */
   readonly electionMs: number;
-  /** The upper limit to which measurements may raise T. */
+  /** The upper limit for the election timeout when a slow network or disk raises it. */
   readonly electionMaxMs: number;
-  /** If absent, this member offers no pauses as a leader. It still accepts pauses that another leader offers. */
+  /** If absent, this member never offers to pause heartbeats when it leads. As a follower, it still accepts such offers. */
   readonly quiescence?: QuiescenceTiming;
 }
 
@@ -12,12 +12,12 @@ export interface Timing {
 const ELECTION_PER_MEASURED = 10;
 
 /**
- * The maximum factor by which T grows between heartbeats. The heartbeat interval grows with T, but a follower that missed the
- * update still uses the old T. This limit lets such a follower miss three heartbeats in a row without timing out.
+ * The maximum factor by which the election timeout grows between heartbeats. The heartbeat interval grows with it, but a follower that
+ * missed the update still uses the old timeout. With this limit, that follower can miss three heartbeats in a row without timing out.
  */
 const GROWTH_MAX = 1.25;
 
-/** The number of recent writes whose median is used, so that a single stall of an SD card does not slow the cluster for long. */
+/** Disk latency is the median of this many recent writes, so that a single stall of an SD card does not slow the cluster for long. */
 const WRITES_KEPT = 15;
 
 /**
@@ -38,7 +38,6 @@ export class Pace {
     this.#timing = configured;
   }
 
-  /** The effective timing. */
   get timing(): Timing {
     return this.#timing;
   }
@@ -55,7 +54,7 @@ export class Pace {
     this.#set(this.#limit(this.#neededMs(this.#announcedMs)));
   }
 
-  /** Doubles T when a vote arrives after its election has timed out. Without a leader, this is the only sign of slow round trips. */
+  /** Doubles the election timeout. Call when a vote arrives too late, which is the only sign of a slow network while there is no leader. */
   backOff(): void {
     this.#set(this.#limit(2 * this.#timing.electionMs));
   }
@@ -111,7 +110,7 @@ export interface QuiescenceTiming {
 /** The longest pause that a follower accepts. */
 export const PAUSE_MS_MAX = 60_000;
 
-/** The leader's side of the agreement with one follower. */
+/** Tracks the heartbeat pause that the leader has agreed with one follower. See `QuiescenceTiming`. */
 export class Quiescence {
   /** The newest heartbeat, and the pause that it offers. */
   #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
@@ -123,8 +122,8 @@ export class Quiescence {
   }
 
   /**
-   * Records an outgoing heartbeat and returns the pause that it may offer. A pause is offered only if the follower responded to the
-   * previous heartbeat. That one must also have an earlier `sentMs`, or the two responses would be indistinguishable.
+   * Records an outgoing heartbeat. Returns `pause` if the heartbeat may offer it, and otherwise null. The follower must have responded to
+   * the previous heartbeat, and the two heartbeats must differ in `sentMs`, or their responses would be indistinguishable.
    */
   sent(sentMs: number, pause: Pause | null): Pause | null {
     const mayOffer = this.#newest?.hasResponse === true && sentMs > this.#newest.sentMs;
@@ -157,7 +156,7 @@ export interface Pause {
   readonly endMs: number;
 }
 
-/** Pauses end at multiples of the interval, so that the leader wakes up once for all followers. */
+/** Returns a pause that ends at the next multiple of `heartbeatMs`, so that the leader wakes up once for all followers. */
 export function pauseFrom(nowMs: number, { heartbeatMs }: QuiescenceTiming): Pause {
   return { pauseMs: heartbeatMs, endMs: (Math.floor(nowMs / heartbeatMs) + 1) * heartbeatMs };
 }

@@ -157,7 +157,7 @@ export class Progress {
     return true;
   }
 
-  /** Contexts only increase, so a duplicate of an old response cannot confirm a newer round. */
+  /** Records that the peer confirmed read round `context`. Round numbers only increase, so an old response cannot confirm a newer round. */
   confirmedRead(context: number): void {
     this.#readContext = Math.max(this.#readContext, context);
   }

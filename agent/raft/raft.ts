@@ -95,7 +95,6 @@ export class Raft {
     return this.#core.committed;
   }
 
-  /** See `Core.knownCommit`. */
   get knownCommitIndex(): number {
     return this.#core.knownCommit;
   }
@@ -125,7 +124,7 @@ export class Raft {
     return this.#core.forkedTerm !== null;
   }
 
-  /** Call when the leader's snapshot lacks entries committed here. Raft cannot detect that from a compacted log. See `isForked`. */
+  /** Marks this member as forked. Call when the leader's snapshot lacks entries committed here. A compacted log cannot reveal that. */
   foundForked(): void {
     this.#core.forkedTerm = this.#core.term;
   }

@@ -17,7 +17,7 @@ export class Reads {
   #waiting: { readonly index: number; readonly ids: readonly number[] } | null = null;
   #context = 0;
 
-  /** The context of the newest round. */
+  /** The number that identifies the newest heartbeat round for reads. */
   get context(): number {
     return this.#context;
   }

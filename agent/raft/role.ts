@@ -15,7 +15,7 @@ export interface Role {
   readonly deadlineMs: number;
   /** Called when the deadline has passed. */
   tick(): void;
-  /** Handles a pre-vote message or one of the current term. `Roles` responds to vote requests itself, and only a `Campaign` sees them. */
+  /** Handles a message of the current term, or a pre-vote message. `Roles` answers vote requests, and passes them only to a `Campaign`. */
   step(message: Message): void;
   /** Sends any batched messages. Called before the effects are taken. */
   flush(): void;

@@ -116,8 +116,6 @@ export class Roles {
   }
 }
 
-/** The responses below do not depend on the role. */
-
 /**
  * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). A member responds even if its own configuration does not list it or the
  * candidate as a voter, because only the candidate's configuration counts.
@@ -127,7 +125,7 @@ export class Roles {
 function handleVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
   const { from: to } = request;
   const isFree = core.vote === to || (core.vote === null && !hasLeader);
-  // Also refuse a candidate that lacks entries committed here. Its log can look up-to-date only if some disk has lost synced data.
+  // Also refuse a candidate that lacks entries committed here. Such a candidate passes `isCoveredBy` only if a disk has lost synced data.
   const isComplete =
     core.log.isCoveredBy(request.lastTerm, request.lastIndex) &&
     request.lastIndex >= core.commit &&
@@ -152,7 +150,7 @@ function handleLowerTerm({ id, term, outbox }: Core, message: Message): void {
   switch (message.kind) {
     case "append-request":
     case "snapshot-request":
-      // A partitioned leader must learn that it has been deposed. Otherwise this member could never follow it.
+      // Tell the old leader about the newer term, so that it steps down. This member can never follow a leader of an older term.
       outbox.sendAfterHardState({
         ...response,
         kind: "append-response",

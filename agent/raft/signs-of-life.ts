@@ -35,7 +35,7 @@ export class SignsOfLife {
       case "snapshot-request":
         return this.#newestMs === null;
       case "timeout-now":
-        // The leader is stepping down, so this message cannot delay an election.
+        // This message asks for an election, so even a stale copy cannot delay one.
         return true;
     }
   }

@@ -74,14 +74,14 @@ export interface RaftLimits {
   /** The limits on unacknowledged appends, per peer. */
   readonly inFlightMessagesMax: number;
   readonly inFlightBytesMax: number;
-  /** The maximum size of the next batch while the previous batch awaits its commit. 0 disables batching. */
+  /** The leader holds back up to this many bytes of commands while the previous batch is uncommitted. 0 disables batching. */
   readonly gatheredBytesMax: number;
   /** The leader refuses proposals while its uncommitted entries exceed this size. */
   readonly uncommittedBytesMax: number;
 }
 
 export const DEFAULT_RAFT_LIMITS: RaftLimits = {
-  // Fits into one bus datagram together with its envelope.
+  // An append of this size fits into one bus datagram, including the envelope.
   appendBytesMax: 48 * 1024,
   inFlightMessagesMax: 128,
   inFlightBytesMax: 1024 * 1024,

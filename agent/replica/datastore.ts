@@ -46,7 +46,7 @@ export type DatastoreResponse =
   | StateResponse
   | { readonly kind: "query"; readonly results: CommandResult }
   | { readonly kind: "revision"; readonly revision: number }
-  /** See `WriteContext`. */
+  /** The schema details that are needed to plan a write. See `WriteContext`. */
   | {
       readonly kind: "tables";
       readonly actingOnDelete: readonly string[];
@@ -69,7 +69,6 @@ export interface WatchFilter {
 export interface WatchOptions {
   /** The latest time to wait for a change. */
   readonly deadline: Deadline;
-  /** Cancels the wait. */
   readonly signal: AbortSignal;
 }
 

@@ -15,11 +15,9 @@ export interface KvChangesOptions {
   readonly revision: number;
   /** How long to wait if there are no changes yet. */
   readonly waitMs: number;
-  /** Cancels the wait. */
   readonly signal: AbortSignal;
 }
 
-/** A page of changes. */
 export interface KvChanges {
   /** Oldest first. A revision is never split across pages. Empty if the wait timed out. */
   readonly changes: readonly KvChange[];

@@ -49,13 +49,13 @@ export class ObjectMirror<T> {
     try {
       await this.#follow();
     } catch (reason) {
-      // Keep the cached objects.
+      // The cached objects stay available until a retry succeeds.
       const level = isTrivetError(reason) ? "debug" : "error";
       logger.log(level, "Failed to watch cluster objects. Will retry.", { kind, reason });
     }
   }
 
-  /** Runs until this node joins another cluster, whose revisions are unrelated. */
+  /** Keeps the cache up to date. Returns when this node joins another cluster, because revisions do not carry over between clusters. */
   async #follow(): Promise<void> {
     const { kind, limit, read, objects, clusterId: currentId } = this.#options;
     const { signal } = this.#options.scope;

@@ -27,7 +27,6 @@ export interface ObjectWriteOptions {
 export interface ObjectFound {
   /** The log index at which the object was read. */
   readonly revision: number;
-  /** Null if the object does not exist. */
   readonly object: StoredObject | null;
 }
 
@@ -94,7 +93,7 @@ export interface ObjectsService {
   changes(options: ObjectChangesOptions): Promise<ObjectChanges>;
 }
 
-/** Allows for this many nodes changing one record at once, for example when they join with the same token. */
+/** Enough attempts for this many nodes to update one object at once, for example when they all join with the same token. */
 const TRIES_MAX = 20;
 
 /** Retries `write` after a `conflict`. `write` must read the objects again on each attempt. */

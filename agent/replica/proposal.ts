@@ -43,7 +43,7 @@ export const PROPOSE_REQUEST = struct<{ readonly term: number; readonly proposal
   proposal: UNSTAMPED_COMMAND,
 });
 
-/** Validates a command. Throws the check's error code for an invalid command, which would otherwise burden every node. */
+/** Validates a command. Throws if it is invalid, so that it never enters the log, where every node would have to process it. */
 export function checkProposal(proposal: UnstampedCommand): Proposal {
   switch (proposal.kind) {
     case "sql": {
@@ -110,7 +110,7 @@ function mayPut({ success, failure }: TxnRequest): boolean {
 
 const REVISION_DIGITS_MAX = 19;
 
-/** kube-apiserver writes a revision to this key before it compacts. Rejecting that write would keep it from ever freeing space. */
+/** True for the put that kube-apiserver makes before it compacts. Rejecting that put would keep it from ever freeing space. */
 function announcesCompaction({ key, value }: PutRequest): boolean {
   return keyToString(key) === "compact_rev_key" && value.byteLength <= REVISION_DIGITS_MAX;
 }

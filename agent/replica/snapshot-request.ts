@@ -60,7 +60,7 @@ export function minSnapshotIndex(
   return Math.max(member.baseIndex, member.appliedIndex);
 }
 
-/** The nodes to ask, with the leader first. A diverged replica is replaced only by the leader's, because any other may be wrong too. */
+/** Returns the nodes to ask for a snapshot, leader first. A diverged follower asks only the leader, because others may be wrong too. */
 export function snapshotSources(request: SnapshotRequest, member: RequestingMember): readonly string[] {
   const leader = request.reason === "behind" ? request.leader : member.leader;
   const others =
@@ -68,7 +68,7 @@ export function snapshotSources(request: SnapshotRequest, member: RequestingMemb
       ? referenceSources(request.reference, member)
       : membersOf(member.configuration);
   const nodes = [...(leader === null ? [] : [leader]), ...others].map(nodeIdOf);
-  // This node may also be a member under an earlier ID.
+  // Exclude this node, which may still be in the configuration under an earlier member ID.
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }
 

@@ -11,7 +11,7 @@ const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
 /** The number of tokens is limited because every node keeps them all in memory. */
 const TOKENS_MAX = 200;
-/** Lists more than `TOKENS_MAX`, because concurrent requests can create a few tokens beyond that limit. */
+/** The limit for listing tokens. It exceeds `TOKENS_MAX`, because concurrent requests can create a few tokens too many. */
 const LISTED_MAX = 2 * TOKENS_MAX;
 
 /** The stored form of a token. It does not contain the secret. */
@@ -166,7 +166,7 @@ const LEVELS: Readonly<Record<Role, number>> = {
   admin: 5,
 };
 
-/** Also returns false for an unknown role, which a later version may have created. */
+/** True if the role `has` includes the rights of `needed`. False for an unknown role, which a later version may have created. */
 export function includesRole(has: Role, needed: Role): boolean {
   return LEVELS[has] >= LEVELS[needed];
 }

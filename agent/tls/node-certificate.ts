@@ -23,7 +23,7 @@ export interface NodeCertificateOptions {
   /** The node's identity key. */
   readonly privateKey: KeyObject;
   readonly cluster: string;
-  /** The active key signs, but all keys are trusted, because nodes use both the old and the new key during a rotation. */
+  /** The cluster keys. Only the active one signs, but all are trusted, because nodes use both the old and the new key during a rotation. */
   readonly ring: AuthorityRing;
   readonly lifeMs: number;
   readonly scope: Scope;
@@ -55,7 +55,7 @@ export class NodeCertificate {
     return this.#credentials;
   }
 
-  /** The CAs for clients of the etcd API. Any change to them is followed by a renewal. */
+  /** The CAs for clients of the etcd API. Whenever they change, the node's certificate is renewed, so `onRenewed` reports the change. */
   get clientAuthorities(): readonly Authority[] {
     return this.#clientAuthorities;
   }

@@ -86,7 +86,7 @@ function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
   );
 }
 
-/** `depth` is the number of CAs between `issuer` and the server. Name constraints cannot be evaluated here, so they cause a failure. */
+/** `depth` is the number of CAs between `issuer` and the server. An issuer with name constraints fails, as they cannot be checked here. */
 function hasIssued(issuer: X509Certificate, certificate: X509Certificate, depth: number): boolean {
   if (!issuer.ca || !certificate.checkIssued(issuer) || !certificate.verify(issuer.publicKey)) return false;
   const der = issuer.raw.toString("hex");

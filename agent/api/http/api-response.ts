@@ -3,7 +3,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { TextPieces } from "./write-json.ts";
 
-/** An election takes about a second, which is less than a client's own backoff. */
+/** Clients are told to retry after about the length of an election, which is sooner than their own backoff would. */
 const RETRY_AFTER_SECONDS = 1;
 
 export const JSON_HEADERS = {
@@ -15,7 +15,7 @@ export const JSON_HEADERS = {
 export interface ApiResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
-  /** The whole body, its finished chunks, or chunks that are generated while they are sent. */
+  /** The body: in one piece, as a queue of ready chunks, or as chunks that are generated while they are sent. */
   readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
   /** The approximate size of a generated body. If it is set, the client has a time limit for reading the body. */
   readonly generatedBytes?: number;
@@ -33,7 +33,7 @@ export function errorResponse(error: unknown, logger: Logger): ErrorResponse {
   return response;
 }
 
-/** The response for a request that is refused before it reaches a handler. */
+/** Builds the error response for `code`: its HTTP status, its headers and a `{"code", "error"}` body. */
 export function describeError(code: ErrorCode, message: string): ErrorResponse {
   const status = errorTraits(code).http;
   return {

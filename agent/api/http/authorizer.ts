@@ -44,7 +44,7 @@ export class Authorizer {
   readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: RateLimiter;
   readonly #startedMs: number;
-  /** Callers of the requests already audited. A handler may call `admit` again after a long upload, once the operator token has expired. */
+  /** The caller of each audited request. It is remembered because an operator token may expire before a handler calls `admit` again. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
   #warnedMs = Number.NEGATIVE_INFINITY;
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
@@ -179,7 +179,7 @@ function notOperator(): TrivetError {
 /** The parts of a request that show where it comes from. */
 interface RequestOrigin {
   readonly listener: ListenerKind;
-  /** See `parseHost`. */
+  /** The host that the request is addressed to; see `parseHost`. */
   readonly host?: string | undefined;
   readonly path: string;
   readonly headers: Pick<IncomingHttpHeaders, "origin" | "sec-fetch-dest" | "sec-fetch-site">;
@@ -211,7 +211,7 @@ export function createRequestGuard(
         `Host ${JSON.stringify(host)} is not allowed. Use one of: ${names}.`,
       );
     }
-    // The dashboards of other nodes probe this path. See `useOverview`.
+    // Allow any origin for `/livez`, because the dashboards of other nodes probe it. See `useOverview`.
     if (path === "/livez") return;
     const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
     if (origin !== undefined && origins.has(origin)) return;

@@ -58,7 +58,7 @@ export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, ru
   endWithResponse(socket, describeParserError(error.code));
 }
 
-/** Rejects a CONNECT request. Node has detached the socket by now, and no longer sends the `running` response or enforces timeouts. */
+/** Rejects a CONNECT request. Node has detached the socket, so it will neither finish a response in progress nor enforce timeouts. */
 export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {

@@ -68,7 +68,7 @@ export async function openNetwork(
   };
   const reload = async (): Promise<void> => {
     await load().catch((error: unknown) => {
-      // The certificate file may have been replaced before the key file, or vice versa.
+      // The failure may be temporary, because the certificate file and the key file are not replaced at the same instant.
       const [level, message] = loaded === null ? NO_CERTIFICATE : STALE_CERTIFICATE;
       logger.log(level, message, { reason: messageOf(error) });
     });

@@ -135,7 +135,7 @@ class FastConnection {
 
   #onSent(isLast: boolean): void {
     const response = this.#running;
-    // Leaving `#running` set prevents further reads from a closing connection.
+    // After the last response, leave `#running` set, so that no more requests are read from the closing connection.
     if (isLast) this.socket.destroySoon();
     else this.#running = null;
     response?.close();
@@ -147,7 +147,7 @@ class FastConnection {
   #awaitMore(): void {
     const { clock } = this.#fastPath.options;
     this.#handOverTimer ??= clock.setTimer(HAND_OVER_MS, () => {
-      // If the process was stalled, first read the data that arrived in the meantime.
+      // Hand over one turn later: if this process was stalled, the rest of the request may already be waiting to be read.
       const handOverTimer = this.#handOverTimer;
       clock.defer(() => handOverTimer === this.#handOverTimer && this.#handOver());
     });

@@ -15,7 +15,7 @@ export function parseJson(json: string, keepsReals = false): unknown {
     try {
       return JSON.parse(text);
     } catch {
-      // The slow parser locates the error.
+      // Fall through to `JsonParser`, which reports the position of the error.
     }
   }
   return new JsonParser(text, keepsReals).parse();
@@ -39,7 +39,7 @@ const ESCAPES =
   /\\(?:u[dD][89abAB][\da-fA-F]{2}\\u[dD][c-fC-F][\da-fA-F]{2}|u[dD][89a-fA-F][\da-fA-F]{2}|.)/gs;
 const HALF_LENGTH = 6;
 
-/** The length is unchanged, so error positions stay correct. */
+/** Replaces an escaped lone surrogate with an escaped U+FFFD. Both have the same length, so error positions stay correct. */
 function replaceLoneSurrogate(found: string): string {
   return found.length === HALF_LENGTH ? "\\ufffd" : found;
 }

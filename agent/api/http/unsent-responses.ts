@@ -7,7 +7,7 @@ import type { TextPieces } from "./write-json.ts";
 
 /** Above this many unsent bytes, large responses are dropped. */
 const BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** Above this lower limit, reads are rejected, so that clients that do not read their responses cannot block writes. */
+/** Above this many unsent bytes, read requests are rejected, so that clients that ignore their responses cannot block writes. */
 const READ_BYTES_MAX = BYTES_MAX / 2;
 /** A response up to this size is always sent. */
 const SMALL_BYTES = 64 * 1024;
@@ -27,12 +27,11 @@ export class UnsentResponses {
     });
   }
 
-  /** Counts a response's memory while it waits for the client. `pieces` is the rest of its body: a chunk counts until it is taken. */
+  /** Counts a response's memory while it waits for the client. `pieces` holds the chunks that have not been written to the socket yet. */
   hold(outgoing: Outgoing, pieces: TextPieces | null): void {
     if (this.#running.has(outgoing)) this.#held.set(outgoing, pieces);
   }
 
-  /** The responses in progress. */
   get running(): Iterable<Outgoing> {
     return this.#running;
   }
@@ -75,7 +74,7 @@ export interface ReadingPace {
   readonly bytesPerSecondMin: number;
 }
 
-/** The minimum rate is below that of any real network. */
+/** Any real network is faster than this minimum rate. */
 export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 16 * 1024 };
 
 /**

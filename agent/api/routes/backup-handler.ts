@@ -69,7 +69,7 @@ export class BackupHandler {
       content.once("close", () => {
         this.#downloads -= 1;
       });
-      // An error destroys both streams and is thrown to the reader of the result.
+      // The callback can ignore errors: `pipeline` destroys both streams, so whoever reads `body` gets the error.
       const body = isGzipped ? pipeline(content, createGzip(), () => undefined) : content;
       // Close the file when the response ends, even if nothing was read.
       if (outgoing.destroyed) body.destroy();

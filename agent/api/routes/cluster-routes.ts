@@ -47,7 +47,6 @@ export interface ClusterRoutesOptions {
   readonly access?: AccessTokens;
 }
 
-/** Adds the routes under `/cluster`. */
 export function addClusterRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
   addMembershipRoutes(router, api);
   addKeyRoutes(router, api.control);

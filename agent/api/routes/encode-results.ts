@@ -14,9 +14,9 @@ interface ResultFormat {
   readonly seconds: number | undefined;
 }
 
-/** The nesting depth of a row: `results`, a result, `values` or `rows`, a row. Encoding can pause between items down to this depth. */
+/** Rows are nested this deep in the response (`results` > result > `values` or `rows` > row). Encoding can pause after each row. */
 const ROWS_DEPTH = 4;
-/** The limit on BLOBs with `blob_array`, where each byte takes up to 4 characters, or a whole line with `pretty`. */
+/** The limit on a response's BLOB bytes with `blob_array`, which writes each byte as up to 4 characters, or as a line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
 /** A response up to about this length is encoded in one step. The estimate adds `CELL_CHARACTERS` per value. */
 const PLAIN_CHARACTERS_MAX = 16 * 1024;

@@ -50,7 +50,7 @@ export class LoadHandler {
       path = await scratch.nextPath();
       invariant(!("body" in incoming), "a load never takes the fast path");
       const size = await scratch.write(path, this.#readBody(incoming));
-      // The socket is idle while the nodes install the database. Each step of that has its own deadline.
+      // Disable the idle timeout, since the socket is idle while the nodes install the database. Each step has its own deadline.
       incoming.socket.setTimeout(0);
       const isDatabase =
         (await scratch.read(path, DATABASE_HEAD.length)).toString("latin1") === DATABASE_HEAD;
@@ -105,7 +105,7 @@ async function gunzip(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Arr
   for await (const piece of sent()) {
     incoming.unshift(piece);
     if (!GZIP_HEAD.every((byte, at) => piece[at] === byte)) break;
-    // An error destroys both streams and is thrown to the reader of the result.
+    // The callback can ignore errors: `pipeline` destroys both streams, so whoever reads the returned stream gets the error.
     return pipeline(Readable.from(sent(), { objectMode: false }), createGunzip(), () => undefined);
   }
   return sent();

@@ -7,7 +7,7 @@ import { JsonReal, parseJson } from "../http/parse-json.ts";
 const STATEMENTS_MAX = 10_000;
 /** SQLite's limit per statement (SQLITE_MAX_VARIABLE_NUMBER). */
 const PARAMETERS_MAX = 32_766;
-/** The limit on named parameters per request. Parsing a name costs far more than a value, and blocks all other requests. */
+/** The limit on named parameters per request. Names are far slower to parse than values, and parsing blocks all other requests. */
 const NAMES_MAX = 50_000;
 /** The highest character code that is whitespace in JSON. */
 const SPACE = 0x20;

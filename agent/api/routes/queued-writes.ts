@@ -36,7 +36,7 @@ interface QueuedWrite {
 export class QueuedWrites {
   readonly #options: QueuedWritesOptions;
   readonly #waiting: QueuedWrite[] = [];
-  /** The totals of the waiting and the running writes. */
+  /** The number of statements and bytes in all waiting and running writes. */
   #statements = 0;
   #bytes = 0;
   #number = 0;
@@ -67,7 +67,7 @@ export class QueuedWrites {
     this.#statements += statements.length;
     this.#bytes += bytes;
     this.#number = Math.max(this.#number + 1, this.#options.clock.wallMs() * 1_000);
-    // A single statement is atomic in any batch.
+    // A single statement is atomic anyway, so it needs no transaction and can be batched.
     const isTransaction = transaction && statements.length > 1;
     const isAlone = isTransaction || mustRunAlone(statements);
     const done = new Promise<void>((settle) => {
@@ -162,7 +162,7 @@ export class QueuedWrites {
         const traits = errorTraits(code);
         const isExpired = code === "session-expired" && !mayBeApplied;
         if ((traits.retry === undefined && !isExpired) || this.#isEnding()) {
-          // The next batch must not be mistaken for a retry of this one.
+          // Drop the session. Otherwise the next batch would reuse this sequence number, and be mistaken for a retry.
           this.#session = null;
           throw mayBeApplied ? outcomeUnknown(error) : error;
         }
@@ -185,7 +185,7 @@ export class QueuedWrites {
   }
 }
 
-/** For a write whose earlier attempt may have been applied. The last attempt's error would wrongly suggest that nothing was. */
+/** Wraps the last attempt's error if an earlier attempt may have been applied. Unwrapped, it would suggest that nothing was written. */
 function outcomeUnknown(cause: unknown): TrivetError {
   const message = `The queued writes may or may not have been applied: ${messageOf(cause)}`;
   return new TrivetError("outcome-unknown", message, { cause });

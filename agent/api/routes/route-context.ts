@@ -40,7 +40,7 @@ export interface ApiLimits {
   readonly requestTimeoutMsMax: number;
 }
 
-/** Parses the `timeout` parameter. `otherwise` names the limit that is the default. */
+/** Parses the `timeout` parameter. If it is absent, returns `limits[otherwise]`. */
 export function parseTimeoutMs(
   parameters: QueryString,
   limits: ApiLimits,
@@ -54,7 +54,7 @@ export function admitToKeySpace({ isEtcdOpen }: RouteContext, { admit }: ApiRequ
   admit(isEtcdOpen ? "local" : "admin");
 }
 
-/** How long after a request's deadline the API gives up on a service that has not responded. */
+/** If a service has not responded by a request's deadline, the API waits this much longer before it gives up. */
 const GRACE_MS = 1_000;
 
 /** Settles like `response`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */

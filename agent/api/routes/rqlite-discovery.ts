@@ -7,7 +7,7 @@ import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 /** A node as rqlite's clients expect it for discovery. It is built from local knowledge, without contacting other nodes. */
 interface RqliteNode {
   readonly id: string;
-  /** Omitted if the client could not reach the node's API, as in rqlite. */
+  /** The node's API URL. As in rqlite, it is omitted if the client would not be able to reach it. */
   readonly api_addr?: string;
   /** In rqlite this is the Raft address. Trivet's nodes have none, so it holds the node id. */
   readonly addr: string;
@@ -78,7 +78,7 @@ function toNode(member: MemberStatus, request: ApiRequest, status: AgentStatus):
  */
 export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): ApiResponse | null {
   const { target, parameters, listener } = request;
-  // A client on the Unix socket needs no token here, but might need one at the leader.
+  // Never redirect a client on the Unix socket: it needs no token here, but might need one at the leader.
   if (listener === "socket" || !parameters.flag("redirect") || parameters.text("level") === "none")
     return null;
   const now = status();

@@ -164,7 +164,7 @@ class ObjectWatch {
       const piece = Uint8Array.prototype.slice.call(page.bytes, this.#taken, this.#taken + WATCH_PIECE_BYTES);
       this.#taken += piece.length;
       if (this.#taken >= page.bytes.length) {
-        // A page that was read again may be shorter or longer than before, but it starts with the same lines.
+        // Carry over any excess. A page that was evicted and read again starts with the same lines, but may be shorter or longer.
         this.#taken -= page.bytes.length;
         this.#after = page.end;
       }
@@ -175,7 +175,7 @@ class ObjectWatch {
     return null;
   }
 
-  /** Returns null if the watch was aborted. */
+  /** Reads the next page of changes from the store. Returns null if the watch was aborted. */
   async #read(): Promise<WatchPage | null> {
     // The first read does not wait, so that the client gets the current revision or a compaction error immediately.
     const waitMs = this.#hasBegun ? PROGRESS_MS : 0;
@@ -208,7 +208,7 @@ function withoutSecrets({ revision, events }: ObjectChange): readonly ObjectChan
   return shown.length > 0 ? [{ revision, events: shown }] : [];
 }
 
-/** Whole lines of a watch, one for each log entry. */
+/** A run of complete lines of a watch's output, with one line per log entry. */
 interface WatchPage {
   readonly bytes: Uint8Array;
   /** The log position that the page ends at. */

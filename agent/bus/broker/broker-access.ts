@@ -62,7 +62,7 @@ export class BrokerAccess {
     if (shown === null) this.#addGuest(socket);
   }
 
-  /** Returns null for a guest, and without TLS. */
+  /** Returns the client's certificate, or null if the client is a guest or the broker does not use TLS. */
   member(connection: object): MemberCertificate | null {
     return this.#certificates.get(connection) ?? null;
   }
@@ -88,7 +88,7 @@ export class BrokerAccess {
       );
     if (member !== undefined && !clientId.startsWith(member))
       return denied(`Client id "${clientId}" does not match its certificate, which is for node ${member}.`);
-    // A last will would outlive the guest, and another client's ID would disconnect that client.
+    // A guest may not set a last will, which would outlive it, or use a link's client ID, which would disconnect that link.
     if (this.isGuest(connection) && (will !== undefined || !isRequesterId(clientId)))
       return denied(`Client "${clientId}" has no certificate from this cluster.`);
     return will === undefined ? null : this.refusePublish(connection, clientId, will);
@@ -131,7 +131,7 @@ export class BrokerAccess {
     else if (!this.#retained.has(topic)) this.#retained.set(topic, address);
   }
 
-  /** Counts the attempt. A client may subscribe to the broker's identity, to its own inbox and, unless it is a guest, to presence. */
+  /** A client may subscribe to the broker's ID, its own inbox and, unless it is a guest, presence. Each attempt counts toward its limit. */
   maySubscribe(connection: object, clientId: string, filter: string): boolean {
     const count = (this.#subscriptions.get(connection) ?? 0) + 1;
     this.#subscriptions.set(connection, count);

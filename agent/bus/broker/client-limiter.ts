@@ -7,14 +7,14 @@ import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
-/** Accepting a connection, and receiving a datagram that fails to decrypt, are charged as this many packets. */
+/** The cost, in packets, of accepting a connection. `WASTED_COST` is the cost of a useless datagram, such as one that fails to decrypt. */
 const CONNECTION_COST = 50;
 export const WASTED_COST = 10;
 /** The number of member addresses to remember. */
 const FAMILIAR_MAX = 512;
 /** An idle address can save up this many milliseconds' worth of its packet rate, and spend them in a burst. */
 const BURST_MS = 100;
-/** An address may not open new connections while its packets exceed its rate by more than this many milliseconds' worth. */
+/** An address may not open new connections while its rate limit would make it wait this long or longer. */
 const DEBT_MS_MAX = 1_000;
 /** The number of addresses whose usage is remembered. */
 const ADDRESSES_MAX = 1_024;
@@ -38,7 +38,7 @@ export class ClientLimiter {
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #packetsPerMs: number;
-  /** For each address, the time at which its rate will have paid off the packets charged so far. The most recently charged is last. */
+  /** Each packet uses up a slice of time. This maps each address to the end of its used-up time, with the most recently charged last. */
   readonly #usedUntilMs = new Map<string, number>();
 
   constructor(limits: BusLimits, clock: Clock, requiresCertificates = false) {
@@ -78,7 +78,7 @@ export class ClientLimiter {
     if (this.#strangers?.delete(address, socket) === true) this.#quota.add(address, socket)?.destroy();
   }
 
-  /** Applies fair reading and the packet size limit to an admitted connection, or to a TLS socket that wraps one. */
+  /** Makes an admitted connection (or its TLS socket) take turns with the others, and enforces its packet rate and packet size limits. */
   watch(socket: Socket, packetBytesMax: number, shortcut: Shortcut = () => 0): void {
     const address = addressOf(socket);
     const spend = (packets: number): number => this.spend(address, packets);
@@ -161,7 +161,7 @@ class FairReader {
     }
     this.#rest = taken < bytes.length ? bytes.subarray(taken) : null;
     const waitMs = spend(handled + this.#guard.packets - known);
-    // aedes reads again while it processes a batch, and must get nothing until the next turn.
+    // Pause until at least the next turn of the event loop. Otherwise aedes would read more while it is still processing this batch.
     if (this.#rest !== null || socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
     return taken === 0 ? null : bytes.subarray(0, taken);
   }
@@ -182,9 +182,10 @@ class FairReader {
 type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPerAddressMax">;
 
 /**
- * Decides which connections the embedded broker keeps when it is full. Anyone who can reach the port can connect, so each address has its
- * own limit, and the address with the most connections loses one first. If all have equally many, the new connection is refused. With
- * `evictsOldest`, the address that has been connected longest loses one instead, so that idle connections cannot lock others out.
+ * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit. When
+ * the broker is full, the address with the most connections loses one, unless the new connection's address would then have more: in that
+ * case the new connection is refused. With `evictsOldest`, room is always made, so that idle connections cannot lock others out. If several
+ * addresses have the most connections, the one that has been connected longest loses one.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: QuotaLimits;
@@ -198,7 +199,7 @@ export class ConnectionQuota<Connection> {
     this.#evictsOldest = evictsOldest;
   }
 
-  /** Returns the connection that must be closed, which may be the new one and is no longer counted. Returns null if all fit. */
+  /** Adds a connection. If that exceeds a limit, returns the one to close (possibly the new one), which the quota no longer counts. */
   add(address: string, connection: Connection): Connection | null {
     const { brokerConnectionsMax, brokerConnectionsPerAddressMax } = this.#limits;
     const own = this.#held.get(address)?.size ?? 0;
@@ -221,7 +222,7 @@ export class ConnectionQuota<Connection> {
     return true;
   }
 
-  /** Removes and returns the newest connection of the address with the most. Returns undefined if no address has more than `share`. */
+  /** Finds the address that has the most connections. If it has more than `share`, removes and returns its newest connection. */
   #takeFromLargest(share: number): Connection | undefined {
     const [address, held] = [...this.#held].reduce((one, other) =>
       other[1].size > one[1].size ? other : one,

@@ -29,9 +29,9 @@ interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
   readonly limits: BusLimits;
 }
 
-/** While a client's backlog is below this, messages are forwarded to it without adding up the backlogs of all clients. */
+/** While a client's backlog is below this, forwarding to it skips the check on the total backlog of all clients. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
-/** The return code of a SUBACK, in place of the granted QoS (MQTT 3.1.1, 3.9.3). */
+/** The SUBACK return code for a refused subscription (MQTT 3.1.1, 3.9.3). */
 const SUBSCRIPTION_REFUSED = 0x80;
 
 /**
@@ -74,7 +74,7 @@ export class EmbeddedBroker implements Route {
   readonly #ownInboxes = new Map<string, Receiver>();
   /** Tracks which member published a payload while it passes through aedes. */
   readonly #authors = new WeakMap<Buffer, string>();
-  /** The active bypass of each connection; see `SHORTCUT_MS`. */
+  /** For each connection, the topic whose datagrams may bypass aedes, and until when; see `SHORTCUT_MS`. */
   readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly untilMs: number }>();
   #droppedSlow = 0;
   #url = "";
@@ -133,7 +133,6 @@ export class EmbeddedBroker implements Route {
     return this.#url.replace(/\/\/(0\.0\.0\.0|\[::\])(?=:)/, "//127.0.0.1");
   }
 
-  /** The number of open sockets. */
   get connections(): number {
     return this.#sockets.size;
   }
@@ -256,7 +255,7 @@ export class EmbeddedBroker implements Route {
     this.#aedes.handle(socket);
   }
 
-  /** Implements `Shortcut` for `ClientLimiter`. */
+  /** Delivers the first packet in `bytes` directly if it is a datagram that may bypass aedes. Returns its length, or 0 if it may not. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
     if (shortcut === undefined || this.#options.clock.nowMs() >= shortcut.untilMs || socket.destroyed)
@@ -292,7 +291,7 @@ export class EmbeddedBroker implements Route {
           const { topic, retain, payload } = packet;
           if (retain) this.#access.noteRetained(topic, address, payload.length);
           if (this.#ownInboxes.has(topic)) this.#noteDatagram(conn, packet);
-          // Charge for the fan-out, because every client may have subscribed to presence.
+          // Charge the publisher one packet per client, because the broker may forward a presence to all of them.
           if (topic.includes("/presence/")) this.#limiter.spend(address, this.#sockets.size);
         }
         this.#publisher = address;
@@ -307,7 +306,7 @@ export class EmbeddedBroker implements Route {
     };
   }
 
-  /** Presence must never be skipped, so a slow client is disconnected instead. It gets all retained presence when it reconnects. */
+  /** Drops datagrams for a slow client. Presence must not be lost, so the client is disconnected instead, and gets it on reconnecting. */
   #mayForward(client: AedesClient, packet: Message): boolean {
     if (!this.#access.mayReceive(client.conn, packet)) return false;
     if (!this.#hasCapacity(client)) {
@@ -315,7 +314,7 @@ export class EmbeddedBroker implements Route {
       if (packet.qos !== 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
     }
-    // aedes writes to the socket only after this turn of the event loop. A busy publisher can send 2 MiB by then, so count those bytes.
+    // aedes writes to the socket only after this turn of the event loop. Up to 2 MiB can pile up by then, so count it as backlog now.
     if (this.#pendingBytes.size === 0) this.#options.clock.defer(() => this.#pendingBytes.clear());
     this.#pendingBytes.set(client, (this.#pendingBytes.get(client) ?? 0) + packet.payload.length);
     return true;

@@ -47,7 +47,7 @@ export class TopicFanout {
   }
 }
 
-/** Returns the one supported filter with a wildcard that matches `topic` (MQTT 3.1.1, 4.7). */
+/** Returns the wildcard filter that matches `topic` (MQTT 3.1.1, 4.7). Of the filters that `TopicFanout` supports, only one can match. */
 function wildcardFilter(topic: string): string {
   if (topic.startsWith("$SYS/")) return topic.replace(/\/[^/]*/, "/+");
   return `${topic.slice(0, topic.lastIndexOf("/") + 1)}+`;

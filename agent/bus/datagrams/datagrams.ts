@@ -40,7 +40,7 @@ const CONFIRM_KIND = "$confirm";
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
 
-/** Limits on `EarlyDatagram`s; the oldest are dropped first. The time limit exceeds the difference in latency between two brokers. */
+/** Limits on buffered `EarlyDatagram`s, which are dropped oldest first. The time limit allows for one broker being slower than another. */
 const EARLY_COUNT_MAX = 64;
 const EARLY_BYTES_MAX = 256 * 1024;
 const EARLY_MS_MAX = 1_000;
@@ -54,8 +54,8 @@ interface EarlyDatagram {
 
 export interface SendOptions {
   /**
-   * True for the last datagram of an exchange, whose confirmation would cost an extra datagram. It is confirmed only if it takes a detour.
-   * If it is lost, the receiver must repeat its request. Do not set this on the second response, or a dead path would go unnoticed.
+   * True for a response that ends an exchange. The receiver does not confirm it unless it takes a detour, which saves a datagram. If the
+   * response is lost, the receiver must repeat its request. Do not set this when answering the repeat, or a dead path would go unnoticed.
    */
   readonly isLast: boolean;
 }
@@ -149,7 +149,6 @@ export class Datagrams {
     }
   }
 
-  /** The number of fragments dropped so far. */
   get droppedFragments(): number {
     return this.#assembler.dropped;
   }
@@ -226,7 +225,7 @@ export class Datagrams {
     return result;
   }
 
-  /** Skips the confirmation if there is no route. That is harmless, because no caller waits for it. */
+  /** Sends a datagram that carries only confirmations. Without a route it does nothing, which is harmless: no caller waits for it. */
   #confirm(to: string): void {
     if (this.#choose(to).routes.length > 0) this.#sendOne(to, CONFIRM_KIND, NOTHING, null);
   }

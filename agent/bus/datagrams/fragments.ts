@@ -16,7 +16,7 @@ type AssemblyLimits = Pick<
   "bodyBytesMax" | "assemblyBytesPerSenderMax" | "assemblyBytesMax" | "assemblyTimeoutMs"
 >;
 
-/** With smaller fragments, the bookkeeping would be larger than the body. */
+/** The smallest fragment size that is accepted. Tracking tiny fragments would take more memory than the body itself. */
 const PART_BYTES_MIN = 1024;
 
 /**

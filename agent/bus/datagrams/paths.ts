@@ -8,7 +8,7 @@ export const OWN_BROKER_PATH = 0;
 
 /** A route for datagrams to one node, through one broker. */
 export interface Route {
-  /** This node's number for the broker. */
+  /** The number that this node has assigned to the route's broker. */
   readonly path: number;
   /** The node that runs the broker, if TLS has proved its identity. */
   readonly tlsPeer?: TlsPeer;
@@ -80,7 +80,7 @@ type PathLimits = Pick<BusLimits, "silenceMs" | "silenceMsMax" | "probeMs">;
 
 /** Each confirmation decays `slowestMs` by this fraction. */
 const DECAY = 0.1;
-/** A confirmation is overdue after this multiple of `slowestMs`. */
+/** A confirmation is overdue after this multiple of the path's `slowestMs`, clamped between `silenceMs` and `silenceMsMax`. */
 const TIMEOUT_FACTOR = 2;
 
 /**
@@ -159,8 +159,8 @@ interface PathConfirmationsOptions extends Pick<Context, "scope" | "clock"> {
 }
 
 /**
- * Collects the paths on which each node's datagrams arrived, until they are confirmed to it. Confirmations ride on other datagrams. Raft
- * responds to nearly every message, so they rarely cost an extra one.
+ * Remembers the paths on which each node's datagrams arrived, until this node has sent it a confirmation. Confirmations are attached to
+ * other datagrams. Raft responds to nearly every message, so a confirmation rarely needs a datagram of its own.
  */
 export class PathConfirmations {
   readonly #options: PathConfirmationsOptions;
@@ -195,7 +195,7 @@ export class PathConfirmations {
     return [...heard.paths];
   }
 
-  /** The map is ordered by `sinceMs`, because `take` deletes entries and `note` appends them. */
+  /** Sends the overdue confirmations. It can stop at the first entry that is not due, because `#heard` is ordered oldest first. */
   #confirmOverdue(): void {
     const { clock, limits, confirm } = this.#options;
     const nowMs = clock.nowMs();

@@ -86,7 +86,7 @@ interface Peer {
   channels: ReadonlyMap<number, Channels>;
 }
 
-/** The two directions between this process and a peer, with the prepared headers of outgoing packets. */
+/** The sending and receiving channels for one peer, with the precomputed headers of outgoing packets. */
 interface Channels {
   readonly sending: Channel;
   readonly header: Buffer;
@@ -124,7 +124,6 @@ export class ClusterCipher {
   readonly #publicKey: Buffer;
   readonly #nodeId: string;
   readonly #peers = new Map<string, Peer>();
-  /** The receiving channels by ID. */
   readonly #receiving = new Map<string, { readonly from: string; readonly key: KeyObject }>();
   #ring: readonly RingKey[] = [];
   #inUse: RingKey;
@@ -211,7 +210,7 @@ export class ClusterCipher {
     }
   }
 
-  /** Returns the key in use. */
+  /** Stores the ring's keys and revoked nodes, and returns the key to encrypt with. */
   #install({ keys, inUse, revoked }: KeyRing): RingKey {
     this.#revoked = new Set(revoked);
     this.#ring = keys.map((key) => ({ ...key, shortId: shortIdOf(key) }));
@@ -220,7 +219,7 @@ export class ClusterCipher {
     return found;
   }
 
-  /** Anyone with an identity key can sign a will without the cluster key, so a will may only say that a connection has ended. */
+  /** Rejects a will that says more than that a connection has ended, because anyone can sign a will without having the cluster key. */
   #verifyWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     const message = this.#verify(nodeId, "last will", [], packet.subarray(1));
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;
@@ -235,7 +234,7 @@ export class ClusterCipher {
     return Buffer.concat([this.#publicKey, signAs(identity, `${what} ${cluster}`, parts)]);
   }
 
-  /** `signed` consists of a public key, a signature and the message. The signature covers `before` and the message. */
+  /** Verifies and decodes `signed`: a public key, a signature and a message. The signature covers `before` followed by the message. */
   #verify(
     nodeId: string,
     what: "presence" | "last will",
@@ -298,7 +297,7 @@ function shortIdOf({ secret }: ClusterKey): Buffer {
   return keyIdOf(secret).subarray(0, SHORT_ID_BYTES);
 }
 
-/** Classifies two different keys, given by their short IDs. */
+/** Returns the reason for a key mismatch: one side has no cluster key, or the two have different ones. The arguments are short key IDs. */
 function classifyMismatch(own: Buffer, other: Buffer): DecryptFailure {
   if (KEYLESS_IDS.some((id) => id.equals(other))) return "sender-keyless";
   return KEYLESS_IDS.some((id) => id.equals(own)) ? "receiver-keyless" : "wrong-key";

@@ -31,7 +31,7 @@ export class Announcer {
     return this.#body !== null;
   }
 
-  /** True if the presence shows an active member of a cluster that is either a spare or knows its leader. */
+  /** True if this node's presence shows that it belongs to a cluster, and that it either knows the leader or is a spare. */
   get isMember(): boolean {
     if (this.#body === null || this.#body.clusterId === null || this.#body.memberId === "") return false;
     return this.#body.role === "spare" || this.#body.raft.leader !== null;
@@ -72,7 +72,7 @@ export class Announcer {
     if (this.#body === null) return;
     const key = withoutCommit(this.#body);
     const { commit } = this.#body.raft;
-    // A repeated presence keeps its revision.
+    // Increase the revision only if the presence has changed since it was last published.
     if (key !== this.#published.key || commit !== this.#published.commit) this.#revision += 1;
     this.#published = { key, commit, atMs: this.#options.clock.nowMs() };
     this.#options.publish();

@@ -21,11 +21,9 @@ import {
 } from "../open-broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
 
-/** The callbacks that a link needs from its owner. */
 export interface BrokerLinkOwner {
   /** Returns this node's presence message for the given connection. */
   presence(state: "up" | "down", connection: number, localAddress: string | null): Buffer;
-  /** Allocates the number of a new connection. */
   nextConnection(): number;
   /** False until this node has a presence to publish. */
   readonly announced: boolean;
@@ -43,7 +41,7 @@ export interface BrokerLinkOwner {
 }
 
 interface BrokerLinkOptions extends Context, BrokerClientOptions {
-  /** This node's path number for the link. */
+  /** The number that identifies this link's broker in path confirmations; see `PathHealth`. */
   readonly path: number;
   readonly cluster: string;
   readonly owner: BrokerLinkOwner;
@@ -111,8 +109,8 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * The node that runs this broker, remembered while the link is down; null for a site broker. With TLS, only the certificate is trusted
-   * for this, because a false claim could make this node drop its real link to that node.
+   * The node that runs this broker, remembered while the link is down; null for a site broker. With TLS, the ID is taken only from the
+   * broker's certificate. Otherwise a broker could pose as another node's, and make this node drop its real link to that node.
    */
   get nodeId(): string | null {
     return this.#nodeId;
@@ -283,7 +281,7 @@ export class BrokerLink implements Route {
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
-    // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so shortening it requires a reconnect.
+    // Halve raised timeouts later. That requires a reconnect, because a connection's keep-alive cannot be changed [MQTT-3.1.2-23].
     if (this.#limits !== limits)
       this.#stateTimeout.set(RELAX_MS, () => {
         this.#limits = withLinkTimeout(limits, this.#limits.connectTimeoutMs / 2);

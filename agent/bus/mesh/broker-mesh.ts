@@ -21,7 +21,6 @@ interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "brokerO
   readonly cluster: string;
   readonly epoch: Epoch;
   readonly seeds: readonly string[];
-  /** Credentials by URL. */
   readonly logins?: ReadonlyMap<string, BrokerLogin>;
   readonly broker: EmbeddedBroker | null;
   readonly announcer: Announcer;
@@ -38,7 +37,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   readonly heard: HeardPresence;
   readonly #options: BrokerMeshOptions;
   readonly #links = new Map<string, BrokerLink>();
-  /** See `openBrokerClient`. */
+  /** A random secret that makes the links' MQTT client IDs unguessable; see `linkClientId`. */
   readonly #clientSecret: string;
   #found: readonly string[] = [];
   #nextPath = OWN_BROKER_PATH + 1;
@@ -114,7 +113,6 @@ export class BrokerMesh implements BrokerLinkOwner {
     this.#publishOwn("up");
   }
 
-  /** Replaces the list of discovered broker URLs. */
   setFoundSeeds(urls: readonly string[]): void {
     this.#found = urls;
     this.refresh();
@@ -130,7 +128,7 @@ export class BrokerMesh implements BrokerLinkOwner {
       ownUrl: broker?.url ?? null,
       peers,
       triedSinceMs,
-      // Keep a working link rather than switching to another URL for the same broker.
+      // List the working links first, so that none is replaced by another URL for the same broker.
       found: [...this.#serving(), ...this.#found],
       max: limits.linksMax,
     });
@@ -204,7 +202,7 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   linkOwner(link: BrokerLink): void {
     const { nodeId, limits, broker } = this.#options;
-    // Parking publishes no last will, so the broker may keep the parked link's presence. Overwrite it through the remaining route.
+    // Park a redundant link. Parking triggers no last will, so republish to replace any presence that the link left on the broker.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
     if (link.nodeId === nodeId || broker?.hasClientAt(link.localEndpoint) === true) {
       link.park("this is the node's own broker", limits.redundantRetryMs);
@@ -289,7 +287,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 }
 
-/** The share of links reserved for discovered brokers. However many peers are known, the rest of the cluster may be on one of those. */
+/** The share of links reserved for discovered brokers. Even if many peers are known, the rest of the cluster may be on such a broker. */
 const FOUND_SHARE = 1 / 4;
 
 /**

@@ -10,7 +10,6 @@ export interface DuplicateIdentity {
 }
 
 interface EpochOptions extends Context {
-  /** The initial epoch. */
   readonly epoch: number;
   /** Persists a newer epoch, so that the next start does not fall behind it. */
   readonly keepEpoch: (epoch: number) => Promise<void>;
@@ -27,9 +26,10 @@ const TRIES_MISSED = 2.5;
 /**
  * Holds this node's epoch. Peers accept only a node's newest epoch, so another process with the same identity and a newer epoch cuts this
  * node off. This node then takes an even newer epoch:
- * - promptly, if the other process has stopped, or if its presence may be just an old retained message;
- * - promptly the first time and then once per `retakeMs`, if the other process is alive. The agent that has waited longer takes over again
- *   at once, so two live agents disrupt each other only briefly. A non-member always waits before it overtakes a cluster member.
+ * - It does so at once the first time, and then at most once per `retakeMs`. Two live agents thus take their epochs in quick succession,
+ *   and disrupt each other only briefly.
+ * - If the other process has stopped, the minimum interval is only `retakeAfterEndMs`.
+ * - If this node is not a cluster member and the other process is a live member, this node always waits `retakeMs` first.
  *
  * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
  */
@@ -71,7 +71,7 @@ export class Epoch implements CurrentEpoch {
   hear(message: PresenceMessage, isLive: boolean): void {
     const { epoch, up, body } = message;
     const isFromOther = isNewerEpoch(epoch, this.#current);
-    // The other agent's will may carry an epoch that it never announced as up.
+    // The duplicate agent has stopped. Accept any newer epoch too: its last will may carry one that it never announced as up.
     if (!up && (isFromOther || epoch === this.#duplicate?.epoch)) this.#duplicate = null;
     if (this.#options.scope.isClosed || !isFromOther || isNewerEpoch(this.#newest, epoch)) return;
     this.#newest = epoch;

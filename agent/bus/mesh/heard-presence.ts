@@ -11,14 +11,14 @@ import type { PeerTable } from "./peer-table.ts";
 
 export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly nodeId: string;
-  /** See `BusOptions`. */
+  /** Returns the known node IDs of the cluster, whose presence takes priority. */
   readonly members: () => readonly string[];
   readonly tls: TlsClient;
   readonly limits: BusLimits;
   readonly counters: BusCounters;
   readonly peers: PeerTable;
   readonly cipher: ClusterCipher;
-  /** Called when there may be new claims to probe, or a new route for probing them. */
+  /** Called when there may be a new retained presence to verify (see `Claim`), or a new route to probe its node on. */
   readonly onClaims: () => void;
   /** Called when a node's presence has arrived, so its datagrams can now be decrypted. */
   readonly onPresence: () => void;
@@ -29,7 +29,7 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
 
-/** A node with this cluster's name whose key does not match ours, or only one of us has a key. Only a hint: anyone can forge it. */
+/** A node that uses this cluster's name but another cluster key, or where only one side has a key. This is a hint that anyone can forge. */
 export interface KeyMismatch {
   readonly nodeId: string;
   readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
@@ -42,15 +42,15 @@ interface Undecrypted extends KeyMismatch {
   readonly payload: Buffer | null;
 }
 
-/** The limit is per broker, so that forged nodes on one broker cannot hide the nodes on another. Members are exempt. */
+/** The limit on `Undecrypted` entries, members excepted. It is per broker, so that forged nodes on one cannot hide the nodes on another. */
 const UNDECRYPTED_MAX = 32;
 
 /** Queues and decrypts the presence messages from all brokers, and passes the valid ones to the peer table. */
 export class HeardPresence {
   readonly #options: HeardPresenceOptions;
-  /** One queue per broker. */
+  /** Keyed by broker name. */
   readonly #queues = new Map<string, PresenceQueue>();
-  /** The keys are `NODE BROKER`. */
+  /** Keyed by the node ID and the broker's name, separated by a space. */
   readonly #undecrypted = new Map<string, Undecrypted>();
 
   constructor(options: HeardPresenceOptions) {
@@ -100,7 +100,7 @@ export class HeardPresence {
     this.#options.peers.forgetBroker(broker, this.#options.clock.nowMs());
   }
 
-  /** Lists each node once, even if it is also up in the peer table. */
+  /** The nodes with a key mismatch, each listed once. This includes nodes that are up in the peer table. */
   get mismatches(): readonly KeyMismatch[] {
     const faults = new Map([...this.#undecrypted.values()].map(({ nodeId, fault }) => [nodeId, fault]));
     return [...faults].map(([nodeId, fault]) => ({ nodeId, fault }));
@@ -168,7 +168,6 @@ export class HeardPresence {
   }
 }
 
-/** A raw presence message from a broker. */
 interface RawPresence {
   readonly nodeId: string;
   readonly payload: Buffer;
@@ -182,7 +181,7 @@ interface PresenceQueueOptions {
   readonly read: (raw: RawPresence) => void;
 }
 
-/** One broker's presence messages may take 1/`SHARE` of the thread's time. Unused time can be saved up over `BURST_MS`. */
+/** Processing one broker's presence messages may take 1/`SHARE` of the thread's time, averaged over `BURST_MS`. */
 const SHARE = 20;
 const BURST_MS = 2_000;
 /** The maximum number of queued messages about unknown nodes. */
@@ -220,7 +219,6 @@ export class PresenceQueue {
     dropOldest(this.#strangers, STRANGERS_MAX);
   }
 
-  /** Drops all queued messages. */
   clear(): void {
     this.#pause.cancel();
     this.#known.clear();

@@ -36,13 +36,13 @@ export type PeerEvent =
       readonly kind: "suspect";
       readonly nodeId: string;
       readonly peer: Peer;
-      /** The connection that ended last: this node's link to the peer's broker, or the peer's connection to this node's broker. */
+      /** Which direct connection ended last: `link` is ours to the peer's broker, and `will` is the peer's to our broker. */
       readonly sign: "link" | "will";
     };
 
 /** One broker's view of a node. */
 interface Statement {
-  /** The number of the node's connection to the broker; null if it is not connected. */
+  /** Identifies the node's connection to the broker (see `PresenceMessage.connection`); null if the node is not connected. */
   readonly connection: number | null;
   /** True if this statement comes from a presence that may be stale or replayed, and the node has not confirmed it yet. */
   readonly isClaim: boolean;
@@ -268,7 +268,7 @@ function endConnection({ statements, ended }: PeerRecord, broker: string, connec
   if (!statements.has(broker)) statements.set(broker, GONE);
 }
 
-/** Keeps the body of the newest revision. */
+/** Stores the message's body if its revision is newer than the stored one. Returns true if it did. */
 function takeBody(record: PeerRecord, message: PresenceMessage): boolean {
   if (message.body === null || message.revision <= record.revision) return false;
   record.revision = message.revision;

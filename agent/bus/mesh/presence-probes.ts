@@ -5,7 +5,7 @@ import type { Claim } from "./peer-table.ts";
 
 /** The first retry comes quickly, because a probe may be lost, or may arrive before the peer has this node's presence. */
 const PROBE_MS_MIN = 50;
-/** A dead node costs one probe per interval until it is forgotten. The interval can be long, because a returning node announces itself. */
+/** The longest interval between probes of a node that does not respond. It can be long, because a returning node announces itself. */
 const PROBE_MS_MAX = 60_000;
 
 interface PresenceProbesOptions extends Pick<Context, "scope" | "random"> {
@@ -22,7 +22,7 @@ interface PresenceProbesOptions extends Pick<Context, "scope" | "random"> {
 export class PresenceProbes {
   readonly #options: PresenceProbesOptions;
   readonly #backoff: Backoff;
-  /** Not set while there is no node to probe. */
+  /** The timer for the next round of probes. It runs only while there is a node to probe. */
   readonly #nextRound: Timeout;
   #isDue = false;
 

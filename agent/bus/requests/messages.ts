@@ -5,10 +5,10 @@ import type { SendResult } from "../datagrams/datagrams.ts";
 export const REQUEST_KIND = "$request";
 export const REPLY_KIND = "$reply";
 
-/** Sends a datagram, or a message that may share one. */
+/** Sends a message to a node, either in a datagram of its own or batched with others (see `MessageBatches`). */
 export type Send = (to: string, kind: string, body: Uint8Array) => SendResult;
 
-/** Identifies a request. A response to an earlier process of the same node must not reach the current one. */
+/** Identifies a request and the process that sent it, so that a restarted node does not accept responses meant for its previous process. */
 interface RequestKey {
   /** A random number that identifies the requesting process. Its epoch cannot do that, because an epoch may change. */
   readonly requester: number;

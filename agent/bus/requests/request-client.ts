@@ -85,10 +85,10 @@ export class RequestClient {
   }
 
   /**
-   * Handles a reply. `sender` is the epoch of the node that sent it. Returns false if it is malformed or no request is waiting for it.
+   * Handles a reply. `sender` is the replying node's epoch. Returns false if the reply is malformed or no request is waiting for it.
    *
-   * If that node has restarted, its new process may have received a duplicate of the request. An error or a `working` reply from the new
-   * process says nothing about what the old process did.
+   * If the node has restarted, its new process may be answering a duplicate of the request, and cannot know what the old process did. So
+   * its `working` replies are ignored, and its errors become `peer-down`.
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
     const reply = REPLY.tryDecode(body);

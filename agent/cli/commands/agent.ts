@@ -57,7 +57,7 @@ export const agentCommand: Command = {
     const { runAgent } = await import("../../agent.ts");
     const files = { clusterKey: clusterKey?.key ?? null, siteAuthorities };
     const manager = findServiceManager(process.env, process.pid, logger);
-    // The token may be left over from a previous cluster.
+    // Ignore a token for another cluster. It may be left over from a cluster that this box was in before.
     const ownToken = token?.cluster === settings.cluster ? token : null;
     if (token !== null && ownToken === null)
       logger.log(

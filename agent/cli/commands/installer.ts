@@ -92,7 +92,7 @@ export const installerCommand: Command = {
     const socket = { ...SOCKET, path: args.text("socket"), isBusy: () => installer.isRunning };
     await serveUntilIdle(server, AbortSignal.any([signal, failed.signal]), socket);
     server.close();
-    // Otherwise a slow upload could delay the shutdown indefinitely.
+    // Close open connections, or a slow upload could delay the shutdown indefinitely.
     server.closeAllConnections();
     while (installer.isRunning && !failed.signal.aborted) await pauseAtMost(clock, STOP_MS, failed.signal);
     failed.signal.throwIfAborted();

@@ -71,7 +71,7 @@ export const kubeconfigCommand: Command = {
     const untilMs = readExpiryMs(args);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
-    // The name "site.address" cannot collide with the name of a box.
+    // Add the site address as one more server. Its name, "site.address", cannot collide with the name of a box.
     const site =
       spec.siteAddress === null
         ? []

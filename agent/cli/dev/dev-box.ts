@@ -62,7 +62,7 @@ done
 exec unshare --cgroup sh -ec "$@"
 `;
 
-/** Moves into a child cgroup, since a v2 cgroup with processes cannot delegate controllers (cgroups(7)). Then unshares the rest. */
+/** Moves into a child cgroup, since a v2 cgroup with processes cannot delegate controllers (cgroups(7)). Then creates more namespaces. */
 const DELEGATE = `
 cgroup=$1; shift
 for root in $(findmnt -nl -t cgroup2 -o TARGET); do

@@ -18,7 +18,6 @@ const LOG_BYTES_MAX = 1024 * 1024;
 /** Matches output that may explain a failed exit: a CLI error, an error in the log or an uncaught exception. */
 const ERROR_LINE = /^(?:trivet: |(?:\S+Z )?error |\w*Error: )/;
 
-/** One node as `trivet dev` sees it. */
 export interface DevNodeView {
   readonly name: string;
   readonly api: string;
@@ -96,7 +95,7 @@ export class DevNode {
     const child = spawn(program, args, {
       detached: true,
       windowsHide: true,
-      // The `TRIVET_*` variables are meant for a real agent on this machine.
+      // Drop the `TRIVET_*` variables, because they are meant for a real agent on this machine, not for a dev node.
       env: Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TRIVET_"))),
       stdio: ["ignore", "pipe", "pipe", "ipc"],
     });
@@ -120,7 +119,7 @@ export class DevNode {
       await new Promise<void>((resolve) => {
         child.once("close", () => resolve());
         if (child.pid === undefined || child.exitCode !== null || child.signalCode !== null) return;
-        // On Windows, every signal kills. If the message cannot be sent, the process is already ending.
+        // Windows has no graceful signal, so send a message instead. If sending fails, the process is already ending.
         if (process.platform === "win32") child.send("stop", () => undefined);
         // Signal the whole process group, because the agent is not the first process in a simulated box.
         else process.kill(-child.pid, "SIGTERM");

@@ -32,7 +32,7 @@ const FIRST_HTTP_PORT = 4001;
 const FIRST_MQTT_PORT = 18_831;
 const FIRST_ETCD_PORT = 23_791;
 const PORTS_TRIED_MAX = 200;
-/** Sites are hashed into this many port ranges, each of this size. */
+/** A site's id is hashed to one of `CLUSTERS` port ranges, each with `PORTS_PER_CLUSTER` ports. */
 const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
 
 /**
@@ -71,7 +71,7 @@ export async function loadDevPlan(directory: string, count: number, site: string
     const mqtt = await pick(old.mqtt, "the broker");
     nodes.push({ name, http, mqtt, etcd: await pick(old.etcd, "the etcd API") });
   }
-  // Write atomically, because a torn file would orphan the data.
+  // Write atomically, because the nodes' data cannot be used if this file is corrupt.
   await replaceFileAt(path, `${JSON.stringify({ nodes }, null, 2)}\n`);
   return { nodes, notices };
 }

@@ -17,7 +17,7 @@ import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";
 const NODES_DEFAULT = 3;
 const NODES_MAX = 9;
 const DATA_DEFAULT = ".trivet/dev";
-/** Longer than an agent's own graceful stop may take. */
+/** How long an agent may take to stop before it is killed. This exceeds the agent's own limit for a graceful stop. */
 const STOP_DEADLINE_MS = 8_000;
 const EVENTS_SHOWN = 6;
 
@@ -204,7 +204,7 @@ function lineView(intro: readonly string[], hint: string): ShowNodes {
 /** Returns the command that the user would type to run this program from the current directory. */
 function startedAs(): string {
   const script = process.argv[1] ?? "";
-  // npx runs it from node_modules/.bin, which is not on the user's PATH.
+  // Plain `trivet` works only if the program is on the user's PATH. Under npx it is not: it runs from node_modules/.bin.
   if (basename(script) === "trivet" && basename(dirname(script)) !== ".bin") return "trivet";
   const path = relative(process.cwd(), script);
   return `node ${path.startsWith("..") ? script : path}`;

@@ -234,7 +234,7 @@ async function checkMulticast(
 ): Promise<Finding[]> {
   if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
   const links = servedNetworks(mqtt.host, networkInterfaces());
-  // A response from this box says nothing about the network.
+  // Count only other boxes on the same networks. A response from this box itself would not show that multicast works.
   const isNeighbour = (host: string): boolean =>
     links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);
   const expected = [...new Set(hosts)].filter(isNeighbour);

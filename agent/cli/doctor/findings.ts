@@ -31,7 +31,7 @@ export function diagnoseCluster({ cluster, members, kubernetes, failover }: Stat
   const lost = members.filter(({ reachable, role }) => !reachable && role === "learner");
   const problems = [
     ...(cluster.health.startsWith("HA: ") ? [] : [`${cluster.health}. See \`trivet status\`.`]),
-    // A single box works without a cluster key.
+    // A missing cluster key is not a problem here, because a single box works without one.
     ...cluster.problems.filter((text) => text !== NO_CLUSTER_KEY),
     ...lost.map(({ name, nodeId }) => `${name || nodeId} is unreachable.`),
     ...(failover?.problems ?? []),
@@ -127,7 +127,7 @@ export function diagnoseProbes({ url, sent, roundTripsMs, error }: Probes, heart
   return problemsOr(problems, ok(`${url}: ${latency}, ${loss}.`));
 }
 
-/** Both arguments hold IP addresses. `expected` lists the other boxes on this subnet whose agents accept connections. */
+/** Compares two sets of IP addresses: `expected` has the other boxes on this subnet with a live agent, `heard` those that answered mDNS. */
 export function diagnoseMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
   const advice =
     "Allow UDP port 5353 to 224.0.0.251 in firewalls and switches, or list the boxes in the `peer` setting.";
@@ -139,7 +139,7 @@ export function diagnoseMulticast(expected: readonly string[], heard: ReadonlySe
   );
 }
 
-/** Explains a link that is down although its port accepts connections. The kernel accepts them even for a frozen process. */
+/** Explains why a link is down although its port accepts connections, which the kernel does even for a frozen process. */
 export function diagnoseDownLink({
   url,
   code,

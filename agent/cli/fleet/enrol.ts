@@ -139,7 +139,7 @@ async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
   await writeFleet({ ...fleet, sites: { ...fleet.sites, ...entries } });
 }
 
-/** Later `enrol` commands may repeat the flags of the first, but must not change their values. */
+/** Throws a `UsageError` if `--fleet` or `--key` is given and differs from what `fleet.json` already has. */
 function assertSameFleet({ fleet, operators }: Fleet, args: ParsedArguments): void {
   if ((args.text("fleet") ?? fleet) !== fleet)
     throw new UsageError(

@@ -16,9 +16,9 @@ const TOPICS_PER_PACKET = 8;
 const TOPICS_AT_ONCE = 400;
 /** The timeout for the echo message, long enough for the slowest link. */
 const ECHO_MS = 30_000;
-/** A clustered broker may deliver retained messages slightly later. */
+/** An extra wait after subscribing, because a clustered broker may deliver retained messages slightly late. */
 const RETAINED_MS = 200;
-/** Sites spread their responses to stay at this rate. A poll then waits at least `RESPONSE_MS` longer, for the slowest link. */
+/** Sites stagger their responses to a poll to stay at this rate. The poll waits at least `RESPONSE_MS` beyond that, for slow links. */
 const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
 
@@ -206,7 +206,7 @@ export class FleetBroker {
     await delay(RETAINED_MS);
   }
 
-  /** Publishes a message to this client itself and waits for it. By then all earlier messages have arrived, however slow the link is. */
+  /** Sends this client a message through the broker and waits for it. By then all earlier messages have arrived, however slow the link. */
   async #echo(): Promise<void> {
     const { echo } = fleetTopics({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();
@@ -238,7 +238,7 @@ export class FleetBroker {
     }
   }
 
-  /** Without this check, the client would queue the packet for a reconnection that never happens. */
+  /** Throws if the connection is closed. Otherwise the MQTT client would queue packets for a reconnection that never happens. */
   #assertConnected(): void {
     if (!this.#client.connected) throw this.#lost(new Error("The connection is closed."));
   }

@@ -50,7 +50,7 @@ export async function plan(args: ParsedArguments): Promise<void> {
   printResult(args, changes, shown);
 }
 
-/** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
+/** Publishes the document in a file. Resolves with exit code 3 if it was published, but a site has already refused it or failed. */
 export async function publish(args: ParsedArguments): Promise<number> {
   const path = args.operand;
   return withBroker(args, async (broker, fleet) => {
@@ -65,7 +65,7 @@ export async function publish(args: ParsedArguments): Promise<number> {
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
     assertAcceptable(content, signers, await pollSites(broker, wanted, args));
     await broker.publish(wanted.site ?? "", bytes);
-    // From now on, the operator's commands and newly enrolled sites trust only the new key.
+    // Append the new key to `fleet.json`. Later commands, and sites that are enrolled later, trust only the last key in that list.
     if (newKey !== null && isRotation)
       await writeFleet({ ...fleet, operators: [...fleet.operators, publicPem(newKey)] });
     // Record the version, because the next edit of this file will be based on it.
@@ -188,7 +188,7 @@ function withVersion(text: string, version: number): string {
   return parseJsonObject(text) ? toText(content) : formatYaml(content);
 }
 
-/** Throws `document-refused` for an invalid document, and also for unknown fields that a site would merely report. */
+/** Throws `document-refused` if the document is invalid or has unknown fields. A site is more lenient: it only reports unknown fields. */
 function parseDocument(path: string, text: string): FleetDocument {
   let found: unknown;
   try {
@@ -219,7 +219,7 @@ async function followAuthorities(document: FleetDocument, args: ParsedArguments)
   return "\nSaved the broker's new CA certificates in fleet.json.";
 }
 
-/** YAML 1.2, and the merge key `<<` of YAML 1.1. */
+/** The YAML 1.2 core schema, plus the merge key `<<` from YAML 1.1. */
 const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
 const FAULTS_SHOWN = 20;
 

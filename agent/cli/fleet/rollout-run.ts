@@ -26,7 +26,7 @@ const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
 /** The longest that a poll waits for responses. It is generous, so that a site on a slow link does not count as silent. */
 const RESPONSE_MS_MAX = 30_000;
-/** A step's soak time starts when this fraction of its newly added online sites has applied it. */
+/** A step's soak time starts once this fraction of the online sites that are new in the step has applied it. */
 const SOAK_SHARE = 0.8;
 const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
@@ -62,13 +62,13 @@ class RolloutRun {
   readonly #options: RunOptions;
   /** The steps, followed by the undo. */
   readonly #all: readonly RolloutStep[];
-  /** The sites that have responded since the last poll that evaluated them. */
+  /** The sites that responded to the last poll that evaluated progress, or to any poll since. */
   readonly #responded: Set<string>;
   /** The sites that were `ok` before they got the change. */
   readonly #healthy: Set<string>;
   /** The highest version reported in the last poll, not counting skipped sites. */
   #newestSeen = 0;
-  /** The time since which each site has been silent or applying. */
+  /** For each site that is `silent` or `applying`, the time when the wait for it began. */
   readonly #waitingSinceMs = new Map<string, number>();
   /** The version of the furthest step seen on the broker or a site, or 0. It is remembered because the broker may lose that step. */
   #reached = 0;
@@ -106,7 +106,7 @@ class RolloutRun {
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs } = this.#options;
-    // If the broker has none of the steps, a site may still report one. Polling is slow, so do it only in that case.
+    // Even if the broker has none of the steps, a site may have received one, so ask the sites. Polling is slow, so skip it otherwise.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
@@ -198,13 +198,13 @@ class RolloutRun {
     return sites;
   }
 
-  /** Call only for a site that does not have the change yet. */
+  /** Records whether a site is healthy before the rollout reaches it. Do not call this for a site that already has the change. */
   #noteHealth(site: string, { report }: PolledSite): void {
     if (report?.health === "ok") this.#healthy.add(site);
     else this.#healthy.delete(site);
   }
 
-  /** Saves the participants for a restarted run. A site that a step has killed would otherwise look as if it had always been offline. */
+  /** Saves which sites are participating. Otherwise a restarted run would think that a site killed by a step had always been offline. */
   #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];

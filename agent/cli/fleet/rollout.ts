@@ -14,7 +14,7 @@ export interface Rollout {
   /** The version that the sites have before the first step. */
   readonly base: number;
   readonly steps: readonly RolloutStep[];
-  /** The original content, with a version above all steps. */
+  /** The step that restores the content from before the rollout. Its version is higher than that of every other step. */
   readonly undo: RolloutStep;
 }
 
@@ -75,7 +75,7 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
   return { fleet: before.fleet, base: before.version, steps, undo: sign(everyone, steps.length, before) };
 }
 
-/** Returns the JSON Merge Patch (RFC 7396) from `before` to `after`. Unless `isDeep`, members are replaced whole, as settings are. */
+/** Returns the JSON Merge Patch (RFC 7396) from `before` to `after`. Nested objects are diffed if `isDeep`, or else replaced whole. */
 function patchFrom(before: JsonObject, after: JsonObject, isDeep: boolean): JsonObject {
   const names = new Set([...Object.keys(before), ...Object.keys(after)]);
   const changed = [...names].filter((name) => JSON.stringify(before[name]) !== JSON.stringify(after[name]));

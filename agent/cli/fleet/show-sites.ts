@@ -10,9 +10,9 @@ import { withBroker } from "./with-broker.ts";
 
 const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
-/** Worst first. A site that does not respond has `no uplink`, unless its last report was `no quorum`. */
+/** A site's health, worst first. A site that does not respond is shown as `no uplink`, unless its last report was `no quorum`. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
-/** Worst first. A site is `behind` if its documents differ from those on the broker, or if their key is revoked. */
+/** A site's document state, worst first. `behind` means that its documents differ from the broker's, or that their key is revoked. */
 const STATES = [
   "hijacked",
   "failed",

@@ -11,7 +11,6 @@ import { operatorKey, read } from "./with-broker.ts";
 /** A version is roughly a Unix time in seconds. No real clock reaches this value, but an attacker with a stolen key might use it. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;
 
-/** The keys that sign a document. */
 export interface Signers {
   readonly key: KeyObject;
   /** The key that replaces `key`, or null without `--new-key`. */
@@ -86,7 +85,7 @@ export function assertAcceptable(
       "conflict",
       `Nothing was published, because ${describeSites(sites.map(([id]) => id))} would reject ${why}. To ignore these sites, use --skip.`,
     );
-  // Check only the fleet-wide document. A site learns a new key from it before reading its own document.
+  // Only the fleet-wide document needs this check, because a site learns new keys from it before it reads its per-site document.
   const unaware = reports.filter(
     ([, { trusts }]) =>
       name === "fleet" && trusts.length > 0 && !trusts.includes(old) && !trusts.includes(current),
@@ -96,7 +95,7 @@ export function assertAcceptable(
       unaware,
       "a document signed with this key.\nAlso sign with the old key: --key OLD --new-key CURRENT",
     );
-  // A site enforces a higher version only while it trusts the key that signed its current document (see `admit`).
+  // Find the sites that already have this version or a higher one. A site ignores its stored version once that document's key is revoked.
   const ahead = reports.filter(
     ([, { seen, trusts, notes }]) =>
       Number(seen[name]) >= version &&

@@ -11,7 +11,7 @@ export interface SiteProgress {
   readonly site: string;
   /** A `silent` site was participating and has stopped responding. An `offline` site never participated. */
   readonly stage: (typeof STAGES)[number];
-  /** The reported reason why the site is not `good`. For a `good` site, a setting that one of its boxes overrides. */
+  /** Why the site is not `good`, according to its report. For a `good` site, this may name a setting that one of its boxes overrides. */
   readonly reason?: string | undefined;
 }
 
@@ -34,7 +34,7 @@ export function progressOf(
 ): SiteProgress {
   if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
   const { seen, state, notes, health, problems } = polled.report;
-  // A refusal of another document says nothing about this one.
+  // Compare the digest, because the site may still be reporting that it refused an earlier document.
   const refusal = notes.find(
     ({ is, what, digest = sent.digest }) => is === "refused" && what === sent.name && digest === sent.digest,
   );

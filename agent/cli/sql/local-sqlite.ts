@@ -19,7 +19,7 @@ import { fetchTimeZone } from "./sql-client.ts";
 import type { SqlResult } from "./sql-mode.ts";
 
 const SCRIPT_FILE = "script.db";
-/** Until the upload, the transaction exists only in a local file. */
+/** Appended to errors that occur before the upload, while the transaction exists only in a local file. */
 const UNTOUCHED = "The transaction was not applied.";
 const OWN_TABLES =
   "A transaction this large cannot use existing tables.\nUse `trivet import`, or remove BEGIN, COMMIT and PRAGMA foreign_keys=OFF to run each statement separately.";

@@ -30,7 +30,6 @@ export class SqlClient {
   #ordered: readonly ApiAddress[] | null = null;
   #session: number | null = null;
   #sequence = 0;
-  /** The abort signal of the current request. */
   #signal: AbortSignal | undefined;
 
   /** `level` is the read consistency level. Without it, the API's default applies. */
@@ -122,7 +121,7 @@ function statementError(
   const nth = statements.slice(0, at + 1).filter(isCounted).length;
   const count = statements.filter(isCounted).length;
   let which = isJoined ? "A statement" : `Statement ${nth} of ${count}`;
-  // A foreign key error on the last statement may come from the deferred check at commit. If it names a row, it certainly does.
+  // A foreign key error on the last statement may really come from the commit's deferred check. Only that check names the offending row.
   if (nth === count && error.startsWith(BROKEN_KEY))
     which = error === BROKEN_KEY ? `${which} (or the commit)` : "The commit";
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);

@@ -35,7 +35,7 @@ const DOT_COMMANDS: readonly (readonly [name: string, operand: string, does: str
   [".tables", "", "list the tables and views"],
 ];
 
-/** No SQL statement begins with one of these aliases. */
+/** Alternative spellings of dot commands. They are unambiguous, because no SQL statement begins with one of these words. */
 const ALIASES: ReadonlyMap<string, string> = new Map([
   ["help", ".help"],
   ["exit", ".quit"],
@@ -97,9 +97,9 @@ export class SqlPrompt {
     return results.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
   }
 
-  /** Offers nothing if the cluster does not respond: the next statement will report why. */
+  /** Handles tab completion. If the cluster does not respond, it offers nothing and leaves the error for the next statement to report. */
   async #complete(line: string): Promise<CompleterResult> {
-    // The client handles one request at a time.
+    // Offer no completions while a statement is running, because the client handles one request at a time.
     if (this.#running !== null) return [[], line];
     return completeNames(`${this.#pending}${line}`, async (what) => {
       const query = `${what === "tables" ? TABLES : `${TABLES} UNION ${COLUMNS}`} ORDER BY 1`;
@@ -185,7 +185,7 @@ function parseMode(name: string): SqlMode {
   return mode;
 }
 
-/** `table` is empty for all tables. */
+/** Returns the query for the schema of `table`, or of all tables if `table` is empty. */
 function schemaQuery(table: string): string {
   const which = table === "" ? "" : `AND tbl_name = ${quoteText(table)} COLLATE NOCASE`;
   return `SELECT sql || ';' FROM sqlite_schema WHERE sql IS NOT NULL AND ${IS_USERS} ${which} ORDER BY rowid`;

@@ -18,7 +18,7 @@ export interface SqlRequest {
   readonly isJoined?: true;
   /** Set if the transaction is too large for one request and is split into parts. The final part is `last`. */
   readonly part?: "more" | "last";
-  /** For a part, the line on which each statement ends. */
+  /** The line on which each statement ends. Set only together with `part`. */
   readonly lines?: readonly number[];
 }
 
@@ -42,7 +42,7 @@ export class SqlScript {
   /** The index in `#collected` at which the open transaction begins. */
   #begunAt: number | null = null;
   #areKeysOff = false;
-  /** Other PRAGMAs that are in effect, by name. They are repeated in each request, because requests share no state. */
+  /** The PRAGMAs in effect, other than `foreign_keys`, by name. They are repeated in each request, because requests share no state. */
   readonly #held = new Map<string, string>();
   /** The number of statements in `#collected` that come from `#held`. */
   #repeated = 0;
@@ -100,7 +100,7 @@ export class SqlScript {
     const left = this.#collected ?? (this.#areHeldUnused ? [...this.#held.values()] : []);
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
-    // PRAGMAs that no statement follows have no effect. Send them anyway, so that the node refuses them and tells the user why.
+    // If the script ends with PRAGMAs, they have no effect. Send them anyway, so that the node refuses them and tells the user why.
     const isUnused = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
     return isUnused ? { statements: left, isTransaction: true } : rest;
   }

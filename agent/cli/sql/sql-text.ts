@@ -79,7 +79,7 @@ function isTriggerEnd(tokens: readonly string[]): boolean {
   return tokens.at(-1) === "END" && tokens.at(-2) === ";";
 }
 
-/** `open.closing` carries state between calls. It is the delimiter of the open string or comment, or empty if none is open. */
+/** `open.closing` carries state between calls: the delimiter that will close the current string or comment, or "" outside of one. */
 function* tokenize(lines: string, open: { closing: string }): Generator<Token, void> {
   const pattern = /--|\/\*|[\p{L}_][\p{L}\p{N}_$]*|\S/gu;
   for (;;) {

@@ -20,7 +20,7 @@ export interface SiteDocuments {
 export interface Place {
   readonly fleet: string;
   readonly site: string;
-  /** Null selects the state of the site as a whole. */
+  /** Null when the desired state is computed for the site as a whole rather than for one node. */
   readonly node: string | null;
 }
 
@@ -59,7 +59,7 @@ export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null
   const [common, own] = [fleet?.broker, site?.broker].map(
     (broker) => broker && { ...broker, url: parseBrokerUrl(broker.url)?.broker ?? broker.url },
   );
-  // The fleet's CA certificates apply only to the fleet's broker.
+  // Inherit the CA certificates from the fleet's document only if the site's document names the same broker.
   return own && own.url === common?.url ? { ...common, ...own } : (own ?? common ?? null);
 }
 

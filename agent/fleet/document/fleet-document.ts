@@ -180,7 +180,7 @@ function checkSettings(settings: JsonObject, faults: string[], notes: string[]):
 const ALL_SETTINGS: readonly Setting<unknown>[] = Object.values(SETTINGS);
 const REMOTE_SETTINGS = ALL_SETTINGS.filter(({ remote }) => remote !== undefined);
 
-/** Finds a setting by its name in documents, which is the same as in the agent's configuration file. */
+/** Finds a setting by the name that documents use for it, which is its key in the agent's configuration file. */
 function findSetting(name: string): Setting<unknown> | undefined {
   return ALL_SETTINGS.find((setting) => (setting.fileKey ?? setting.name) === name);
 }

@@ -95,7 +95,7 @@ function send(response: ServerResponse, status: number, body: unknown): void {
   response.writeHead(status, { "content-type": "application/json" }).end(`${JSON.stringify(body)}\n`);
 }
 
-/** Lists this box's board names, one per line. It overrides the device tree, and serves boxes that have none. */
+/** An optional file with this box's board names, one per line. It overrides the device tree, and also works on boxes without one. */
 const OWN_NAMES = "etc/trivet/board";
 const DEVICE_TREE = "proc/device-tree/compatible";
 

@@ -24,7 +24,6 @@ import { readTransaction, reserveSpace, writeTransaction } from "./transaction-f
 /** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
 const LEFT_FREE_BYTES = 128 * 1024 * 1024;
 
-/** The installer's interface to the machine. */
 export interface Box {
   readonly bootId: string;
   /** Requests a reboot, and resolves before it happens. */

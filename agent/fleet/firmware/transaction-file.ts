@@ -16,7 +16,7 @@ const RESERVE = Buffer.alloc(64 * 1024, 1);
 /** Returns the current installation, or else the last one, or null. */
 export async function readTransaction(directory: Directory, logger: Logger): Promise<Transaction | null> {
   const open = await readRecord(directory, OPEN_FILE, logger);
-  // The power failed between the final write and the rename.
+  // A finished transaction is still in the open file if the power failed before the rename. Rename it now.
   if (open?.step === "end") await closeRecord(directory);
   return open ?? (await readRecord(directory, LAST_FILE, logger));
 }

@@ -98,7 +98,7 @@ export function newTransaction(id: string, manifest: Manifest, bootId: string): 
   return { id, manifest, step, attempt: 0, needsReboot: false, bootId, boots: 0, failure: null };
 }
 
-/** Counts an attempt. Store the result before running the step. */
+/** Returns the transaction with its attempt count increased. Store it before running the step. */
 export function begin(transaction: Transaction): Transaction {
   return { ...transaction, attempt: transaction.attempt + 1 };
 }
@@ -178,7 +178,7 @@ export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> 
   failure: ["ArtifactFailure_Enter", "ArtifactFailure_Leave"],
 };
 
-/** Mender's states for errors, with the steps whose failure leads to each. */
+/** Maps each of Mender's error states to the steps whose failure triggers it. */
 export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
   Download_Error: ["download-enter", "download", "download-leave", "check"],
   ArtifactInstall_Error: ["install-enter", "install", "install-leave"],

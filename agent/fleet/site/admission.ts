@@ -42,8 +42,8 @@ export interface StoredFleet {
 }
 
 /**
- * Parses the stored enrolment and documents, taking any document that `stored` lacks from `before`. Documents for another fleet or site are
- * ignored. An unusable document sets `fault` instead of throwing, so that a newer one can replace it. Throws `enrolment-unusable`.
+ * Parses the stored enrolment and documents. A document that is missing from `stored` is taken from `before`, and one for another fleet or
+ * site is ignored. An unusable document only sets `fault`, so that a newer one can replace it. Throws `enrolment-unusable`.
  */
 export function parseStoredFleet(
   enrolmentText: string,
@@ -109,14 +109,16 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
       const opened = openDocument(body, operators);
       const { content } = opened;
       const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
-      // As in TUF, the stored version counts only while its key is trusted. Otherwise a stolen key could use up all version numbers.
+      // Compare with the stored version only if its signer is still trusted, as TUF does. Otherwise a stolen key could block all later
+      // documents by signing the highest possible version.
       const isBinding = stored !== null && signersAmong(trusted, stored).length > 0;
       if (!(isBinding && stored.signed.equals(opened.signed))) {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
-        // Test that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
-        // tested together with the fleet's, unless the current pair already fails: after a key change, neither must block the other's fix.
+        // Check that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
+        // checked together with the fleet's document, unless the current two already fail to decrypt (after a key change). It is then
+        // checked alone, so that the two documents can be fixed one at a time.
         const isPaired =
           name === "site" && canDecrypt({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);

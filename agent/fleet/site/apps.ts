@@ -87,7 +87,7 @@ const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
 
-/** The revisions of the health objects that refer to an earlier configuration, by app name. */
+/** For each app whose health report predates its current configuration, the revision of that report. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
 
 /**
@@ -106,7 +106,7 @@ export const APP_HEALTH_OBJECTS = {
   }),
 };
 
-/** Returns a note for each of `apps` that is unhealthy or has an outdated report. Other apps may be uninstalled and are ignored. */
+/** Returns a note for each of `apps` whose report is unhealthy or outdated. Reports of other, possibly uninstalled apps are ignored. */
 export function appHealthNotes(
   health: AppHealth | null,
   apps: () => JsonObject,

@@ -17,7 +17,7 @@ export interface Enrolment extends BrokerAccess {
   readonly operators: readonly KeyObject[];
   /** Signs the site's reports. */
   readonly identity: KeyObject;
-  /** A random id that the site adds on each `join`. It forces a new connection, and distinguishes that attempt from earlier ones. */
+  /** A random id that the site adds on each `join`. A new id forces a reconnect, and identifies that attempt in the node status. */
   readonly joinId?: string;
 }
 

@@ -35,7 +35,7 @@ export interface NodeFleetStatus {
   readonly notes: readonly FleetNote[];
   /** True if the node can reach the broker. */
   readonly isLinked: boolean;
-  /** The `joinId` of the enrolment that the node has tried at the broker. If the attempt failed, a note gives the reason. */
+  /** The `Enrolment.joinId` with which the node last tried to connect to the broker. If that attempt failed, a note gives the reason. */
   readonly tried: string | null;
   /** The id of the node that should hold the uplink. Only the leader sets this. */
   readonly holder: string | null;
@@ -54,13 +54,13 @@ export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
   readonly statuses: ReadonlyMap<string, NodeFleetStatus | null>;
 }
 
-/** The report that a site sends to its operator. */
 export interface FleetReport {
   readonly site: string;
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
   /**
-   * The first state in this list that applies. A `refused` site has thus finished applying its earlier documents. See also `isGap`.
+   * If several states apply, the first one listed here wins. So `refused` implies that the site has finished applying the documents that it
+   * did accept. `isGap` defines `incomplete`.
    */
   readonly state: "failed" | "applying" | "refused" | "incomplete" | "applied";
   /** The health of the cluster, which is independent of the documents. */
@@ -151,7 +151,7 @@ export function buildReport(input: {
   // Sort failures first, so that the limit drops other notes before them.
   const apps = input.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
-    // Keep a failure only if it is about the current documents. A node's presence may still report one that they have fixed.
+    // Drop failures that concern older documents. A node's presence may still report a failure that the current documents have fixed.
     ...all
       .flatMap((status) => status?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),
@@ -193,7 +193,7 @@ export interface SiteView {
   /** This node's active problems. */
   readonly conditions: readonly Condition[];
   readonly peers: ReturnType<Bus["peers"]>;
-  /** See `Membership.names`. A dead box stays here after it has lost its vote. */
+  /** The node names by id (see `Membership.names`). A dead box is still listed after it has lost its vote. */
   readonly names: () => ReadonlyMap<string, string>;
   /** See `Service.problems`. */
   readonly serviceProblems: () => readonly string[];

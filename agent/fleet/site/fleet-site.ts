@@ -76,10 +76,10 @@ export class FleetSite {
   #fault: string | null = null;
   /** The settings that take effect at the next restart. */
   #waiting: readonly string[] = [];
-  /** The etag of the documents from which this leader last wrote the app objects. */
+  /** The etag of the documents at the time when this node, as leader, last stored the apps' configuration. */
   #appsStored: string | null = null;
   readonly #storingApps: Task;
-  /** The cluster for which the site file was read. It is read once per cluster, unless storing it failed. */
+  /** The id of the cluster in which this node last read the site file. The file is read once per cluster, unless storing it fails. */
   #fileReadFor: string | null = null;
   /** Null until the site is enrolled. */
   #appHealth: AppHealth | null = null;
@@ -202,7 +202,7 @@ export class FleetSite {
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // Flag the enrolment as automatic, so that it need not be preserved if this node moves to another cluster. See `isAutomaticWrite`.
+      // Mark the enrolment as coming from a file. It can then be discarded if this node moves to another cluster (see `isAutomaticWrite`).
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
       // Another node has already enrolled the site.
@@ -263,7 +263,7 @@ export class FleetSite {
     return (parseJsonObject(this.#mirror.all?.get(OUTDATED)?.body ?? "") ?? {}) as OutdatedHealth;
   }
 
-  /** The object to write together with `documents`, if they change which health reports are outdated. */
+  /** Returns the updated `OUTDATED` object to write together with `documents`, or no object if it would not change. */
   #outdateHealth(known: StoredFleet, documents: Documents): Readonly<Record<string, Uint8Array>> {
     if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
     const next = parseStoredFleet(known.enrolmentText, documents, known);

@@ -22,13 +22,13 @@ import {
 } from "./fleet-report.ts";
 import { Uplink } from "./uplink.ts";
 
-/** The interval of a task that is woken whenever it has work. */
+/** The fallback interval for tasks that are normally woken as soon as they have work. */
 export const IDLE_MS = 60_000;
 /** The retry interval while the cluster does not accept writes. */
 const RETRY_MS = 1_000;
 /** The minimum interval between reports, unless the operator requests one. */
 const REPORT_MS = 10_000;
-/** An election or a restart of all boxes is usually over within this time. */
+/** How long the site must be without a leader before it reports an outage. An election or a restart of all boxes is usually faster. */
 const OUTAGE_GRACE_MS = 15_000;
 /** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
 const SOME_DOCUMENT = "document";
@@ -41,10 +41,9 @@ export interface LinkOptions extends Context {
   readonly keepaliveS?: () => number;
 }
 
-/** The part of `FleetSite` that its link uses. */
 interface Site {
   readonly report: FleetReport | null;
-  /** Returns the stored state that `store` compares against, or null if the site is not enrolled. */
+  /** Returns the stored enrolment and documents, or null if the site is not enrolled. */
   readStore(): StoredFleet | null;
   /** Rejects with `conflict` if an object has changed since `readStore`, and as `ObjectsService.write` does. */
   store(known: StoredFleet, changes: Omit<Admission, "faults">): Promise<void>;
@@ -131,7 +130,7 @@ export class SiteLink {
   }
 
   #holdUplinks(known: StoredFleet): void {
-    // The keepalive is fixed when a connection is made.
+    // Reconnect if the keepalive setting has changed, since MQTT cannot change it on an open connection.
     const keepaliveS = this.#options.keepaliveS?.();
     if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
       void this.drop(false);
@@ -188,7 +187,8 @@ export class SiteLink {
         // The new broker has delivered a document, so it is safe to switch.
         if (next !== null) void this.#moveTo(next);
       },
-      // If only the CAs change, switch on connecting. Both connections use the same broker and client id, so each would displace the other.
+      // If only the CA certificates change, switch as soon as the new connection is up, without waiting for a document. The old and the new
+      // connection share a broker and a client id, so they would keep displacing each other.
       onConnected: () => {
         if (next?.broker === enrolment.broker) void this.#moveTo(next);
       },
@@ -307,7 +307,7 @@ export class LinkHolder {
     this.follow(ids[(ids.indexOf(holder) + 1) % ids.length] ?? own);
   }
 
-  /** Adopts the leader's choice. */
+  /** Makes `nodeId` the holder of the uplink, and restarts its timeout. */
   follow(nodeId: string): void {
     if (nodeId !== this.#nodeId) this.#timeoutMs = TRIED_MS * (1 + this.#context.random.float());
     this.#nodeId = nodeId;

@@ -33,9 +33,9 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     online: `${root}/site/${site}/online`,
     status: `${root}/site/${site}/status`,
     poll: `${root}/ask`,
-    /** Like `poll`, but for a single site, since the others may be on metered links. */
+    /** Requests a report from this site only. `poll` asks all sites, some of which may be on metered links. */
     pollSite: `${root}/site/${site}/ask`,
-    /** The operator's client publishes and subscribes to this topic itself. */
+    /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
     echo: `${root}/echo`,
   } as const;
 }
@@ -59,7 +59,7 @@ export class Uplink {
   readonly #options: UplinkOptions;
   readonly #topics: ReturnType<typeof fleetTopics>;
   readonly #scope: Scope;
-  /** The next attempt to connect, or to subscribe. */
+  /** The timer for the next attempt to connect or to subscribe. */
   readonly #retry: Timeout;
   readonly #settling: Timeout;
   readonly keepalive: Keepalive;
@@ -120,7 +120,7 @@ export class Uplink {
     if (client === null) return;
     if (markOffline && client.connected) this.#publishRetained("online", "offline");
     await new Promise<void>((resolve) => {
-      // Destroy the stream directly, since a second call of `end` would do nothing.
+      // If the graceful close takes too long, destroy the stream. Calling `client.end` a second time would do nothing.
       const timer = this.#options.clock.setTimer(CLOSE_MS, () => {
         client.stream.destroy();
         resolve();
@@ -167,7 +167,7 @@ export class Uplink {
     });
     this.#client = client;
     let fault: Error | null = null;
-    // The MQTT client emits only errors that have a code, and an unexpected HTTP response has none.
+    // Listen on the stream too. The MQTT client passes on only errors that have a code, and an unexpected HTTP response has none.
     client.stream.on("error", (error) => {
       fault = error;
     });
@@ -202,7 +202,7 @@ export class Uplink {
     const lastedMs = this.#connectedMs === null ? null : clock.nowMs() - this.#connectedMs;
     this.#connectedMs = null;
     const idleCut = this.keepalive.ended(lastedMs);
-    // A drop caused by an idle timeout is no evidence of another client.
+    // Count short connections, which suggest that another client uses this site's id. Drops caused by an idle timeout do not count.
     if (lastedMs !== null && idleCut === null)
       this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
     const isContested = this.#shortCount >= SHORT_MAX;
@@ -280,7 +280,6 @@ const DAY_MS = 86_400_000;
  * before it has received any ping response, the next connection uses half of that idle time as its keepalive.
  */
 class Keepalive {
-  /** The configured value in seconds. */
   readonly configuredS: number;
   readonly #clock: Clock;
   #seconds: number;
@@ -305,8 +304,8 @@ class Keepalive {
   }
 
   /**
-   * Call it when a connection has ended after `lastedMs`, or with null when none could be made. Returns the reason if this shortens the
-   * keepalive, otherwise null.
+   * Call this when a connection has ended after `lastedMs`, or with null if an attempt to connect failed. Returns an explanation if the
+   * keepalive was shortened as a result, and null otherwise.
    */
   ended(lastedMs: number | null): string | null {
     const isProven = this.#hasPinged;

@@ -159,7 +159,7 @@ async function killContainers(): Promise<void> {
   for (let round = 0; round < KILL_ROUNDS_MAX; round++) {
     const tasks = await ctr(["tasks", "list", "--quiet"]);
     if (tasks.length === 0) return;
-    // A task may have exited in the meantime. The next round will show that.
+    // Keep going after a failed kill, since the task may have just exited. The next round lists the tasks again.
     for (const task of tasks)
       await ctr(["tasks", "kill", "--signal", "KILL", task]).catch((error: unknown) => {
         failure = error;

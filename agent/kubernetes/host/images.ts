@@ -20,7 +20,7 @@ import { STATE_DIRECTORY } from "../installation.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
-/** This image holds a pod's namespaces. It is built on the box from Debian's catatonit, so a shop needs no registry. */
+/** The image of the pause container, which holds a pod's namespaces. Each box builds it from catatonit, so no registry is needed. */
 export const PAUSE_IMAGE = "trivet.local/pause:1";
 
 /** An `Outcome` for each archive that was tried since the box booted, by `Archive.stamp`. */
@@ -35,7 +35,7 @@ const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64" };
 
-/** Either the names of an archive's images, or the reason and uptime of its failed import. */
+/** The result of importing an archive: the names of its images, or the error and the box's uptime when the import failed. */
 type Outcome = { readonly names: readonly string[] } | { readonly fault: string; readonly atS: number };
 
 /**
@@ -73,7 +73,7 @@ export async function importImages(): Promise<void> {
   if (faults.length > 0) throw new TrivetError("bad-image", faults.join(" "));
 }
 
-/** Empty if the file is damaged: the next import writes it again. */
+/** Returns no outcomes if the file is missing or corrupt. The next import rewrites it. */
 async function readOutcomes(): Promise<Readonly<Record<string, Outcome>>> {
   const text = (await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "";
   return (parseJsonObject(text) ?? {}) as Readonly<Record<string, Outcome>>;
@@ -146,7 +146,7 @@ export async function ctr(args: readonly string[], input?: Readable): Promise<re
 
 function openArchive(path: string): Readable {
   const file = createReadStream(path);
-  // The stream that is returned fails with the same error.
+  // The callback can ignore errors, since the returned stream emits them too.
   return path.endsWith("gz") ? pipeline(file, createGunzip(), () => undefined) : file;
 }
 

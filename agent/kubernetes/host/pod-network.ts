@@ -14,7 +14,7 @@ const PROTOCOL = "84";
 const TABLE = "trivet";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
-/** Leaves correct settings untouched, so that pods lose no packets. */
+/** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
 export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void> {
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
@@ -26,7 +26,7 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
     (each) => each.family === "inet" && each.local !== address,
   );
   const routes = new Map(others.map((box) => [podNetworkOf(box.subnet), `via ${box.address}`]));
-  // A box without a default route could not send to a Service.
+  // Route Services to the bridge. Otherwise a box without a default route could not send packets to a Service.
   routes.set(SERVICE_NETWORK, `dev ${POD_BRIDGE}`);
   const present: { dst: string }[] = JSON.parse(
     await runTool("ip", ["-json", "route", "show", "proto", PROTOCOL]),

@@ -14,7 +14,7 @@ import {
 import { STATE_DIRECTORY } from "../installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 
-/** A file for a program. Keys and certificates are described rather than generated, so that a `Program` changes only with its inputs. */
+/** A file for a program. Keys and certificates are only described here: generating them would make the `Program` differ every time. */
 export type ProgramFile =
   | string
   /** A certificate, followed by its chain and its key. */
@@ -49,7 +49,6 @@ export function directoryOf(name: ProgramName): string {
   return `${RUN_DIRECTORY}/${name}`;
 }
 
-/** Every program of a box. */
 export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Record<ProgramName, Program>> {
   return {
     "kube-apiserver": apiServer(spec, host),
@@ -121,7 +120,8 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "requestheader-username-headers": "X-Remote-User",
       "requestheader-group-headers": "X-Remote-Group",
       "requestheader-extra-headers-prefix": "X-Remote-Extra-",
-      // Both features would renew a lease every 10 s. The agent writes the endpoints instead, when they change.
+      // The endpoint reconciler and APIServerIdentity are turned off, because each would renew a lease every 10 s. The agent writes the API
+      // servers' endpoints itself, and only when they change.
       "endpoint-reconciler-type": "none",
       "feature-gates": "APIServerIdentity=false",
       // Open watches would hold up a restart for a minute.
@@ -175,10 +175,10 @@ function controllerManager({ certificates }: BoxSpec): Program {
       "flex-volume-plugin-dir": directoryOf("kube-controller-manager"),
       // This allows for several missed renewals: with our settings, a kubelet renews its lease only every 40 s.
       "node-monitor-grace-period": "200s",
-      // By default, evictions slow down or stop when a large share of the nodes is down. In a small cluster, one box is a large share.
+      // Keep evicting pods when a large share of the nodes is down, which in a small cluster is one box. The defaults would slow or stop.
       "node-eviction-rate": 10,
       "unhealthy-zone-threshold": 1,
-      // Ended pods would fill the datastore over the years: the default is 12,500.
+      // Keep few terminated pods. With the default of 12,500, they would fill the datastore over the years.
       "terminated-pod-gc-threshold": 200,
     },
   };
@@ -206,7 +206,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
     nodeLeaseDurationSeconds: 160,
     // Every box gets every image, so the scheduler does not need the list of images in the Node's status.
     nodeStatusMaxImages: 0,
-    // The defaults of 10 and 15 % are gigabytes of a small card.
+    // Use 5 % for the disk thresholds. The defaults of 10 and 15 % would leave gigabytes of a small SD card unused.
     evictionHard: {
       "memory.available": "100Mi",
       "nodefs.available": "5%",
@@ -218,7 +218,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
   return {
     files: {
       "config.json": JSON.stringify(configuration, null, 2),
-      // The box's own file may name a server on loopback, which no pod can reach.
+      // Point pods at the bridge's DNS server. The box's /etc/resolv.conf may name a server on loopback, which no pod can reach.
       "resolv.conf": `nameserver ${bridgeAddressOf(subnet)}\n`,
       kubeconfig: { kubeconfig: node },
       "authority.pem": certificates.root,
@@ -241,7 +241,7 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "hostname-override": name,
       "bind-address": address,
       "proxy-mode": "nftables",
-      // kube-proxy would not notice the site address being added. With this range, the kernel checks the address for each connection.
+      // With a site address, accept NodePort traffic on any local address. kube-proxy would not notice the site address being added.
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
@@ -301,7 +301,7 @@ conf_dir = "${directory}"
     type: "host-local",
     ranges: [[{ subnet: podNetworkOf(subnet) }]],
     routes: [{ dst: "0.0.0.0/0" }],
-    // Keep this in memory. On disk, each power cut would leak the addresses of all pods.
+    // Keep the address allocations in memory. If they were on disk, each power cut would leak the addresses of all pods.
     dataDir: `${directory}/addresses`,
   };
   const plugins = [

@@ -10,7 +10,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
 const DEADLINE_MS = 60_000;
 
-/** The path of a program of the package, or else of one on the PATH; null if there is none. */
+/** Returns the path of a program, looking in the package's directory first and then on the PATH. Returns null if it is not found. */
 export function findTool(name: string): string | null {
   const directories = [PACKAGE_DIRECTORY, ...(process.env["PATH"] ?? "").split(delimiter)];
   return directories.map((directory) => join(directory, name)).find(isExecutable) ?? null;

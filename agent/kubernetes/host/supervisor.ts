@@ -10,9 +10,9 @@ import { requireTool, runTool } from "./run-tool.ts";
 
 /** Keeps programs running: it starts each again whenever it ends. None of its methods waits until a program is ready. */
 export interface Supervisor {
-  /** Starts the program, unless it runs. */
+  /** Starts the program, unless it is already running. */
   start(name: ProgramName, args: readonly string[]): Promise<void>;
-  /** Resolves when the program has ended. Pods go on. */
+  /** Resolves when the programs have exited. Pods keep running. */
   stop(names: readonly ProgramName[]): Promise<void>;
 }
 

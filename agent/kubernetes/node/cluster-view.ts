@@ -49,8 +49,9 @@ export function servingBoxes(states: BoxStates): readonly string[] {
 }
 
 /**
- * Whether this box should run the controller manager and the scheduler. They run on Trivet's leader. If that has no working API server,
- * they stay where they are, or else go to the lowest node id. A box starts them only when no other box with a working API server has them.
+ * True if this box should run the controller manager and the scheduler. They run on Trivet's leader if its API server works. Otherwise they
+ * stay on their current box, or go to the serving box with the lowest node id. A box does not start them while another serving box still
+ * has them.
  */
 export function shouldRunControllers(nodeId: string, leader: string | null, states: BoxStates): boolean {
   const serving = servingBoxes(states);

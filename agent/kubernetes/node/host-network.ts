@@ -5,7 +5,7 @@ import { addressInProc, systemFilesAt } from "../../platform/files/system-files.
 import { listArchives } from "../archives.ts";
 import { type BoxPlace, isNameserver, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
 
-/** As many as glibc uses. */
+/** glibc uses only the first three DNS servers. */
 const NAMESERVERS_MAX = 3;
 const ANYWHERE = "00000000";
 const FILES = systemFilesAt("");
@@ -16,7 +16,7 @@ export class HostNetwork {
   links: readonly ServedNetwork[] | null = null;
   /** The last known DNS servers. They are kept when the cable is unplugged, since a change would restart the pods' DNS. */
   nameservers: readonly string[] = [];
-  /** The stamps of the archives; null while one is being written. */
+  /** The `Archive.stamp` of each image archive. Null if they changed between the last two reads, as when a file is being written. */
   archives: readonly string[] | null = null;
   #destinations: readonly string[] = [];
   #lastArchives: readonly string[] | null = null;
@@ -81,7 +81,7 @@ interface AddressFacts {
   readonly nowMs: number;
 }
 
-/** How long a box waits before it moves to another network. After its cable is unplugged, it still sees a leader for a few seconds. */
+/** The delay before a box switches networks. It outlasts the few seconds in which an unplugged box still believes it has a leader. */
 const STRAY_MS = 15_000;
 
 /**

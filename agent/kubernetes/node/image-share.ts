@@ -24,17 +24,17 @@ import type { LoopContext } from "./reconciler.ts";
 const KIND = "kubernetes-images";
 const METHOD = "kubernetes/image";
 const BOXES_MAX = 1_000;
-/** The limit per box. */
+/** The maximum number of images that one box offers. */
 const OFFERS_MAX = 150;
 const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
-/** A slow SD card may need this long for one chunk. After that, the source abandons the transfer. */
+/** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
 const IDLE_MS = 120_000;
 /** How long an image is still offered after its last pod has ended. A daily job will need it again. */
 const LINGER_MS = 25 * 3_600_000;
 /** Disk usage as a multiple of an image's size, since it is stored both compressed and unpacked. */
 const UNPACKED = 4;
-/** The kubelet evicts pods below 5 %. */
+/** A fetched image must leave this share of the disk free. The kubelet starts to evict pods below 5 %. */
 const FREE_SHARE_MIN = 0.1;
 
 /**
@@ -63,7 +63,7 @@ interface ChunkRequest extends Pick<Image, "name" | "digest"> {
   readonly offset: number;
 }
 
-/** An export in progress. The last chunk is kept, since its response may be lost. */
+/** An image that is being sent to another box. The last chunk is kept so that it can be resent if the response is lost. */
 interface Export {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
@@ -74,7 +74,7 @@ interface Export {
 export class ImageShare {
   readonly #options: ImageShareOptions;
   readonly #offers: ObjectMirror<readonly Image[]>;
-  /** By the node id of the receiver, which fetches one at a time. */
+  /** The exports in progress, by the receiver's node id. A receiver fetches one image at a time. */
   readonly #exports = new Map<string, Export>();
   #held: readonly Image[] = [];
   /** The names of the images that other boxes offer. */
@@ -108,7 +108,7 @@ export class ImageShare {
     });
   }
 
-  /** One message for each archived image on this box that differs from another box's archived image of the same name. */
+  /** One message for each image name for which this box's archive and another box's archive hold different images. */
   get problems(): readonly string[] {
     const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
     return this.#held
@@ -122,7 +122,7 @@ export class ImageShare {
       );
   }
 
-  /** `archives`: see `HostNetwork`. `boxes` lists the node ids in the roster, and `reachable` those of the reachable boxes. */
+  /** `archives` is `HostNetwork.archives`. `boxes` has the node ids of all boxes in the roster, and `reachable` only the reachable ones. */
   reconcile(
     archives: readonly string[] | null,
     { pods }: LocalNode,
@@ -258,7 +258,7 @@ export class ImageShare {
     const running = this.#exports.get(from);
     this.#exports.delete(from);
     running?.idle.cancel();
-    // The receiver has already been sent any error.
+    // Ignore a failure to open the stream, since that error has already been sent to the receiver.
     running?.stream.then(
       (stream) => stream.destroy(),
       () => undefined,

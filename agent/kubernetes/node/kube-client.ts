@@ -62,7 +62,6 @@ export class KubeClient {
     this.#agent.destroy();
   }
 
-  /** Resolves with the body of the response. */
   async request(method: string, path: string, body?: object, type = "application/json"): Promise<string> {
     return text(await this.open({ method, path, headers: { "content-type": type } }, body));
   }
@@ -134,7 +133,7 @@ export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => unde
 
 interface MirrorOptions<Found, Kept> extends Context {
   readonly client: KubeClient;
-  /** The path of a collection. */
+  /** The API path of the collection to mirror. */
   readonly path: string;
   readonly fieldSelector?: string;
   /** Returns the value to keep for an object, or null to skip the object. */
@@ -145,7 +144,7 @@ interface MirrorOptions<Found, Kept> extends Context {
 /** A collection in memory, kept up to date by a list and a watch, until its client is closed. */
 export class KubeMirror<Found extends KubeObject, Kept> {
   readonly #options: MirrorOptions<Found, Kept>;
-  /** By UID. */
+  /** The mirrored objects, by UID. */
   #kept = new Map<string, Kept>();
   #isKnown = false;
 
@@ -176,7 +175,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     return AGAIN;
   }
 
-  /** Resolves with the version of the list. */
+  /** Loads the whole collection, and resolves with its resource version. */
   async #list(): Promise<string> {
     const kept = new Map<string, Kept>();
     for (let from = ""; ; ) {
@@ -198,7 +197,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     try {
       for await (const line of createInterface({ input })) {
         const { type, object } = JSON.parse(line);
-        // For example, the resource version is too old.
+        // End the watch on an error event, such as "resource version too old".
         if (type === "ERROR") return;
         if (type === "DELETED") this.#kept.delete(object.metadata.uid);
         else this.#keep(this.#kept, object);

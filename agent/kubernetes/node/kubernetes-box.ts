@@ -64,12 +64,12 @@ interface KubernetesBoxOptions extends Context {
   readonly announceName: (name: string) => void;
 }
 
-/** The interval between rounds when the box is healthy (`STEADY_MS`) and when it is not. Events start a round immediately. */
+/** The interval between reconcile rounds while the box is healthy. Otherwise `BUSY_MS` applies. Events start a round immediately. */
 const STEADY_MS = 5_000;
 const BUSY_MS = 1_000;
-/** Slightly less than `STEADY_MS`, so that a read is due in every steady round. */
+/** How often to read the network and the image archives. It is slightly less than `STEADY_MS`, so that no round skips the read. */
 const READ_MS = STEADY_MS - BUSY_MS;
-/** Long enough for newly set routes to have been read back. */
+/** How soon to apply the spec again if a route to another box is missing. By then, routes that were just set have been read back. */
 const REROUTE_MS = 2 * STEADY_MS;
 const MEMBERS_MAX = 1_000;
 /** Problems are announced in the presence, whose size is limited. */
@@ -88,7 +88,7 @@ const PROBLEM_LENGTH_MAX = 400;
  * exclusive pods are killed.
  */
 export class KubernetesBox implements Service {
-  /** Its scope closes early if the box leaves its cluster. */
+  /** The scope in these options closes early if the box leaves its cluster. */
   readonly #options: KubernetesBoxOptions & LoopContext;
   readonly #secrets: KnownSecrets;
   readonly #addresses = new AddressChoice();
@@ -97,7 +97,7 @@ export class KubernetesBox implements Service {
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
   readonly #rounds: Task;
-  /** The bridge addresses on which SQL is served, each until the agent exits. The address changes only if the box leaves and rejoins. */
+  /** The bridge addresses on which SQL is served. Listeners stay open until the agent exits. A box gets a new address only by rejoining. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
@@ -134,7 +134,7 @@ export class KubernetesBox implements Service {
     return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }
 
-  /** The interface that this box's lease uses. Null until the programs are set up. */
+  /** The view of Kubernetes that the failover lease uses. Null until the programs are set up. */
   get pods(): LocalPods | null {
     const local = this.#local;
     const { nodeId } = this.#options;
@@ -183,7 +183,7 @@ export class KubernetesBox implements Service {
     );
   }
 
-  /** Schedules a round. All events in one turn of the event loop share it. */
+  /** Schedules a reconcile round. Several calls in one turn of the event loop cause only one round. */
   reconcileSoon(): void {
     this.#rounds.wake();
   }
@@ -199,7 +199,7 @@ export class KubernetesBox implements Service {
     const states = new Map([[self, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
-      // A dead box is marked several seconds before its connections time out.
+      // Also check for a failover mark, which reveals a dead box several seconds before its connections time out.
       const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
       if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
         states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
@@ -268,7 +268,7 @@ export class KubernetesBox implements Service {
     return { name, subnet, address: addressOr(address, subnet), clusterId, secret: active, certificates };
   }
 
-  /** Returns true if the controllers may be running here. */
+  /** Starts this round's tasks for the box's programs, Node and images. Returns true if the controllers may be running on this box. */
   #run(installation: Installation, roster: Roster, status: AgentStatus): boolean {
     const { nodeId, settings, failover, reconciler } = this.#options;
     const hostNetwork = this.#hostNetwork;
@@ -291,7 +291,7 @@ export class KubernetesBox implements Service {
     const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? undefined : REROUTE_MS;
     const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
     const hasControllers = this.#wantsControllers || (this.#state.hasControllers && applied !== "done");
-    // Wait until the spec has been applied. Before that, the old programs would respond.
+    // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
     if (applied !== "running") this.#local ??= this.#install(installation);
     const local = this.#local;
     if (local === null) return hasControllers;
@@ -340,7 +340,7 @@ export class KubernetesBox implements Service {
     return new LocalNode({ ...this.#options, installation });
   }
 
-  /** The other boxes in the roster, or those of them that are in `states`. */
+  /** Returns the other boxes in the roster. If `states` is given, boxes without an entry in it are left out. */
   #others(roster: Roster | null, states?: BoxStates): readonly BoxPlace[] {
     return Object.entries(roster?.boxes ?? {})
       .filter(([nodeId]) => nodeId !== this.#options.nodeId && (states?.has(nodeId) ?? true))

@@ -21,7 +21,7 @@ import {
 } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 
-/** A change of any of these restarts the box's programs. */
+/** The part of a `BoxSpec` that identifies the box and its cluster. Changing any of these fields restarts the box's programs. */
 export type Installation = Pick<
   BoxSpec,
   "name" | "address" | "subnet" | "clusterId" | "secret" | "certificates"
@@ -57,7 +57,7 @@ const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
  * which would make the kubelet reject its pods.
  */
 const REGISTER_MS = 20_000;
-/** A Kubernetes label must end with a letter or digit. Otherwise it accepts the same labels as Trivet. */
+/** Kubernetes requires a label's key and value to end with a letter or digit. Trivet's labels meet all of its other rules. */
 const LABEL_END = /[A-Za-z0-9]$/;
 const PRESSURES = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
@@ -123,7 +123,7 @@ export class LocalNode {
     return this.#hasServed;
   }
 
-  /** False while a change is expected that only polling would detect. */
+  /** False while a program is failing its health check. The caller should then poll more often, since no event signals a recovery. */
   get isSteady(): boolean {
     return this.#health.isSteady;
   }
@@ -133,14 +133,17 @@ export class LocalNode {
     return this.#pods.isKnown ? this.#pods.all : null;
   }
 
-  /** See `LocalPods`. A hung kubelet counts only while the box has pods to move. Once they have moved, the kubelet gets another chance. */
+  /**
+   * Why this box's pods should move to other boxes, or null. A hung kubelet is reported only while the box has pods to move, so the kubelet
+   * gets another chance once they have moved.
+   */
   get condition(): string | null {
     if (this.#isDiskReadOnly) return "the disk is not writable";
     const isHung = this.#options.clock.nowMs() > this.#dueMs && this.#pods.all.some((pod) => pod.isMovable);
     return isHung ? "the kubelet is not working" : null;
   }
 
-  /** See `LocalPods`. This is needed because a new kubelet lists its pods from the API server's cache, however stale (kubernetes#59848). */
+  /** Waits until the API server's cache is current. A new kubelet lists its pods from that cache, however stale (kubernetes#59848). */
   async catchUp(): Promise<void> {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
@@ -184,8 +187,8 @@ export class LocalNode {
   }
 
   /**
-   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Server-side apply
-   * removes fields that the agent stops setting. So the agent's own cordon ends when it restarts, but an operator's cordon stays.
+   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. A cordon set by the
+   * agent ends when the agent restarts, because server-side apply removes fields that it no longer sets. An operator's cordon stays.
    */
   reconcileNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { reconciler, nodeId, clock } = this.#options;
@@ -267,7 +270,7 @@ const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTl
   "kube-scheduler": { port: PORTS.scheduler, path: "/healthz", isTls: true },
 };
 const CHECK_TIMEOUT_MS = 5_000;
-/** A running program counts as down after this many consecutive failed checks. An election in the datastore may fail one. */
+/** A running program counts as down after this many consecutive failed checks. A datastore election can cause a single failure. */
 const FAILURES_MAX = 3;
 
 interface Down {
@@ -276,10 +279,9 @@ interface Down {
   readonly failuresLeft: number;
 }
 
-/** Polls the health endpoints of this box's programs. */
 class ProgramHealth {
   readonly #client: KubeClient;
-  /** The value is null for a program that passed its last check. */
+  /** The result of each program's last check, which is null if it passed. */
   #results = new Map<CheckedProgram, Down | null>();
 
   constructor(client: KubeClient) {

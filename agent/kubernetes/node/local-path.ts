@@ -40,7 +40,7 @@ interface Volume extends KubeObject {
 export interface LocalVolume {
   readonly name: string;
   readonly nodeId: string;
-  /** `namespace/name`; null once the claim is deleted. */
+  /** The volume's claim as `namespace/name`, or null once the claim is deleted. */
   readonly claim: string | null;
   /** True if the claim is deleted and the reclaim policy says to delete the data. */
   readonly isDue: boolean;
@@ -53,8 +53,8 @@ interface LocalPathOptions extends LoopContext {
 }
 
 /**
- * The provisioner of the storage class `local-path`, as k3s has it. The scheduler picks a box for a pod and notes it on the claim. That
- * box's agent makes a directory and a PersistentVolume for it. Each step can be repeated, since the volume is named after the claim's UID.
+ * Provisions volumes for the storage class `local-path`, as in k3s. The scheduler picks a box for a pod and records it on the claim. That
+ * box's agent creates a directory and a PersistentVolume. Each step is idempotent, since the volume is named after the claim's UID.
  */
 export class LocalPath {
   readonly #options: LocalPathOptions;

@@ -45,7 +45,8 @@ const OUT_OF_SERVICE: Taint = {
 };
 const EXCLUSIVE = "trivet/exclusive";
 /**
- * These controllers replace a pod without waiting for it to end. Others, such as database operators, may rely on the old pod being gone.
+ * Controllers that replace a pod without waiting for it to end, so their pods are not exclusive by default. Other controllers, such as
+ * database operators, may rely on the old pod being gone.
  */
 const REPLACING = ["ReplicaSet", "ReplicationController", "Job"];
 /** Pods with these owners are tied to one box. A static pod is owned by its Node. */
@@ -64,7 +65,7 @@ export function isExclusive(pod: Pod): boolean {
   return controller !== undefined && ![...REPLACING, ...PER_NODE].includes(controller);
 }
 
-/** False if deleting the pod would gain nothing, or if it tolerates the out-of-service taint. */
+/** True if the pod's controller would recreate it on another box, and the pod does not tolerate the out-of-service taint forever. */
 export function isMovable(pod: Pod): boolean {
   const controller = controllerOf(pod);
   // A toleration without a key or effect matches all keys or effects.
@@ -75,7 +76,7 @@ export function isMovable(pod: Pod): boolean {
   return controller !== undefined && !PER_NODE.includes(controller) && !stays;
 }
 
-/** True if the Node has the taint that only this file sets. */
+/** True if the Node has Trivet's own taint, which means that its box was marked as out. */
 export function isTaintedOut({ spec }: TaintedNode): boolean {
   return spec.taints?.some(({ key }) => key === OUT.key) === true;
 }
@@ -106,7 +107,8 @@ interface Move extends Context {
 /** Performs the steps that need not wait for the fence. */
 export async function beginMove(move: Move): Promise<void> {
   const { nodeId, name, mark, takeovers, client } = move;
-  // Confirm the mark, since this agent may be the one that is cut off. With an external etcd, the API servers would not notice.
+  // Confirm that the box is still out, since this agent may be cut off and have a stale view. With an external etcd, the API server would
+  // still accept this agent's writes.
   if (!(await takeovers.isOut(nodeId, mark.id))) return;
   const node = await retryConflict(async () => {
     const found = await client.get<TaintedNode>(`/api/v1/nodes/${name}`);
@@ -138,7 +140,7 @@ export async function finishMove(move: Move): Promise<void> {
   if (taken === null) return;
   await deletePods(client, taken);
   await reportMove(move, taken, []);
-  // Set this taint only if needed. It evicts new pods immediately, so a pod pinned to this Node would be recreated endlessly.
+  // Set `OUT_OF_SERVICE` only to release volumes. It evicts new pods at once, so a pod pinned to this Node would be recreated endlessly.
   if (node?.status.volumesAttached?.length) await setTaints(client, node, [OUT, OUT_OF_SERVICE]);
 }
 
@@ -233,8 +235,8 @@ async function listPods(client: KubeClient, node: string): Promise<readonly Pod[
 }
 
 /**
- * As `kubectl drain --ignore-daemonsets --force --delete-emptydir-data`: evicts the pods of a Node within their disruption budgets, and
- * resolves once they have ended. It begins when the Node is cordoned. Rejects with `not-drained` after five minutes, and as `KubeClient` does.
+ * Evicts a Node's pods within their disruption budgets, like `kubectl drain --ignore-daemonsets --force --delete-emptydir-data`. Starts
+ * once the Node is cordoned and resolves once the pods have ended. Rejects with `not-drained` after five minutes, and as `KubeClient` does.
  */
 export async function drain(client: KubeClient, node: string, clock: Clock): Promise<void> {
   const endMs = clock.nowMs() + DRAIN_MS;

@@ -18,7 +18,7 @@ import { beginMove, finishMove } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
-/** The cluster-wide work of the box with the controllers. Every step is idempotent, since two boxes may briefly both do it. */
+/** The input for cluster-wide tasks, which the box with the controllers runs. They are idempotent, as two boxes may briefly overlap. */
 
 interface Cluster extends LoopContext {
   readonly local: LocalNode;
@@ -31,7 +31,7 @@ interface Cluster extends LoopContext {
   readonly takeovers: Takeovers;
 }
 
-/** These objects are reapplied in case they were deleted or restored from a backup. Applying an unchanged object writes nothing. */
+/** How often to reapply Trivet's objects, in case they were deleted or restored from a backup. An unchanged object causes no write. */
 const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
 
@@ -73,8 +73,8 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
 }
 
 /**
- * Releases the controllers' leases, for which new controllers would otherwise wait a minute. Call this only when the former controllers
- * have stopped or lost their API server.
+ * Releases the controllers' leases, so that new controllers need not wait a minute for them to expire. Call this only when the former
+ * controllers have stopped or lost their API server.
  */
 export async function releaseLeases(client: KubeClient): Promise<void> {
   const leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -88,7 +88,7 @@ async function removeBox(
   name: string,
   isRetired: boolean,
 ): Promise<void> {
-  // This node may see a new box's roster entry before it sees the box as a member.
+  // Check the node records too: a new box may appear in the roster before this node knows that it is a member.
   if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
   await local.client.delete(`/api/v1/nodes/${name}`);
   await writeRecords(objects, [{ nodeId, revision: null, record: null }]);
@@ -135,13 +135,13 @@ function storageClass(): Manifest {
   };
 }
 
-/** `serving`: the boxes whose API server is ready. */
+/** Returns the endpoints of the `kubernetes` Service. `serving` lists the boxes whose API server is ready. */
 function apiEndpoints(serving: readonly BoxPlace[]): readonly Manifest[] {
   const ports = [{ name: "https", port: PORTS.api }];
   const labels = { "endpointslice.kubernetes.io/skip-mirror": "true" };
   return [
     slice("default", "kubernetes", PORTS.api, serving),
-    // The older form, which Prometheus' usual configuration still reads.
+    // Also write the older Endpoints object, which the usual Prometheus configuration still reads.
     {
       ...head("v1", "Endpoints", "namespaces/default/endpoints", "kubernetes", { labels }),
       subsets: [{ addresses: serving.map(({ address }) => ({ ip: address })), ports }],
@@ -154,7 +154,7 @@ function sqlEndpoints(boxes: readonly BoxPlace[]): Manifest {
   return slice(NAMESPACE, "sql", PORTS.sql, bridges);
 }
 
-/** API servers add their CAs to this object but never remove any. Unless it is reset, aggregated APIs would trust a removed box forever. */
+/** Resets the CAs that aggregated APIs trust. API servers only ever add CAs to this ConfigMap, so a removed box would stay trusted. */
 function trustedAuthorities({ root, frontProxy }: AuthorityCertificates): Manifest {
   return {
     ...head("v1", "ConfigMap", "namespaces/kube-system/configmaps", "extension-apiserver-authentication"),

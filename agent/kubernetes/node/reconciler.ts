@@ -22,11 +22,11 @@ interface Job {
 export interface LoopContext extends Context {
   readonly nodeId: string;
   readonly reconciler: Reconciler;
-  /** Schedules a round of the loop. */
+  /** Schedules a round of the reconcile loop. */
   readonly onChange: () => void;
 }
 
-/** `running` includes waiting for an earlier attempt with a different input. */
+/** A task also counts as `running` while it waits for an attempt with its previous input to finish. */
 type JobState = "running" | "done" | "failed";
 
 /**
@@ -57,7 +57,7 @@ export class Reconciler {
     return [...this.#jobs.values()].some(({ failure }) => failure !== null);
   }
 
-  /** Starts `work` if it is due. `name` completes "Cannot ...". */
+  /** Starts `work` if it is due. `name` is a verb phrase, since a failure is reported as "Cannot <name>". */
   ensure(name: string, input: unknown, work: () => Promise<unknown>, repeatMs = REPEAT_MS): JobState {
     const job = this.#jobs.get(name) ?? {
       input: null,

@@ -15,7 +15,7 @@ interface RetireBoxOptions extends Context {
 
 /** Stops what still runs on a box whose Kubernetes was turned off, and then has its Node deleted. Rejects only if the scope closes first. */
 export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions): Promise<void> {
-  // Removing the package has stopped all programs.
+  // If the socket is missing, the package trivet-kubernetes was removed, which has already stopped all programs.
   let hasStopped = !existsSync(HOST_SOCKET);
   return retry(scope, RETRY_MS, async () => {
     try {

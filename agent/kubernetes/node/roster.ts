@@ -17,7 +17,7 @@ export interface Roster {
 }
 
 interface RosterBox extends BoxPlace {
-  /** Its Kubernetes was turned off: its Node is to be deleted. */
+  /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
   readonly isRetired?: true;
 }
 
@@ -112,7 +112,7 @@ export function withAuthority(roster: Roster, secret: string, formerSecrets: rea
   };
 }
 
-/** The secrets that this agent has had since it started. A lone box without a cluster key derives its secret from its identity. */
+/** The CA secrets that this agent has seen since it started. A lone box without a cluster key derives its secret from its identity. */
 export class KnownSecrets {
   readonly #keys: Pick<ClusterKeys, "ring"> | null;
   /** The oldest first. */
@@ -129,7 +129,7 @@ export class KnownSecrets {
     return this.#known.map(({ secret }) => secret);
   }
 
-  /** The secret that the cluster should use; null while its key is being replaced, so that the programs restart only once. */
+  /** Returns the secret to use. Returns null while the cluster key is being replaced, so that the programs restart only once. */
   settled(): string | null {
     const [secret = this.#own, next] = this.#keys?.ring.keys.map((key) => this.#learn(key.secret)) ?? [];
     return next === undefined ? secret : null;

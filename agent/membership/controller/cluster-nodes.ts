@@ -85,7 +85,7 @@ export class ClusterNodes {
 
   /** Makes all nodes ignore this node's messages. Resolves with false if there is no cluster key. Rejects like `ObjectsService`. */
   async silence(nodeId: string): Promise<boolean> {
-    // The leader writes the same record when it replaces the key.
+    // Retry on a conflict, since the leader also writes the key record when it replaces the cluster key.
     return retryConflict(async () => {
       const silencing = await revocationWrite(nodeId, this.#objects);
       if (silencing !== null) await this.#write([silencing]);
@@ -115,14 +115,14 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** The list is read rarely, because it rarely changes and only the search for lost nodes depends on it. */
+/** How often to read the node list. It rarely changes, and only the search for lost nodes depends on it. */
 const READ_MS = 60_000;
 /** The shorter interval that applies until this node has joined a cluster and has read the node list. */
 const RETRY_MS = 5_000;
 
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodes: Pick<ClusterNodes, "list">;
-  /** The members with a replica. With manual placement they are the only source, because the cluster keeps no node records. */
+  /** The members with a replica. With manual placement the cluster keeps no node records, so only these nodes are reported. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
 }
 
@@ -160,7 +160,7 @@ export interface RecordsInput {
   readonly nodes: readonly ClusterNode[];
   /** The nodes in the Raft configuration. They have a replica or are about to get one. */
   readonly holders: ReadonlySet<string>;
-  /** The holders that are voters or are becoming voters. */
+  /** The nodes that are voters or are becoming voters. */
   readonly voters: ReadonlySet<string>;
   /** True once this leader has waited long enough for nodes to return from a site-wide outage. Until then, offline standbys are kept. */
   readonly isSettled: boolean;
@@ -195,7 +195,8 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
     if (node.isLeaving && isSpare && !isHere(node.nodeId))
       return { kind: "expel", node, why: "the node left the cluster" };
     const days = today - node.seenDay;
-    // A running cluster removes a node on the due day. If that day was missed, all nodes were off or a clock was changed: count afresh.
+    // An offline node is normally removed on the day after `FORGOTTEN_DAYS` have passed. If its record is older than that, or dated in the
+    // future, then all nodes were off or a clock was changed, so restart the count.
     const isMisdated = days < 0 || days > FORGOTTEN_DAYS + 1;
     if (isHere(node.nodeId) || isMisdated) {
       const name = nameOf(node.nodeId) || node.name;

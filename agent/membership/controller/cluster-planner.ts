@@ -25,7 +25,7 @@ export interface ClusterPlannerOptions extends Context {
   readonly policy: PlacementPolicy;
 }
 
-/** After a site-wide outage, boxes may take this long to come back. */
+/** A new leader waits this long before it removes long-absent standbys, because boxes may be slow to return after a site-wide outage. */
 const SETTLED_MS = 3_600_000;
 
 /** Collects the leader's view of the cluster's nodes, and decides which of them should be voters, standbys and the leader. */
@@ -56,7 +56,7 @@ export class ClusterPlanner {
     return Math.max(this.#listed?.nodes.length ?? 0, holders);
   }
 
-  /** Every node must call this on each tick. */
+  /** Records which nodes are online. Call this on each tick, whether or not this node is the leader. */
   trackPresence(): void {
     const { bus, clusterId, clock } = this.#options;
     const peers = bus.peers();
@@ -126,7 +126,7 @@ export class ClusterPlanner {
         : [];
     });
     if (barred.length === others.length) {
-      // The other nodes may have gone down or become ineligible since this node began to leave.
+      // Cancel a departure that is under way: the nodes that could take over have since gone down or become ineligible.
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
       throw others.length === 0 ? lastNode() : lastVoter(barred);
     }
@@ -240,7 +240,7 @@ function lastNode(): TrivetError {
   );
 }
 
-/** `barred` describes each online node and why it cannot vote. */
+/** Builds the error for a voter that cannot leave because no other node may vote. `barred` gives the reason for each online node. */
 function lastVoter(barred: readonly string[]): TrivetError {
   const [first = "", ...more] = barred;
   const others = more.length === 0 ? first : `${first}, and ${more.length} more cannot vote either`;

@@ -21,7 +21,7 @@ import { isAutomaticWrite } from "../own-kinds.ts";
  */
 export const END_KEY = { kind: "cluster", namespace: "", name: "dissolved" } as const;
 const TIMEOUT_MS = 5_000;
-/** A small box may be very busy at startup. */
+/** The timeout for reading `END_KEY` at startup. It is long because a small box may be very busy then. */
 const START_TIMEOUT_MS = 60_000;
 
 export interface ClusterEndOptions {

@@ -71,7 +71,7 @@ async function handleJoin(from: string, memberId: string, target: JoinTarget): P
     );
   const isVoter = members.voters.includes(memberId);
   // mark: join: a new incarnation becomes a learner
-  // Request the change even if the node already appears to be a member: that entry may be uncommitted, and could be rolled back.
+  // Request the change even if the member is already listed: the entry that added it may be uncommitted, and could be rolled back.
   await target.changeMembers(isVoter ? members : withLearner(members, memberId));
   return "returned";
 }
@@ -96,7 +96,7 @@ function stillActive(): TrivetError {
 }
 
 const CHECK_MS = 1_000;
-/** Longer than any election. If a reachable leader is silent for this long, it is not replicating to this member. */
+/** A member without a leader for this long asks whether it still belongs to the cluster. This is longer than any election. */
 const LEADERLESS_MS = 3_000;
 /** The interval at which a spare confirms that it still belongs to the cluster. */
 const RECHECK_MS = 30_000;
@@ -166,7 +166,7 @@ export class MembershipCheck {
       return false;
     }
     this.#leaderlessSinceMs ??= nowMs;
-    // A rejoining member keeps sending requests until the leader accepts it. Any other member relies on the last response for a while.
+    // A rejoining member asks until the leader accepts it. Any other member waits `RECHECK_MS` after a confirmation before it asks again.
     if (isRejoining() && !this.#isAccepted) return true;
     return nowMs - this.#leaderlessSinceMs >= LEADERLESS_MS && nowMs - this.#confirmedMs >= RECHECK_MS;
   }

@@ -24,7 +24,7 @@ const RETRY_MS = 500;
 interface LeaverOptions extends MemberRequester {
   /** This node's planner, which is used while this node is the leader. */
   readonly planner: ClusterPlanner | null;
-  /** False once this member has stopped for another reason. */
+  /** False if this member has stopped while it was waiting to leave. */
   readonly isPresent: () => boolean;
   readonly clock: Clock;
 }
@@ -41,7 +41,7 @@ export function untilReleased(options: LeaverOptions): Promise<void> {
   });
 }
 
-/** A leader releases itself, and keeps leading until another node takes over. */
+/** Handles this node's own leave request while it is the leader. It keeps leading until another node takes over. */
 async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
   try {
     return await requirePlanner(planner).release(nodeId);
@@ -98,7 +98,7 @@ export async function removeNode(
   const isOwn = node.nodeId === ownNodeId;
   const isThere = isOwn || peers.get(node.nodeId)?.up === true;
   if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
-  // Conflicts are likely: silencing starts a key rotation, and the planner writes the same records.
+  // Retry on conflict: silencing the node starts a key rotation, which writes the same records, as does the planner.
   await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
   return node;
 }

@@ -16,7 +16,7 @@ import { LEAVE } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
 const TICK_MS = 1_000;
-/** The interval while the log is growing, because one step often leads to another. */
+/** The shorter tick interval that is used while the log is growing, because one membership change often leads to another. */
 const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
@@ -132,7 +132,7 @@ function isSameNode(one: string, other: string): boolean {
   return nodeIdOf(one) === nodeIdOf(other);
 }
 
-/** A node sends this when an operator wants it to lead. The leader updates its log and hands over (Raft dissertation, 3.10). */
+/** A node sends this when an operator wants it to lead. The leader brings it up to date and hands over (Raft dissertation, 3.10). */
 const LEAD = "cluster/lead";
 const TAKE_LEAD_MS = 5_000;
 

@@ -15,7 +15,7 @@ export interface PlannerViewInput {
   readonly replica: ReplicaStatus;
   readonly reports: LeaderView["reports"];
   readonly isRetired: (memberId: string) => boolean;
-  /** See `Leadership.avoid`. */
+  /** True for a member that should lead only as a last resort, such as one with no replica or a wrong clock. */
   readonly isAvoided: (memberId: string) => boolean;
   /** The leader's own name, score and uptime. */
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
@@ -58,7 +58,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const announced = isOurs ? peer.presence?.memberId : undefined;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
-    // The planner may give even an ineligible node the second replica. So hide the member ID of a node that is too old to read the data.
+    // Hide the member ID of a node whose release is too old for the data. Being ineligible is not enough: it could still get a replica.
     const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
@@ -72,7 +72,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       name: (nodeId === leader ? self.name : peer?.presence?.name) || name || nodeId.slice(0, 8),
       memberId,
       formerMemberId: ours.find((member) => member !== memberId) ?? null,
-      // 0 means present, so a lost node gets at least 1, even if this leader has only just started counting.
+      // Report at least 1 ms for a lost node, even if this leader has only just started counting, because 0 means reachable.
       lostMs: isLost ? Math.max(1, nowMs - (heardMs.get(nodeId) ?? nowMs)) : 0,
       isForked: hasOtherHistory,
       isCaughtUp: memberId !== null && hasCaughtUp(memberId, { ...replica, reports }),
@@ -88,8 +88,8 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
 }
 
 /**
- * Returns the member ID under which a node is running now. `configured` lists the node's members in the configuration, the newest last. The
- * planner permanently removes the others, so an `announced` ID, which may be stale, counts only if the cluster has never had that member.
+ * Returns the member ID that a node is running as. `configured` lists its member IDs in the configuration, newest last. The planner removes
+ * all but the returned ID for good. Presence can be stale, so the `announced` ID is trusted only if the cluster has never had that member.
  */
 function currentMember(
   configured: readonly string[],
@@ -132,7 +132,7 @@ export function hasCaughtUp(memberId: string, view: LeaderView): boolean {
   return hasApplied && peer.match + LAG_MAX >= view.commitIndex;
 }
 
-/** A new leader treats members as active even before they have responded, so this also requires a matched entry. */
+/** Returns the member's progress if it has responded to this leader. `isActive` is not enough: a new leader starts with it set to true. */
 function respondingPeer(memberId: string, { peers }: Pick<LeaderView, "peers">): PeerProgress | undefined {
   return peers?.find(({ member, isActive, match }) => member === memberId && isActive && match > 0);
 }

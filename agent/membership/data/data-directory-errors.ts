@@ -11,7 +11,7 @@ export async function openReadable(path: string): Promise<Directory> {
   try {
     const directory = await NodeDirectory.open(path);
     await access(directory.path, constants.R_OK | constants.W_OK | constants.X_OK);
-    // Root would follow the owner's symlinks, and would create files that the real agent cannot open.
+    // Refuse to run as root in another user's directory: root would follow that user's symlinks, and create files the user cannot open.
     const { uid } = await stat(directory.path);
     if (process.getuid?.() === 0 && uid !== 0)
       throw new TrivetError(
@@ -70,7 +70,7 @@ async function describeOwner(path: string, file: string): Promise<string | null>
     const { uid: owner } = await stat(file);
     if (owner === uid) return null;
     const name = owner === 0 ? "root" : `user ${owner}`;
-    // systemd keeps the directory of a service behind a link, which chown does not follow.
+    // Print the real path, because systemd puts a service's directory behind a symlink, which chown does not follow.
     return `${file} belongs to ${name}, but this agent runs as user ${uid}. As root, run \`chown -R ${uid}:${gid} ${await realpath(path)}\``;
   } catch (failure) {
     // The parent directory may be inaccessible too.

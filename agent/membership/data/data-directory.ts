@@ -140,7 +140,7 @@ export class DataDirectory {
     return this.#record.epoch;
   }
 
-  /** Replaces the epoch that `open` began, because another agent has since used this node's identity. */
+  /** Stores a newer epoch. The bus takes one when another agent with this node's identity has used the current epoch or a later one. */
   takeEpoch(epoch: number): Promise<void> {
     return this.#write({ epoch });
   }
@@ -161,7 +161,7 @@ export class DataDirectory {
     return this.#write({ clusterId, hasOtherMembers, follows: null });
   }
 
-  /** See `Renewal`. */
+  /** The cluster that this node is waiting to join, or null; see `Renewal`. */
   get follows(): string | null {
     return this.#record.follows;
   }
@@ -171,7 +171,7 @@ export class DataDirectory {
     return this.#write({ clusterId: null, hasOtherMembers: false });
   }
 
-  /** True if the cluster was last known to have other members, which may hold data that this node loses. */
+  /** True if the cluster was last known to have other members. If this node loses its data, they may still have a copy. */
   get hasOtherMembers(): boolean {
     return this.#record.hasOtherMembers;
   }
@@ -290,13 +290,13 @@ export class DataDirectory {
     return this.#lock.release();
   }
 
-  /** Returns an unused quarantine slot. Its number is this epoch's, unless a slot with that number already exists. */
+  /** Returns an unused quarantine slot number: the current epoch, or a higher number if that is taken. */
   #newSlot(): Promise<number> {
     this.#isQuarantinePruned = false;
     return freeSlot(this.path, this.#record.epoch);
   }
 
-  /** Serializes writes, so that writing a promise cannot overwrite a concurrent `joinCluster`. */
+  /** Updates the node record. Updates run one at a time, so that a `promiseTo` cannot overwrite a concurrent `joinCluster`. */
   #write(change: Partial<NodeRecord>): Promise<void> {
     return this.#writes.run(async () => {
       const record = { ...this.#record, ...change };
@@ -333,7 +333,7 @@ async function finishEmptying(path: string, found: NodeRecord | null): Promise<N
 }
 
 function beginEpoch(known: NodeRecord | null, nodeId: string, random: Random, wallMs: number): NodeRecord {
-  // Peers reject an epoch below one they have seen, and the counter may have been lost with node.json. So use the clock if it is ahead.
+  // Use the wall clock if it is ahead of the stored epoch: node.json may have been lost, and peers reject an epoch that goes backwards.
   const wall = Math.floor(wallMs) % EPOCHS;
   const last = known?.epoch ?? wall;
   const epoch = epochAfter(isNewerEpoch(wall, last) ? wall : last, random);

@@ -61,9 +61,9 @@ export async function lockDirectory(
   }
 }
 
-/** Null if another process listens there. */
+/** Listens on the socket file at `path`, replacing a stale one. Resolves with null if another process is listening on it. */
 async function listenInDirectory(directory: string, path: string): Promise<Server | null> {
-  // A path through the directory's file descriptor is always short. Without /proc, a relative path is the best alternative.
+  // Socket paths are limited in length, so go through the directory's file descriptor. Without /proc, use a relative path.
   const handle = await open(directory);
   try {
     const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);

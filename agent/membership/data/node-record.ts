@@ -23,15 +23,15 @@ export interface NodeRecord {
   readonly clusterId: string | null;
   /** The cluster's name, as in the MQTT topics. Null until the directory is bound to a name. */
   readonly clusterName: string | null;
-  /** The cluster that this node has left its own to join. Null once the node has been admitted, or if there is no such cluster. */
+  /** The cluster that this node is trying to join after leaving its previous one. Null if there is none, or once the node is admitted. */
   readonly follows: string | null;
-  /** The node ID of the last founder that was allowed to include this node; see `foundOrJoin`. */
+  /** The node ID of the last founder that this node allowed to include it in a new cluster; see `foundOrJoin`. */
   readonly promisedTo: string | null;
   /** Advances with each start, so that peers recognize messages of earlier processes; see `CurrentEpoch`. */
   readonly epoch: number;
-  /** True if this node knows of other members, which may hold data that it loses. */
+  /** True if this node knows of other members. If it loses its data, they may still have a copy. */
   readonly hasOtherMembers: boolean;
-  /** True if the cluster continues with this node alone, but the log does not record that yet; see `recoverCluster`. */
+  /** True while a recovery has made this node the only member, but the log does not record that yet; see `recoverCluster`. */
   readonly isRecovering: boolean;
   /** Set while this incarnation is replacing one whose log was damaged. */
   readonly rejoin: RejoinRecord | null;
@@ -98,10 +98,10 @@ interface DamageNote {
   readonly code: ErrorCode;
 }
 
-/** Needed because startup checks databases in full only if they are small, and only after a crash. */
+/** Marks the databases as corrupt. Startup could miss that, because it fully checks only small databases, and only after a crash. */
 export const DATABASES_DAMAGED: DamageNote = { file: "databases-damaged.txt", code: "store-damaged" };
 
-/** Needed because a log that has lost its tail looks like a valid shorter log. */
+/** Marks the log as truncated. Startup cannot detect that, because a log that has lost its tail looks like a valid shorter log. */
 export const LOG_LOST: DamageNote = { file: "log-lost.txt", code: "log-lost" };
 
 /** Null if the note does not exist. */
@@ -112,7 +112,7 @@ export async function readDamageNote(directory: Directory, note: DamageNote): Pr
     : notedDamage(directory, note, bytes.toString("utf8").trim() || "The data is corrupt.");
 }
 
-/** Resolves once the note is durable, with the error that `readDamageNote` returns from then on. */
+/** Writes the note durably. Resolves with the error that `readDamageNote` will return for it. */
 export async function writeDamageNote(
   directory: Directory,
   note: DamageNote,

@@ -84,7 +84,7 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
 interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "signal"> {
   readonly open: () => Promise<Storage>;
   readonly data: DamagedData;
-  /** Called with null once the damage is resolved. */
+  /** Reports the damage and what its repair is waiting for. Called with null once the damage is repaired. */
   readonly onDamage: (damage: Damage | null) => void;
 }
 
@@ -137,11 +137,11 @@ function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
 const MAY_REJOIN = "cluster/may-rejoin";
 
 const RETRY_MS = 1_000;
-/** Shorter than the timeout of `sendToLeader`, so that the node receives the reason for a failure. */
+/** The leader's time limit for confirming a quorum. It is below the timeout of `sendToLeader`, so the requester learns why it failed. */
 const CONFIRM_TIMEOUT_MS = 8_000;
 
 interface QuorumTarget extends LeaderRole {
-  /** Resolves once a quorum without this node confirms that it holds all entries committed so far. Rejects within `timeoutMs` otherwise. */
+  /** Resolves once a quorum without `withoutNode` confirms that it holds all committed entries. Rejects within `timeoutMs` otherwise. */
   readonly confirmQuorum: (withoutNode: string, timeoutMs: number) => Promise<void>;
 }
 

@@ -7,7 +7,7 @@ import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
 
 /** Damaged data is moved unchanged to `<data>/quarantine/<slot>/` instead of being deleted, so an operator can still salvage it. */
 const QUARANTINE = "quarantine";
-/** Slots can be large, so only this many of the newest removable slots are kept. */
+/** How many quarantine slots survive pruning, not counting permanent ones. The limit is low because slots can be large. */
 const KEPT_MAX = 2;
 /** The name suffix of a slot that is never removed. */
 const LEFT = "-left";
@@ -31,7 +31,7 @@ export const DATABASE_DATA = [
   "snapshot-app.db-sums",
   "snapshot-state.db",
   "snapshot-state.db-sums",
-  // The note must move last, so that the databases stay marked as damaged until all of them are quarantined.
+  // Keep this marker file last, so that the databases stay marked as damaged until all of them are quarantined.
   DATABASES_DAMAGED.file,
 ] as const;
 
@@ -66,7 +66,7 @@ export async function moveToQuarantine(
   return path;
 }
 
-/** If `to` is a directory with files, an earlier call has already moved the data. `from` is then empty, left by an interrupted start. */
+/** Renames `from`. If `to` already has files, an earlier call moved them, and `from` is an empty leftover of an interrupted start. */
 async function move(from: string, to: string): Promise<void> {
   try {
     await rename(from, to);

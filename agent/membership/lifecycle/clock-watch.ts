@@ -10,7 +10,7 @@ const TICK_MS = 5_000;
 /** Polling can be rare: a node notices when its own clock jumps, and its requests then carry the new time to the others. */
 const POLL_MS = 300_000;
 const JUMP_MS_MIN = 1_000;
-/** Synchronized clocks differ by far less than this. */
+/** Clocks disagree if they are at least this far apart. Synchronized clocks are much closer. */
 const OFF_MS_MIN = 60_000;
 
 interface ClockWatchOptions extends Omit<Context, "random"> {
@@ -108,7 +108,7 @@ export class ClockWatch {
     this.#pollOthers(0);
   }
 
-  /** Polls the nodes that were last polled at least `ms` ago. A node whose time is unknown is polled sooner: its response may be lost. */
+  /** Polls the nodes that were last polled at least `ms` ago. Nodes that have not responded yet are retried sooner. */
   #pollOthers(ms: number): void {
     const { clock, others } = this.#options;
     const present = others();
@@ -128,7 +128,7 @@ export class ClockWatch {
       const response = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
       poll.aheadMs = uint.decode(response) - clock.nowMs();
     } catch (error) {
-      // The node may be gone.
+      // Ignore a failed request, since the node may have gone down.
       if (!isTrivetError(error)) throw error;
     }
   }

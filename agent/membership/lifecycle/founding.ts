@@ -23,7 +23,7 @@ const INVITATION = struct({
 /** A founder sends this to a newcomer for permission to make it a voter of a new cluster. The body is the newcomer's member ID. */
 const MAY_NAME = "cluster/may-name";
 
-/** This refusal is expected: a node announces its presence before it has opened its storage and registered the handler. */
+/** The reason given for a newcomer that has no handler yet. That is normal: it announces its presence before it has opened its storage. */
 const NOT_READY = "The node is not ready yet.";
 
 /** Newcomers retry at this interval, and whenever a peer changes. */
@@ -39,7 +39,6 @@ const PROMISE_MS = 30_000;
 /** The time limit from a founder's first request until its cluster is durable. */
 const FOUNDING_MS_MAX = 10_000;
 
-/** The result of `foundOrJoin`. */
 export type Founded =
   /** `endMs` is the monotonic time until which the other nodes' promises can be relied on. It is null if this node is alone. */
   | { readonly kind: "founder"; readonly voters: readonly string[]; readonly endMs: number | null }
@@ -54,7 +53,7 @@ interface FoundingOptions extends Omit<Context, "random"> {
   readonly bus: Bus;
   readonly nodeId: string;
   readonly memberId: string;
-  /** Stores the promise across restarts. */
+  /** Remembers across restarts which founder this node has promised to join. */
   readonly promises: Pick<DataDirectory, "promisedTo" | "promiseTo">;
   /** Returns how long to search for an existing cluster before founding one. The value may decrease over time. */
   readonly discoveryMs: () => number;
@@ -100,7 +99,7 @@ class Founding {
   /** Resolves with null if this node has to wait. */
   async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
-    // Wait while another agent has the same identity. This agent could otherwise take its place, in an existing cluster or a new one.
+    // Wait while another agent has the same identity. Otherwise this agent could take the other's place in an existing or new cluster.
     if (bus.duplicate !== null) {
       this.#logOnce("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
       return null;
@@ -288,7 +287,7 @@ export async function establishCluster(options: EstablishOptions): Promise<{
   const clusterId = newClusterId(random);
   await data.joinCluster(clusterId, voters.length > 1);
   if (isLate()) {
-    // Undoing is safe, because no other node knows of the cluster yet.
+    // It is safe to abandon the new cluster, because no other node knows of it yet.
     await data.leaveCluster();
     throw late();
   }

@@ -32,10 +32,10 @@ import { type History, type Recovered, Recovery } from "./recovery.ts";
 /** The interval at which this node announces its state. The bus sends only changes. */
 const TICK_MS = 1_000;
 
-/** For this long after startup, a running node may not have been discovered yet. */
+/** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
 const DISCOVERY_MS = 10_000;
 
-/** Silencing takes effect as soon as this node applies the record, but a slow disk may delay that. */
+/** How long a forced removal waits for this node to start ignoring the removed node. That is immediate unless the disk is slow. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
 
@@ -64,7 +64,7 @@ export class Membership {
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
   readonly #waiters: Waiters;
-  /** See `warnOfOtherClusters`. */
+  /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
   readonly #otherClustersMs = new Map<string, number | null>();
   /** Null without a cluster key. */
   readonly keys: KeyManager | null;
@@ -222,7 +222,7 @@ export class Membership {
     onLeft();
   }
 
-  /** Describes this member for a request to its leader. Throws `no-cluster` if no member is running. */
+  /** Returns the options for sending a request to this member's leader. Throws `no-cluster` if no member is running. */
   #asRequester() {
     const { data, bus, scope } = this.#options;
     const { clusterId, memberId, identity } = data;
@@ -250,7 +250,7 @@ export class Membership {
     if (data.clusterId === null || this.#isCheckingSuccessor) return;
     const successor = reachableSuccessor(bus.peers(), data.clusterId);
     if (successor !== null) {
-      // Presence may be stale, so a quorum of the successor must respond before this node quarantines its data.
+      // Presence may be stale, so wait for a quorum of the recovered cluster to respond before this node quarantines its data.
       this.#isCheckingSuccessor = true;
       const hasQuorum = await this.#lifecycle.isExpendable(successor).finally(() => {
         this.#isCheckingSuccessor = false;
@@ -300,7 +300,7 @@ export class Membership {
     scope.spawn(this.#maybeFollow());
   }
 
-  /** Saves the facts that the next start needs if the log is unreadable, and prunes the quarantine. */
+  /** Saves whether the cluster has other members, which the next start must know if the log is unreadable. Also prunes the quarantine. */
   async #recordMembers(): Promise<void> {
     const { data } = this.#options;
     const { member } = this.#lifecycle;

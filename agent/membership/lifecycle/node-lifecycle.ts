@@ -38,12 +38,12 @@ import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
 
-/** Longer than any election plus the time to discover the new leader. */
+/** How long a member must be without a leader before `isOrphan` can be true. It covers any election and the discovery of the new leader. */
 const ORPHAN_MS = 15_000;
 
 /** A node that could found a cluster alone first searches this long for an existing one. */
 const DISCOVERY_MS = 3_000;
-/** The search time of a node that is waiting for a specific cluster, which may be restarting or temporarily unreachable. */
+/** How long a node searches for a specific cluster before it founds its own. That cluster may be restarting or briefly unreachable. */
 const LONG_DISCOVERY_MS = 600_000;
 
 /** These options are passed on to each member unchanged. */
@@ -57,7 +57,7 @@ export interface NodeLifecycleOptions extends SharedOptions, Context {
   readonly expect: number;
   /** With `manual`, the founders remain the only members. */
   readonly placement: "manual" | "auto";
-  /** True if brokers for meeting other nodes are configured or can be discovered. */
+  /** True if this node has a way to find other nodes: brokers are configured, or can be discovered. */
   readonly hasSeeds: boolean;
   readonly data: DataDirectory;
   readonly storage: MemberStorage;
@@ -93,9 +93,9 @@ export class NodeLifecycle {
   /** The change in progress, if any. */
   #changing: Promise<unknown> | null = null;
   #isLeaving = false;
-  /** See `LONG_DISCOVERY_MS`. */
+  /** When this node stops waiting for a specific cluster; see `LONG_DISCOVERY_MS`. */
   #waitEndMs = Number.POSITIVE_INFINITY;
-  /** The members of the cluster that this node has left but is still searching for. */
+  /** This node's old member ID and its old cluster's members. Set while the node tries to find that cluster again after leaving it. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
 
   constructor(options: NodeLifecycleOptions, onChange: () => void) {
@@ -132,7 +132,7 @@ export class NodeLifecycle {
     try {
       await this.#begun;
     } catch (error) {
-      // If a change cancelled this attempt, that change starts the next one.
+      // Ignore the error if `change` cancelled this attempt, because `change` starts the next attempt itself.
       if (!attempt.isClosed || scope.isClosed) throw error;
     }
   }
@@ -169,7 +169,7 @@ export class NodeLifecycle {
     }
     while (this.#changing !== null) await this.#changing;
     const left = this.#end().then(change);
-    // This is never cleared, so no further change can start.
+    // `#changing` stays set from here on, so no further change can start.
     this.#changing = left.catch(() => undefined);
     try {
       await left;
@@ -184,7 +184,7 @@ export class NodeLifecycle {
    * - Another cluster with the same name could admit it. Its own cluster may have dissolved while it was offline. Leaving loses nothing,
    *   because any write that was acknowledged with this member's help would be in its log.
    * - It has never received anything, and no reachable node has a replica. The node that admitted it may be gone for good.
-   * - Its cluster has lost its quorum, and the nodes that are waiting for a cluster outnumber the missing members.
+   * - Its cluster has lost its quorum, and the reachable nodes that are in this cluster or in none outnumber the missing members.
    */
   get isOrphan(): boolean {
     const { bus, data } = this.#options;
@@ -240,7 +240,7 @@ export class NodeLifecycle {
 
   async #resume(storage: Storage, clusterId: string, signal: AbortSignal): Promise<void> {
     const { data, logger } = this.#options;
-    // Only a new incarnation that replaces a damaged member may have an empty log.
+    // The log may be empty only if the node has no cluster yet, or is rejoining as a new member.
     const isNew = isBlank(storage.recovered);
     invariant(!isNew || data.mayBeBlank, "the log of a member is blank");
     const aligned = isNew ? await beginLog(storage.log) : await alignLog(storage);
@@ -261,7 +261,7 @@ export class NodeLifecycle {
 
   #intent(): FoundingIntent {
     const { data, keys, expect, clock, bus } = this.#options;
-    // Stop waiting for the cluster that this node has left if all its members are reachable, and none of them has its data.
+    // Stop waiting for the old cluster once all its other nodes are reachable and none of them has its data any more.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
     const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
     return { expect, awaitsCluster: hasHost && clock.nowMs() < this.#waitEndMs };
@@ -331,7 +331,7 @@ export class NodeLifecycle {
     this.#onChange();
   }
 
-  /** A failure, such as a full disk, is only logged. The next join response retries the write. */
+  /** Records that the rejoin is complete. A failure, such as a full disk, is only logged, and the next join response retries the write. */
   async #finishRejoin(): Promise<void> {
     const { data, logger } = this.#options;
     await data.finishRejoin().catch((error: unknown) => {

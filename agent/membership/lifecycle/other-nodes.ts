@@ -20,7 +20,6 @@ import type { Member } from "./member.ts";
 interface OtherNodesOptions extends Pick<Context, "scope" | "clock"> {
   readonly bus: Pick<Bus, "peers" | "onPeer"> & Pick<Transport, "request">;
   readonly clusterId: string;
-  /** This node's ID. */
   readonly nodeId: string;
 }
 

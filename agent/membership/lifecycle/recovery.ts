@@ -21,7 +21,7 @@ import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
 const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 const REQUEST_TIMEOUT_MS = 3_000;
-/** The wait after startup. The network may come up late, and the nodes need time to find each other and elect a leader. */
+/** An unforced recovery is refused this long after startup. The network may come up late, and the nodes need time to elect a leader. */
 const STARTUP_MS = 30_000;
 /**
  * How long a node that has agreed to another node's recovery refuses to start its own. This is longer than the other node needs to announce

@@ -21,7 +21,7 @@ const CATCH_UP_MS = 60_000;
 /** Limits each sleep because the clock may be corrected: a box without a clock battery boots with the wrong time. */
 const SLEEP_MS_MAX = 3_600_000;
 
-/** These match a file name after its prefix. `PARTIAL` matches an interrupted backup and the lock that SQLite left next to it. */
+/** Patterns for the part of a file name after the prefix. `PARTIAL` matches an interrupted backup and SQLite's leftover lock for it. */
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
@@ -60,19 +60,19 @@ export class ScheduledBackups implements Service {
   #hasData = true;
   /** The reason why the last attempt failed; null if it did not fail. */
   #reason: string | null = null;
-  /** The last time at which no backup was due. */
+  /** When the backups were last known to be up to date. */
   #upToDateMs: number;
 
   constructor(options: ScheduledBackupsOptions) {
     this.#options = options;
     this.#upToDateMs = options.clock.nowMs();
-    // A stop abandons a backup that is being written. The next start removes it.
+    // Shutdown does not wait for a backup in progress. The next start removes the partial file.
     options.scope.every(SLEEP_MS_MAX, () => this.#run(), "now");
   }
 
   get report(): BackupReport {
     const { clock, directory } = this.#options;
-    // If the disk hangs, the attempt neither succeeds nor fails.
+    // Check the elapsed time too, because a backup to a hung disk never reports a failure.
     const isLate = clock.nowMs() - this.#upToDateMs > 2 * this.#intervalMs;
     const reason =
       this.#reason ??
@@ -95,7 +95,7 @@ export class ScheduledBackups implements Service {
 
   metrics(text: MetricsText): void {
     const report = this.report;
-    // A node without data has no backup, and needs none.
+    // Report 0 only if a missing backup is a fault. A node without a replica needs no backup, so it reports no value.
     const newestMs = report.newestMs ?? (report.fault === null ? null : 0);
     text.gauge(
       "trivet_backup_last_success_timestamp_seconds",

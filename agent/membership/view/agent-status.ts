@@ -29,12 +29,12 @@ export interface AgentStatus {
     readonly health: string;
     /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
     readonly problems: readonly string[];
-    /** The number of voters, and how many are reachable. During a membership change, both refer to the less healthy voter set. */
+    /** During a membership change, `voters` and `votersReachable` count the less healthy of the two voter sets. */
     readonly voters: number;
     readonly votersReachable: number;
     /** How many more voters can fail without stopping writes; -1 without a quorum. */
     readonly failuresTolerated: number;
-    /** Sentences that explain the current placement and any pending change. Empty except on the leader, and with manual placement. */
+    /** Sentences that explain the current placement and any pending change. Empty unless this node leads and placement is automatic. */
     readonly placement: readonly string[];
     /** Null without a cluster key. */
     readonly keys: KeyStatus | null;
@@ -52,7 +52,7 @@ export interface AgentStatus {
     readonly appliedIndex: number;
     /** True if the database has been stuck on the entries after `appliedIndex` for so long that this node is unusable. */
     readonly isStuck: boolean;
-    /** The effective timing. It may be slower than configured, based on measured link and disk latency. */
+    /** The heartbeat interval in use. It and the election timeout may be longer than configured if the links or disks are slow. */
     readonly heartbeatMs: number;
     readonly electionTimeoutMs: number;
     /** The snapshot that this node is downloading, if any. */
@@ -81,9 +81,9 @@ export interface AgentStatus {
 
 /** The reasons why this node could not serve a default read or a write right now. A field is null if there is no obstacle. */
 export interface Unready {
-  /** An obstacle in reaching the leader, or on the leader. */
+  /** Why the leader is unreachable or cannot accept writes. */
   readonly leader: string | null;
-  /** An obstacle in the local replica, unless another node serves this node's reads. */
+  /** Why the local replica cannot serve reads. Null if another node serves them instead. */
   readonly store: string | null;
 }
 
@@ -120,7 +120,7 @@ export interface MemberStatus {
   readonly awayMs: number | null;
   /** The host at which this node reaches the member. Null for this node itself, and if there is no link to the member's broker. */
   readonly host: string | null;
-  /** See `AgentStatus.node`. */
+  /** The member's URLs, as in `AgentStatus.node`. */
   readonly api: string | null;
   readonly https: string | null;
   readonly etcd: string | null;

@@ -37,7 +37,7 @@ export interface Condition {
 }
 
 /**
- * The conditions with which a node can still stand in for a failed one. Any other condition may prevent that. For example, a node with a
+ * Conditions that do not keep a node from covering for a failed node. Any other condition may do so. For example, a node with a
  * corrupt page votes and serves but sends no snapshots, so one more failure could leave no intact replica.
  */
 const TOLERABLE: readonly ConditionCode[] = [
@@ -136,7 +136,7 @@ export interface ClockState {
   readonly offMs: number;
   /** See `ClockWatch.apartMs`. */
   readonly apartMs: number;
-  /** How far recently written timestamps were ahead of this node's clock. */
+  /** How far the log's timestamps last jumped backwards on this node, if that happened within the last hour. */
   readonly steppedBackMs: number;
 }
 
@@ -158,7 +158,7 @@ function clockConditions({ offMs, apartMs, steppedBackMs }: ClockState): readonl
   return conditions;
 }
 
-/** Longer than the log needs to free up space by itself. */
+/** Report `log-full` once an entry has waited this long. That is longer than the log needs to free up space by itself. */
 const LOG_FULL_MS = 10_000;
 
 function replicaConditions(replica: ReplicaStatus): readonly Condition[] {

@@ -10,7 +10,7 @@ import type { routeReads } from "./presence.ts";
 interface HealthInput {
   /** Names of the voters that are reachable, this node included if it votes. */
   readonly reachable: readonly string[];
-  /** The number of reachable voters that could not stand in for a failed one. */
+  /** The number of voters that are reachable, but have a problem that may keep them from covering for a failed voter. */
   readonly impaired: number;
   /** The number of impaired voters whose log conflicts with the leader's. They do not count towards a quorum. */
   readonly forked: number;
@@ -130,7 +130,7 @@ export function describeCutOff(
 interface UnreadyInput {
   /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
-  /** See `routeReads`. */
+  /** Where this node's reads are served. */
   readonly reads: ReturnType<typeof routeReads>;
   readonly conditions: readonly ConditionCode[];
   readonly leader: { readonly name: string; readonly conditions: readonly ConditionCode[] } | null;
@@ -140,7 +140,7 @@ interface UnreadyInput {
   readonly health: string;
 }
 
-/** Shorter waits are normal, because entries wait briefly whenever the log starts a new file. */
+/** An entry that waits longer than this suggests that the log is out of space. Brief waits are normal when the log starts a new file. */
 const ENTRY_WAIT_MS = 1_000;
 
 /** A leader with these conditions still serves writes. With any other condition, it rejects them or fails to respond. */
@@ -154,7 +154,7 @@ const HARMLESS_IN_LEADER: readonly ConditionCode[] = [
   "etcd-full",
 ];
 
-/** A voter with one of these conditions acknowledges no entries, or the leader does not count on it for new data. */
+/** A voter with one of these conditions is too short of space to count towards a quorum for new data. */
 const CANNOT_STORE: readonly ConditionCode[] = ["disk-low", "disk-critical", "log-full"];
 
 export function findObstacles(input: UnreadyInput): Unready {
@@ -182,7 +182,7 @@ function storeObstacle({ replica, reads, conditions }: UnreadyInput): string | n
   if (appliedIndex === 0) return "has no data yet";
   if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} at log entry ${appliedIndex}`;
   const hasNoSpace = conditions.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
-  // The existing data stays readable until a new entry is committed.
+  // A full disk is an obstacle only once there are committed entries left to apply. Until then, reads are up to date.
   if (lagMs > 0 && hasNoSpace) return `has no free space for entries after ${appliedIndex}`;
   if (isBehind(replica)) return `is catching up from log entry ${appliedIndex}`;
   return null;

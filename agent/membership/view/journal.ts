@@ -75,7 +75,7 @@ export class Journal {
     this.#events.push({ atMs: this.#clock.wallMs(), kind, nodeId, what });
     if (this.#events.length <= EVENTS_MAX) return;
     const oldest = this.#events.shift();
-    // If the node is still a member, the next status restores its name.
+    // Forget a node's name along with its last event. If the node is still a member, the next status restores the name.
     if (oldest !== undefined && !this.#events.some((event) => event.nodeId === oldest.nodeId))
       this.#names.delete(oldest.nodeId);
   }

@@ -27,7 +27,7 @@ export interface NodeSummary {
   readonly domain: string | null;
   /** See `ScoreNote`. */
   readonly freeBytes: number | null;
-  /** See `Lags`. Null for the leader, for a node that is down, and while it is unknown. */
+  /** How many of the leader's log entries the node lacks. Null for the leader, for a node that is down, and if unknown. */
   readonly behind: number | null;
 }
 
@@ -101,10 +101,10 @@ type Lags = ReadonlyMap<string, number>;
 
 type LagSource = Pick<AgentStatus, "raft" | "members">;
 
-/** Returns the locally known lags, which are empty unless this node is the leader. */
+/** Returns how many entries each node lags behind the leader. The result is empty unless this node is the leader. */
 export function computeLags({ raft, members }: LagSource): Lags {
   const fed = members.flatMap(({ nodeId, replication }) =>
-    // The position of a node that has been offline since before the election is unknown.
+    // Skip a node that has been offline since before the election, because this leader does not know its log position.
     replication && (replication.isActive || replication.matchIndex > 0) ? [{ nodeId, ...replication }] : [],
   );
   return new Map(fed.map(({ nodeId, matchIndex }) => [nodeId, Math.max(0, raft.lastIndex - matchIndex)]));

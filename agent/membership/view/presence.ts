@@ -81,7 +81,6 @@ export function buildPresence(
     clusterId,
     api: node.api,
     broker: node.broker,
-    // A spare knows the leader only from others' presence, and does not repeat it. Two spares could otherwise echo stale values forever.
     role:
       raft.role === "spare"
         ? "spare"
@@ -89,6 +88,7 @@ export function buildPresence(
     raft: {
       term: raft.term,
       commit: raft.commitIndex,
+      // A spare announces no leader, because it only knows one from others' presence. Two spares could echo a stale leader forever.
       leader: raft.role === "spare" ? null : (raft.leader?.nodeId ?? null),
     },
     extra,
@@ -191,7 +191,7 @@ export function isMember(
   return announced === null || isAmong(memberId, announced);
 }
 
-/** Decides where this node's reads are served. If no other node has a sound replica, a faulty member rejects them locally. */
+/** Decides where this node's reads are served. A faulty member with no sound replica to forward to gets "here", and rejects the reads. */
 export function routeReads(state: {
   readonly isMember: boolean;
   readonly replicaFault: ReplicaFault | null;

@@ -37,7 +37,7 @@ export interface ServiceRoute {
   readonly path: string;
   /** The role that a client needs, by HTTP method. */
   readonly roles: Readonly<Record<string, Role>>;
-  /** Without this limit, the request's body is not read and `handle` gets an empty one. */
+  /** The maximum size of the request body. If it is omitted, the body is not read and `handle` gets an empty one. */
   readonly bodyBytesMax?: number;
   /** A `TrivetError` becomes an error response. */
   handle(body: Uint8Array): object | Promise<object>;
@@ -86,7 +86,7 @@ export class Services {
     for (const service of this.#all) service.onStatus?.(status, conditions);
   }
 
-  /** The service that was added last is the outermost: it prepares first, and cleans up last. */
+  /** Wraps `leave` in each service's `leaveWith`. The service added last is the outermost: it prepares first, and cleans up last. */
   leaveWith(leave: () => Promise<void>): Promise<void> {
     const wrap = (inner: typeof leave, service: Service) => () => service.leaveWith?.(inner) ?? inner();
     return this.#all.reduce(wrap, leave)();

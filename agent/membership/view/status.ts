@@ -189,7 +189,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const voters = members.filter(({ memberId }) => set.includes(memberId));
     const reachable = voters.filter((voter) => voter.reachable);
     const unreachable = voters.filter((voter) => !voter.reachable);
-    // Anyone can publish undecryptable messages, so they only count if they come from a voter.
+    // Anyone can publish undecryptable messages, so count a key mismatch only if it comes from an unreachable voter.
     const mismatches = input.keyMismatches.filter(({ nodeId }) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
@@ -242,7 +242,7 @@ function nameOf({ name, nodeId }: MemberStatus): string {
   return name || nodeId.slice(0, 8);
 }
 
-/** Raft heartbeats reveal a silent member long before the bus's rare pings do. The leader announces such members in its presence. */
+/** True if the member has stopped responding to the leader. The leader announces this, since heartbeats show it long before bus pings. */
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);

@@ -82,11 +82,11 @@ export function timedDirectory(directory: Directory, times: SyncTimes): Director
   };
 }
 
-/** Returns the underlying promises unchanged, because the log awaits them and an extra promise would add latency to every write. */
+/** Times a file's writes and syncs. It returns the file's own promises, because an extra promise would add latency to every log write. */
 class TimedFile implements DiskFile {
   readonly #file: DiskFile;
   readonly #times: SyncTimes;
-  /** Set between a write and its sync. */
+  /** Ends the current measurement. It is set from a write until the sync that follows. */
   #end: ((bytes: number | null) => void) | null = null;
   #bytes = 0;
 
@@ -136,7 +136,7 @@ function endAfter(end: (bytes: number | null) => void, synced: Promise<void>, by
   return synced;
 }
 
-/** How much a sample above the estimate raises its logarithm. Once the estimate has settled, one step changes a score by 3 % at most. */
+/** A sample above the estimate adds this to the estimate's logarithm. Once settled, one such step changes a score by 3 % at most. */
 const STEP_UP = 0.285;
 /** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
@@ -146,7 +146,7 @@ const LOW_RUN = 30;
 /** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
 const EARLY = 24;
 const EARLY_KEPT = 12;
-/** During warm-up the two slowest samples are ignored as outliers. */
+/** During warm-up the estimate is the third slowest sample, so that two outliers are ignored. */
 const EARLY_RANK = 2;
 
 /**

@@ -209,7 +209,7 @@ export function findMount(path: string, mountinfo: string): Mount | null {
     const point = escaped.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8)));
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
-    // After an error the kernel makes the file system read-only, not the mount. That shows in the options after the dash.
+    // After an error the kernel makes the file system read-only, not the mount. mountinfo lists the file system's options after the " - ".
     const isFsReadOnly = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
     found = {
       device,
@@ -292,7 +292,6 @@ interface Throttling {
   readonly isThrottled: boolean | null;
   /** The total time of thermal throttling since boot. The kernel counts this on x86. Null where it does not. */
   readonly throttledMs: number | null;
-  /** The CPU temperature. */
   readonly celsius: number | null;
 }
 

@@ -14,7 +14,7 @@ const FIRST_MS = 2_000;
 /** The first rounds come quickly, to collect a baseline and to measure other nodes as they are discovered. */
 const EARLY_ROUND_MS = 5_000;
 const EARLY_ROUNDS = 6;
-/** After the early rounds, round trips are measured only every this many rounds. They cost traffic and rarely change. */
+/** After startup, only every Nth round of measurements pings the other nodes. Pings cost traffic, and their times rarely change. */
 const ROUND_TRIP_ROUNDS = 5;
 /** The weight of the newest round trip in the moving average. */
 const ROUND_TRIP_SHARE = 0.3;
@@ -130,7 +130,7 @@ export class Meter {
   }
 }
 
-/** In a large cluster, a small sample of nodes is enough. */
+/** The most nodes to ping in one round. In a large cluster, a small sample is enough. */
 const SAMPLED_MAX = 5;
 /** The faster of two pings is used, since the first may have been queued after other traffic. */
 const PINGS = 2;
@@ -155,7 +155,7 @@ async function measureRoundTrip({ neighbours, clock, random, scope }: MeterOptio
 
 /** Nodes that are lost within this window count as lost together. The window is needed because each connection times out separately. */
 const TOGETHER_MS = 30_000;
-/** With only one other node, there is no way to know which side lost its link. */
+/** This node counts as cut off only if it lost at least this many nodes. With just one, there is no telling which side lost its link. */
 const OTHERS_MIN = 2;
 
 /**

@@ -4,7 +4,7 @@ import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-fil
 import { type Directory, unlessSystemError } from "../../platform/files/directory.ts";
 
 const FILE = "service.json";
-/** This makes six small writes a day. A crash loses at most four hours of the 30-day history. */
+/** How often the uptime history is saved: six small writes a day. A crash loses at most four hours of the 30-day history. */
 const WRITE_MS = 4 * 3_600_000;
 
 /**

@@ -24,7 +24,7 @@ export interface Improvement {
 /** Scores below this count as equally bad, because a percentage margin on a tiny score is meaningless. */
 const SCORE_FLOOR = 10;
 
-/** Lists the possible improvements. Those that add a standby are included only with `hasNoSurplus`, when no replica is surplus. */
+/** Lists the possible improvements. It suggests no new standby while the cluster has more replicas than it needs. */
 export function findImprovements(
   roster: Roster,
   leader: string,
@@ -59,7 +59,7 @@ export function findImprovements(
 
   const spares = roster.spares.filter((each) => mayJoin(each) && each.probationMs === 0);
   const replicas = countDomains([...voters, ...standbys]);
-  // Use a spare to improve the spread only if no standby can.
+  // Bring in a spare to spread the voters over more failure domains only if no existing standby can do that.
   const reliefs = found.some(({ relief }) => relief > 0) ? [] : pairs(eligible, spares, votes);
   return [
     ...swaps,
@@ -99,12 +99,12 @@ interface DueImprovement {
   readonly dueInMs: number;
 }
 
-/** Returns the names of the two conditions that must hold. See `DueImprovement`. */
+/** Returns the names of the two conditions that must hold for `swapAfterMs` before the improvement is due. See `DueImprovement`. */
 export function conditionsOf({ kind, present, next }: Improvement): readonly [string, string] {
   return [`${kind}: ${present.nodeId} is outdone`, `${kind}: ${next.nodeId} outdoes`];
 }
 
-/** Returns the improvement that is due first, or null. Ties go to the better spread, then to the larger gain in score. */
+/** Returns the improvement that is due first, or null. Ties go to the better spread over failure domains, then to the larger score gain. */
 export function chooseImprovement(
   improvements: readonly Improvement[],
   held: HeldSince,

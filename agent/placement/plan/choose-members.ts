@@ -66,7 +66,7 @@ function oddUpTo(count: number): number {
   return Math.max(1, count % 2 === 1 ? count : count - 1);
 }
 
-/** Keeps the leader if it is in `present`, because a leader change briefly blocks writes. Then prefers healthy, eligible voters. */
+/** Picks `count` voters to keep: first the leader, because a leader change briefly blocks writes, and then healthy, eligible voters. */
 function keepBest(present: readonly Candidate[], count: number, leader: string): readonly Candidate[] {
   const kept = present.filter(({ memberId }) => memberId === leader);
   const isGood = (each: Candidate) => isHealthy(each) && each.ineligible === null;
@@ -77,13 +77,13 @@ function keepBest(present: readonly Candidate[], count: number, leader: string):
   return kept;
 }
 
-/** Caps the list when nodes keep joining and failing. It is far more than needed, but still fits into one datagram. */
+/** Caps the standbys when nodes keep joining and failing. This is far more than needed, but the configuration still fits in a datagram. */
 const STANDBYS_MAX = 16;
 
 interface StandbyChoice {
   /** The standbys to configure now. Missing replicas have been added and permanently lost members removed. */
   readonly standbys: readonly Candidate[];
-  /** The standbys that the cluster needs. If there are surplus replicas, this is `standbys` without them. */
+  /** The same as `standbys`, but without the replicas that the cluster does not need. */
   readonly enough: readonly Candidate[];
 }
 
@@ -113,7 +113,7 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
   return { standbys, enough: useful.length < wanted ? standbys : [...best, ...forked, ...others] };
 }
 
-/** Returns the target number of voters plus standbys. It has one standby for each voter failure that is tolerated, and one extra. */
+/** Returns how many replicas the cluster should have: the voters, one standby for each voter failure it tolerates, and one more standby. */
 function replicasWanted(able: number, policy: PlacementPolicy): number {
   const voters = oddUpTo(Math.min(votersMax(policy), able));
   return voters + (voters - 1) / 2 + 1;
@@ -130,7 +130,7 @@ function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementP
   return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
 }
 
-/** Picks a fallback spare. A second replica on an ineligible or flapping node is better than none. */
+/** Picks a spare for the second replica when no spare qualifies. Even an ineligible or flapping node is better than a single replica. */
 function anySpare({ spares }: Roster): readonly Candidate[] {
   const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
   const eligible = there.filter(({ ineligible }) => ineligible === null);

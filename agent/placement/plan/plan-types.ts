@@ -10,11 +10,11 @@
 export interface PlannedNode {
   readonly nodeId: string;
   readonly name: string;
-  /** The id of the node's current incarnation, or null if it has none that may join. A removed id is never reused. */
+  /** The node's current member id, or null if it has none that may be added to the configuration. A removed id is never reused. */
   readonly memberId: string | null;
   /** An earlier incarnation that is still in the configuration. Its data is lost. */
   readonly formerMemberId: string | null;
-  /** How long the node has been unreachable on all paths, or forked. 0 if it is neither. */
+  /** How long the node has been unreachable or forked (see `isForked`). 0 if it is neither. */
   readonly lostMs: number;
   /** The node has committed entries that the leader lacks. No other node may have them, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
@@ -51,9 +51,9 @@ export interface PlacementPolicy {
   readonly graceMs: number;
   /** If there is no standby, an unreachable voter loses its vote after this long. */
   readonly shrinkMs: number;
-  /** A node's score must be higher by this margin to justify a swap. */
+  /** A node replaces another only if its score is higher by this percentage. */
   readonly swapMarginPercent: number;
-  /** The margin must hold for this long. This is also the minimum interval between two swaps. */
+  /** How long a node must stay ahead by `swapMarginPercent` before a swap. This is also the minimum interval between two swaps. */
   readonly swapAfterMs: number;
 }
 
@@ -81,7 +81,7 @@ export interface PlannerInput {
 export interface PlannerMemory {
   /** The time of the last optional improvement, or the start of this leadership. */
   readonly calmSinceMs: number;
-  /** The time since which each condition has held continuously. */
+  /** When each condition that the planner is timing became true, by name. An example is "there are more replicas than needed". */
   readonly heldSinceMs: Readonly<Record<string, number>>;
   /** The nodes that were offline within the last hour, by node id. */
   readonly absences: Readonly<Record<string, AbsenceRecord>>;

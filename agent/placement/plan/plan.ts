@@ -134,7 +134,7 @@ function improve(roster: Roster, { kind, present, next }: Improvement, why: stri
   }
 }
 
-/** An optional swap of voters must wait while any other voter is unreachable or lagging. */
+/** False for a swap of voters while any other voter is unreachable or lagging. The swap is optional, so it can wait. */
 function isHarmless({ voters }: Roster, { kind, present }: Improvement): boolean {
   return kind !== "vote" || voters.every((voter) => voter === present || isHealthy(voter));
 }

@@ -60,7 +60,7 @@ export function buildRoster(
   };
 }
 
-/** Describes a node's former incarnation. Its replica has been lost at least since the node started with an empty log. */
+/** Describes the member that a node was before it lost its data. That member has been unavailable at least since the node came back. */
 function formerOf(present: Candidate, memberId: string, { lostMs, presentMs }: PlannedNode): Candidate {
   return {
     ...present,
@@ -91,7 +91,7 @@ function goneMember(memberId: string): Candidate {
   };
 }
 
-/** The prefixes prevent a collision between a node id and an identical label. */
+/** Returns the node's failure domain. A node without one gets its own, and the prefixes keep its id from colliding with a domain label. */
 function domainOf({ domain, nodeId }: PlannedNode): string {
   return domain === null ? `node ${nodeId}` : `domain ${domain}`;
 }
@@ -101,9 +101,9 @@ export function isHealthy({ lostMs, isCaughtUp }: Candidate): boolean {
   return lostMs === 0 && isCaughtUp;
 }
 
-/** A node may start replicating when at most this much of its probation is left. */
+/** A node may become a standby this long before its probation ends (see `STAY_MS`). */
 const REPLICATE_AHEAD_MS = 30_000;
-/** A standby keeps its role with at most this much probation left. This exceeds `REPLICATE_AHEAD_MS`, so two absences do not demote it. */
+/** A standby with more probation left loses its role. The limit exceeds `REPLICATE_AHEAD_MS`, so that it can be absent twice and stay. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
 /** Whether the node may become a standby, with the aim of voting soon. */
@@ -132,7 +132,7 @@ export function hasHealthyMajority(voters: readonly Candidate[]): boolean {
  * A node without absences waits at most half the leader's uptime, so boxes that start a cluster together hardly wait at all.
  */
 const STAY_MS = 30_000;
-/** Further returns need not be recorded: after this many, the probation has reached its maximum of `REMEMBERED_MS`. */
+/** The most returns from an absence that are recorded per node. With this many, its probation is already at the maximum of one hour. */
 const RETURNS_MAX = 8;
 
 const NEVER_AWAY: AbsenceRecord = { isAway: false, returnsMs: [] };
@@ -156,7 +156,7 @@ export function recordAbsences(
   return records;
 }
 
-/** Returns how much longer a node must stay online before it may vote. Absences show in presence and in replication: the worse counts. */
+/** Returns the remaining probation. Absences are counted both from presence and by the leader (`seen`), and the higher count applies. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,

@@ -44,7 +44,7 @@ export class Backoff {
     this.#late = late;
   }
 
-  /** `atMostMs` limits this one wait. */
+  /** Returns the next wait. `atMostMs` caps this wait only, not later ones. */
   nextMs(atMostMs = Number.POSITIVE_INFINITY): number {
     const maxMs = this.#waitedMs < this.#late.afterMs ? this.#maxMs : this.#late.maxMs;
     const longestMs = Math.min(maxMs, atMostMs, this.#minMs * 2 ** Math.min(this.#attempts, 30));

@@ -51,7 +51,7 @@ export class Scope {
   constructor(clock: Clock, onFailed: (error: unknown) => void) {
     this.clock = clock;
     this.#onFailed = onFailed;
-    // Every request of a part listens to the signal, so many listeners are no sign of a leak.
+    // Turn off Node's warning about listener leaks. Every pending request listens to this signal, so many listeners are normal.
     setMaxListeners(0, this.signal);
   }
 
@@ -177,7 +177,7 @@ export class Scope {
     return this.#closing;
   }
 
-  /** Returns null if no cleanup had to be waited for. */
+  /** Runs the cleanups, the newest first. Returns null if they all finished synchronously. */
   #unwind(): Promise<void> | null {
     for (let cleanup = this.#cleanups.pop(); cleanup !== undefined; cleanup = this.#cleanups.pop()) {
       const cleaning = this.#clean(cleanup);

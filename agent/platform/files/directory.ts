@@ -12,7 +12,7 @@ import { join } from "node:path";
  * Calls reject with the system's error (`code` is EIO, ENOSPC, EACCES, ...).
  */
 export interface Directory {
-  /** For messages to the operator. */
+  /** The directory's path, for use in messages to the operator. */
   readonly path: string;
   /** The names of the files, sorted by code unit. */
   list(): Promise<readonly string[]>;
@@ -101,7 +101,7 @@ export async function sizeOnDisk(path: string): Promise<number> {
 /** Windows has neither permission bits (Node reports 0666) nor a way to sync a directory. */
 const isPosix = process.platform !== "win32";
 
-/** True if this mode gives all users access. Group access is allowed, because systemd grants a service its credentials that way. */
+/** True if `mode` gives "others" any access. Group access is ignored, because systemd grants a service its credentials that way. */
 export function isOpenToOthers(mode: number): boolean {
   return isPosix && (mode & constants.S_IRWXO) !== 0;
 }

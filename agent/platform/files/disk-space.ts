@@ -23,7 +23,7 @@ export function diskSpaceAt(path: string): DiskSpace {
 }
 
 const PROBE_FILE = "space-probe";
-/** The space that one commit may need, which is slightly more than the pages of a large row. */
+/** The probe is as large as the space that one SQLite commit may need: slightly more than the pages of a large row. */
 const PROBE_BYTES = 256 * 1024;
 
 /**

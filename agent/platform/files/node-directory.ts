@@ -106,9 +106,7 @@ class NodeFile implements DiskFile {
     return writeAll(this.#handle, offset, bytes);
   }
 
-  /**
-   * O_DSYNC needs one thread pool call instead of two. It replaces `sync` only on Linux (open(2)): macOS does not flush the disk's cache.
-   */
+  /** Uses O_DSYNC to save a thread pool call. Only Linux can skip the sync (open(2)): on macOS, O_DSYNC does not flush the disk's cache. */
   async writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
     this.#syncing ??= open(this.#path, constants.O_WRONLY | constants.O_DSYNC);
     await writeAll(await this.#syncing, offset, bytes);

@@ -6,7 +6,6 @@ import { diskSpaceAt } from "./disk-space.ts";
 /** Free space is checked again after writing this many bytes. */
 const CHECK_BYTES = 1024 * 1024;
 
-/** The public members of `ScratchDirectory`. */
 export type Scratch = Pick<ScratchDirectory, keyof ScratchDirectory>;
 
 /** A directory for large temporary files that need not survive the process. */

@@ -45,9 +45,9 @@ interface Interval {
 }
 
 interface Watcher extends Interval {
-  /** The first revision that the feed skipped, because of a snapshot or a restore, while this watcher was sleeping. Otherwise null. */
+  /** If a snapshot or a restore made the feed skip revisions while this watcher slept, this is the first skipped revision. */
   missedFrom: number | null;
-  /** Wakes the watcher. The feed saw no change to its keys before revision `next`. */
+  /** Wakes the watcher, which can resume at revision `next`: the feed saw no earlier change to the watched keys. */
   readonly wake: (next: number) => void;
 }
 
@@ -89,7 +89,6 @@ export class ChangeFeed {
     scope.defer(() => this.wakeAll());
   }
 
-  /** See `Datastore.watch`. */
   async next(range: KeyRange, first: number, options: WatchOptions): Promise<KvChanges> {
     const { space, store, clock } = this.#options;
     const { deadline, signal } = options;
@@ -222,7 +221,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** Detects a restore: every revision of the key space has at least one change, except the revisions that a restore skips. */
+/** Returns true if a revision after `before`, up to `after`, has no change. That happens only when a restore skips revisions. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

@@ -89,7 +89,7 @@ export class LocalDatastore implements Datastore {
     { level, deadline, signal }: ReadOptions,
   ): Promise<DatastoreResponse> {
     const { store } = this.#options;
-    // Do not await anything between this call and the store access, because the replica could leave service in between.
+    // Await nothing between `catchUp()` and the store access, because the replica could leave service in between.
     const catchUp = () => this.#catchUp(level, deadline);
     const { kind } = request;
     if (kind === "query") {

@@ -70,13 +70,13 @@ export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
 const NOTICE_MS = 250;
 /** The limit on waiting watches. Each occupies one of the slots for requests from other nodes, and most of those must stay free. */
 const WAITING_MAX = 256;
-/** Must stay below the bus's message limit of 16 MiB. */
+/** The size limit of a page of changes. It must stay below the bus's message limit of 16 MiB. */
 const PAGE_BYTES_MAX = 12 * 1024 * 1024;
 
 interface ServeReadsOptions {
   readonly transport: Pick<Transport, "handle">;
   readonly datastore: Datastore;
-  /** Returns false if this node has no replica either. */
+  /** Returns true if this node has a replica to read from. */
   readonly isMember: () => boolean;
   readonly clock: Clock;
 }

@@ -47,7 +47,7 @@ export class Applier {
   #membership: AppliedMembership | null;
   /** The highest index that may be applied. */
   #applicable = 0;
-  /** See `hurry`. */
+  /** The highest index that a caller is waiting for. Entries up to it are applied without the batching delay. */
   #awaited = 0;
   /** The highest index to apply now. Later entries wait for the next batch. */
   #target = 0;
@@ -55,7 +55,6 @@ export class Applier {
   #running: Promise<void> | null = null;
   /** The batch that the store is applying, or null. */
   #batch: { readonly sinceMs: number; readonly lastIndex: number } | null = null;
-  /** The entry limit for the next batch. */
   #batchEntriesMax = FIRST_BATCH_ENTRIES;
   readonly #holders = new Set<Holder>();
 
@@ -192,7 +191,7 @@ function readMembership({ configuration }: ReplicatedState): AppliedMembership |
   return { index: configuration.index, ...MEMBERSHIP_RECORD.decode(configuration.bytes) };
 }
 
-/** Longer than the normal lag of a busy member, even on slow hardware. */
+/** A member counts as behind if it lags by more than this. A busy member normally lags less, even on slow hardware. */
 const BEHIND_MS = 5_000;
 /** A new leader's commit index is trusted only after this long, because its first heartbeats report an index that is too low. */
 const LEADER_KNOWN_MS = 1_000;
@@ -216,7 +215,7 @@ export class ApplyLag {
   readonly #clock: Clock;
   /** The database has every entry that was committed before this time. Null if it has not caught up since startup. */
   #asOfMs: number | null = null;
-  /** Null while all entries known to be committed are applied. */
+  /** The commit index that the database is catching up to, and when it was recorded. Null while all known commits are applied. */
   #round: { readonly toIndex: number; readonly sinceMs: number } | null = null;
   #leaderSinceMs: number | null = null;
 

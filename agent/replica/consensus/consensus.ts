@@ -30,7 +30,7 @@ const EARLY_SHARE_MAX = 0.75;
 
 /** The changes that one consensus step made. */
 export interface StepChanges {
-  /** More entries may be applied. */
+  /** True if more committed entries are ready to be applied. */
   readonly committed: boolean;
   /** This member's role, its term or its leader has changed. */
   readonly role: boolean;
@@ -48,7 +48,7 @@ export interface ConsensusOptions extends Context {
   /** This member has just founded the cluster, so no other member can be the leader. */
   readonly isFounder: boolean;
   readonly log: ReplicaLog;
-  /** See `LogWrites`. */
+  /** Returns the reason why entries must wait for space, or null if they may be written. */
   readonly entryRefusal: () => string | null;
   readonly transport: Transport;
   /** Called after each step, which processes a batch of inputs. The first step reports everything as changed. */
@@ -117,7 +117,7 @@ export class Consensus {
     this.#schedulePump();
   }
 
-  /** A read-only view of the state machine. */
+  /** A read-only view of Raft's state. */
   get raft(): Pick<
     Raft,
     | "id"
@@ -147,7 +147,6 @@ export class Consensus {
     return this.#raft;
   }
 
-  /** See `LogWrites.wait`. */
   get entryWait(): EntryWait | null {
     return this.#writes.wait;
   }
@@ -166,7 +165,6 @@ export class Consensus {
     this.#input(() => this.#raft.learnCommitted(position));
   }
 
-  /** See `Raft.foundForked`. */
   foundForked(): void {
     this.#input(() => this.#raft.foundForked());
   }
@@ -182,7 +180,6 @@ export class Consensus {
     await this.#writes.compact(base);
   }
 
-  /** See `Raft.restore`. */
   restore(snapshot: RestoredSnapshot): boolean {
     return this.#input(() => this.#raft.restore(snapshot));
   }
@@ -191,12 +188,10 @@ export class Consensus {
     return this.#input(() => this.#raft.transferLeadership(to));
   }
 
-  /** See `Raft.leaderLost`. */
   leaderLost(leader: MemberId, delayMs: number): void {
     this.#input(() => this.#raft.leaderLost(leader, delayMs));
   }
 
-  /** See `Raft.wake`. */
   wake(member: MemberId): void {
     this.#input(() => this.#raft.wake(member));
   }
@@ -266,15 +261,15 @@ export class Consensus {
   }
 
   #send(message: Message): void {
-    // Accepting quiescence needs no confirmation. If the response is lost, the leader sends another heartbeat, without the offer.
+    // A response that accepts a heartbeat pause needs no confirmation from the bus. If it is lost, the leader just sends another heartbeat.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
     const { transport } = this.#options;
     transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), { isLast });
   }
 
   /**
-   * Keeps the existing timer if it would fire only a little early. Under load the deadline moves in small steps, and an early wake-up is
-   * cheaper than resetting the timer each time. When idle it moves in large steps, and a needless wake-up costs more.
+   * Sets the timer for Raft's next deadline, unless it would already fire only a little early. Under load the deadline moves in small
+   * steps, and waking up early is cheaper than resetting the timer each time. When idle it moves in large steps, and resetting is cheaper.
    */
   #setTimer(nowMs: number): void {
     const { deadlineMs, timing } = this.#raft;
@@ -315,8 +310,8 @@ export class RaftTime {
   }
 
   /**
-   * Advances to the monotonic time `nowMs` and returns the consensus time. The result is at most the slack after `deadlineMs`, which is
-   * Raft's next deadline in consensus time.
+   * Advances to the monotonic time `nowMs` and returns the consensus time. `deadlineMs` is Raft's next deadline, in consensus time. One
+   * call advances at most `slackMs` beyond that deadline, or beyond the current consensus time if that is later.
    */
   advance(nowMs: number, deadlineMs: number): number {
     const elapsedMs = Math.max(0, nowMs - this.#lastMs);

@@ -13,16 +13,16 @@ export interface Digest {
   readonly hash: Uint8Array;
 }
 
-/** Every member ends a batch at each multiple of this index, so all members have a digest there. */
+/** Every member ends a batch at each index that is a multiple of this number, so all members have a digest there. */
 export const DIGEST_STRIDE = 1_024;
 /** How many digests of each kind (see `DigestRing`) a member keeps. The leader can check a follower that is this many strides behind. */
 const KEPT = 256;
-/** How many digests of each kind a member reports. */
+/** How many digests of each kind (see `DigestRing`) a member reports to the leader. */
 const REPORTED = 16;
 
 /**
- * Keeps two kinds of digests: at multiples of `DIGEST_STRIDE`, and after the latest batches. Busy members are compared at the multiples,
- * because their other batches end at different entries. An idle cluster may not reach one for days, so it uses the latest.
+ * Keeps two kinds of digests: those at multiples of `DIGEST_STRIDE`, and those of the latest batches. Busy members can be compared only at
+ * the multiples, because their other batches end at different entries. An idle cluster needs the latest: a multiple may be days away.
  */
 export class DigestRing {
   #recent: Digest[] = [];
@@ -62,7 +62,7 @@ function append(digests: Digest[], digest: Digest): void {
   if (digests.length > KEPT) digests.shift();
 }
 
-/** An index at which two members both know their hash. */
+/** The result of comparing two members' hashes at one index. */
 interface Common {
   readonly index: number;
   readonly isSame: boolean;
@@ -114,7 +114,7 @@ export function findDivergence(input: DivergenceInput): Divergence {
   const digestsOf = (member: MemberId): readonly Digest[] => digests.get(member) ?? [];
   const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
     allCommon(digestsOf(one), digestsOf(other));
-  // Use the oldest index at which a member differs from the leader. The newest advances with each report, so others might never reach it.
+  // Use the oldest index at which a member differs from the leader. The newest one keeps moving, so other voters might never reach it.
   const divergedAt = (member: MemberId): number | null =>
     commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
   // Agreement before `index` proves nothing, because the two may have diverged since.
@@ -132,7 +132,7 @@ export function findDivergence(input: DivergenceInput): Divergence {
 
   const decided = diverged.filter((member) => {
     const index = divergedAt(member) ?? 0;
-    // Returns true if `voter` may still side with `member`, because its reports do not cover that entry yet.
+    // Returns true if `voter` could still turn out to agree with `member`, because its digests cannot be compared at `index` yet.
     const isOpen = (voter: MemberId): boolean => {
       if (voter === member || voter === leader || !responsive.has(voter)) return false;
       if ((commonOf(voter, leader).at(-1)?.index ?? -1) < index) return true;

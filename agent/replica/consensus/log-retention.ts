@@ -8,7 +8,7 @@ import type { LogPosition } from "../../store/data/types.ts";
  */
 const HELD_FACTOR = 4;
 
-/** The log's bound in bytes, for the setting `retainBytes`. */
+/** Returns the size up to which the log may grow while its old entries are still needed. */
 export function logBoundBytes(retainBytes: number): number {
   return HELD_FACTOR * retainBytes;
 }
@@ -18,7 +18,7 @@ const RETRY_FRACTION = 8;
 
 type RetainedLog = Pick<Raft, "firstIndex" | "lastIndex" | "applicableIndex" | "logBytes" | "entries">;
 
-/** The last entry to drop so that about `keepBytes` remain, but no entry after `upTo`. Null if there is nothing to drop. */
+/** Returns the last entry to drop in order to keep about `keepBytes`, or null if there is none. The result is never after `upTo`. */
 export function chooseBase(log: RetainedLog, keepBytes: number, upTo: number): LogPosition | null {
   const surplusBytes = log.logBytes - keepBytes;
   if (surplusBytes <= 0 || upTo < log.firstIndex) return null;
@@ -46,16 +46,16 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
 }
 
 /**
- * Keeps the log near `retainBytes`. Above that size, a run compacts it to half, so that runs are rare. Only entries that are durable in the
- * database are dropped. Entries that other members still need are kept, up to `logBoundBytes`.
+ * Keeps the log near `retainBytes`. A larger log is compacted to half that size, so that compactions are rare. Only entries that are
+ * durable in the database are dropped. Entries that other members still need are kept, up to `logBoundBytes`.
  */
 export class LogRetention {
   readonly #options: LogRetentionOptions;
   readonly #boundBytes: number;
   #isRunning = false;
-  /** The next run starts when the log is larger than this. */
+  /** The next compaction starts when the log is larger than this. */
   #thresholdBytes: number;
-  /** If not null, the next run also starts when this entry is applied. */
+  /** If not null, compaction is also retried once the entry at this index has been applied. */
   #retryIndex: number | null = null;
 
   constructor(options: LogRetentionOptions) {
@@ -96,7 +96,7 @@ export class LogRetention {
     const { logBytes, firstIndex, lastIndex } = log;
     this.#maybeEndSnapshot();
     const held = heldIndex();
-    // During a transfer, cap the threshold at the bound. Otherwise the log could be full when the transfer ends, with no run due.
+    // During a snapshot transfer, cap the threshold at the size of a full log. Otherwise a log left full might never be compacted.
     const thresholdBytesMax = held === null ? Number.POSITIVE_INFINITY : this.#boundBytes;
     this.#thresholdBytes = Math.min(logBytes + retainBytes / RETRY_FRACTION, thresholdBytesMax);
     this.#retryIndex = appliedIndex() < lastIndex ? lastIndex : null;
@@ -121,7 +121,7 @@ export class LogRetention {
     endSnapshot();
   }
 
-  /** Returns the index after which followers need entries. Infinity if those exceed the bound: the followers then get a snapshot. */
+  /** Returns the index after which followers need entries. If those entries do not fit, returns infinity: the followers get a snapshot. */
   #neededByFollowers(log: RetainedLog): number {
     const needed = this.#options.neededFrom();
     const surplus = chooseBase(log, this.#boundBytes, log.lastIndex);

@@ -61,7 +61,7 @@ export async function recoverCluster(
   return { base, entries: [...entries, entry, ...raising], hardState: next };
 }
 
-/** Returns no commands if the key space was never written, so that it still counts as unused. */
+/** Returns the commands that raise the etcd revision. Returns none if no key was ever written, so the key space stays unused. */
 function commandsToRaise(
   entries: readonly Entry[],
   store: Pick<Store, "kv" | "lastTimeMs">,
@@ -154,8 +154,8 @@ export function assertOneHistory(store: StorePositions, recovered: StartupLog): 
 }
 
 /**
- * The error for corrupt databases after an unclean shutdown. Without the databases, nothing can prove that the log is complete (see
- * `assertOneHistory`), and it may not be: on an SD card that ignores syncs, one power cut can both truncate the log and corrupt them.
+ * Returns the error for databases that are corrupt after an unclean shutdown. Only the databases can prove that the log is complete (see
+ * `assertOneHistory`). The risk is real: on an SD card that ignores syncs, one power cut can truncate the log and corrupt the databases.
  */
 export function logUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(

@@ -7,9 +7,9 @@ type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 
 /** Up to this much clock skew between leaders is absorbed without moving time backwards. */
 export const SLOWED_MS_MAX = 5_000;
-/** Leases last whole seconds, so smaller clock jumps do not matter. */
+/** The smallest wall clock jump that counts. Smaller jumps do not matter, because leases last whole seconds. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader cannot tell whether its clock is ahead or the cluster was idle. A gap shorter than this counts as idle time. */
+/** A new leader treats a shorter gap since the last command as idle time, and a longer one as a clock jump. It cannot tell them apart. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
 const STEP_REPORTED_MS = 3_600_000;

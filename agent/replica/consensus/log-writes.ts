@@ -31,7 +31,7 @@ interface LogWritesOptions extends Context {
 /** One write, or several waiting writes that were merged. */
 interface PendingWrite {
   sequence: number;
-  /** Null if the write has no snapshot, or once the snapshot is the log's base. */
+  /** The position of a snapshot that must become the log's base. Null if there is none, or once the base has moved. */
   restored: LogPosition | null;
   hardState: HardState;
   entries: readonly Entry[];
@@ -55,11 +55,11 @@ export interface EntryWait {
 export class LogWrites {
   readonly #options: LogWritesOptions;
   readonly #backoff: Backoff;
-  /** Closed early if the disk fails. */
+  /** This scope is closed early if the disk fails, which stops all retries and callbacks. */
   readonly #scope: Scope;
   /** The writes that are not yet durable, oldest first. Durable writes are removed only from the front. */
   readonly #queue: PendingWrite[] = [];
-  /** While true, new writes join the waiting queue. */
+  /** True while the log is out of space. New writes are then queued instead of submitted. */
   #isBlocked = false;
   /** When and why the log ran out of space. Null after the next successful write. */
   #shortage: { readonly sinceMs: number; readonly reason: string } | null = null;
@@ -69,7 +69,7 @@ export class LogWrites {
   #baseIndex = 0;
   /** A compaction to retry. The log rejected it because it was grouped with entries that did not fit. */
   #waitingBase: LogPosition | null = null;
-  /** The hard state that has skipped the queue of waiting entries. When the older writes in the queue follow, they must not revert it. */
+  /** The last hard state that was written ahead of the entries that wait for space. Older writes in the queue must not revert it. */
   #ahead: HardState | null = null;
   #goingAhead: Promise<boolean> | null = null;
   /** The log's durable commit index. A hard state that skips the queue must carry exactly this value. */
@@ -205,7 +205,7 @@ export class LogWrites {
     }
   }
 
-  /** Performs the writes that skip the queue. Never rejects. Resolves with false if even they found no space, or if the log has failed. */
+  /** Writes any new base, term and vote ahead of the queue. Never rejects, but resolves with false if the log is full or has failed. */
   #goAhead(): Promise<boolean> {
     this.#goingAhead ??= this.#writeAhead();
     return this.#goingAhead;
@@ -266,7 +266,7 @@ export class LogWrites {
   }
 }
 
-/** Keeps the queue short during a long wait. `write` replaces the entries from its first index onwards, and has the newer hard state. */
+/** Merges a newer write into `waiting`, so that the queue stays short. The newer write's hard state and overlapping entries win. */
 function mergeInto(waiting: PendingWrite, { entries, hardState, sequence }: LogWrite): void {
   const from = entries[0]?.index ?? Number.POSITIVE_INFINITY;
   waiting.entries = [...waiting.entries.filter(({ index }) => index < from), ...entries];

@@ -125,7 +125,7 @@ export class DiskPressure {
       });
   }
 
-  /** Returns a voter with free space and a correct clock. If there is none and this disk is low, a wrong clock is acceptable. */
+  /** Picks a voter with free space and a correct clock as the next leader. If this disk is low, falls back to one with a wrong clock. */
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();
@@ -142,7 +142,7 @@ export class DiskPressure {
   #refusal(proposal: Proposal): TrivetError | null {
     const { disk, isEssential } = this.#options;
     const isShort = this.#isShort;
-    // The successor will accept the write shortly.
+    // This leader is about to hand over, so have the client retry with the new leader.
     if ((isShort || this.#isClockWrong) && this.#successor() !== null) return notLeader();
     if (!isShort && !this.#areVotersShort) return null;
     if (disk.state !== "critical" && (isEssential(proposal) || this.#mayFreeSpace(proposal))) return null;
@@ -176,12 +176,13 @@ export class DiskPressure {
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
       case "load": {
-        // The node that received the file has checked that it fits. The first chunk is empty, and the last step needs no new space.
+        // The node that received the upload has checked that it fits. The first chunk is empty, so it does not count. The final entry (no
+        // chunk) needs new space only if it adds tables.
         const fits = (proposal.session.sequence - 1) * LOAD_CHUNK_BYTES_MAX <= this.#limit(true).bytesMax;
         return proposal.chunk === null ? !proposal.adds : fits;
       }
       default:
-        // Clients open a session before they write, and the number of sessions is bounded.
+        // Accept the remaining commands, such as `open-session`: a client needs a session to delete data, and their number is bounded.
         return true;
     }
   }
@@ -202,7 +203,7 @@ export class DiskPressure {
       });
   }
 
-  /** Subtracts the databases' growth since the last poll, because a fast writer can use more than the watermark between polls. */
+  /** The last polled free space minus the databases' growth since then. A fast writer can use more than the watermark between polls. */
   get #freeBytes(): number {
     const { disk, store } = this.#options;
     return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtPoll - store.size.fileBytes;

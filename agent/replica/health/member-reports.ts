@@ -34,7 +34,7 @@ const REPORT_TIMEOUT_MS = 2_000;
  */
 const UNDECIDED_MS = 10_000;
 
-/** More than a member sends; see `DigestRing.reported`. */
+/** The limit on digests in a received report. It is higher than the number that a member sends (`DigestRing.reported`). */
 const DIGESTS_MAX = 64;
 /** Enough for a SHA-256 hash. */
 const HASH_BYTES_MAX = 64;
@@ -45,12 +45,12 @@ export interface MemberReport {
   readonly term: number;
   /** Identifies the sending process. Increases each time its node starts. */
   readonly epoch: number;
-  /** The send time on that process's monotonic clock. Datagrams can arrive out of order. */
+  /** When the report was sent, on the sender's monotonic clock. The leader uses it to ignore reports that arrive out of order. */
   readonly sentMs: number;
-  /** When the process opened or installed this replica, on the same clock. This identifies the replica within the epoch. */
+  /** When the sender opened or installed its replica, on its monotonic clock. Together with `epoch`, this identifies the replica. */
   readonly replicaSinceMs: number;
   readonly disk: DiskState;
-  /** See `isStuck`. */
+  /** True if the member's database is not responding. See `isStuck` in replica-status.ts. */
   readonly isStuck: boolean;
   /** See `isBehind`. */
   readonly isBehind: boolean;
@@ -113,9 +113,9 @@ export class MemberReports {
   /** When the current undecided divergence was first seen, or null if there is none. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
-  /** See `MemberReport`. Identifies the replica, so that a verdict on it is not applied to its replacement. */
+  /** When the current replica was opened or installed. Used to ignore a verdict that was meant for an earlier replica. */
   #replicaSinceMs: number;
-  /** Identifies the last report with the verdict `same`. Other reports are resent until they get it, as the replica may be in use. */
+  /** Summarizes the last report that got the verdict `same`. Any other report is resent, because the replica may still be in use. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
@@ -202,7 +202,7 @@ export class MemberReports {
   #receive(fromNode: string, report: MemberReport): Verdict {
     const { replica } = this.#options;
     const { memberId, ...members } = replica.status();
-    // A report from another term may arrive late, even after this process has restarted.
+    // Reject a report that was meant for another term. Reports can arrive late, even after this process has restarted.
     if (!replica.leadership.leadsIn(report.term)) throw notLeader();
     const { member } = report;
     const isKnown = nodeIdOf(member) === fromNode && membersOf(members).has(member);

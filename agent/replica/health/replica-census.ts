@@ -21,20 +21,20 @@ interface ReplicaCensusOptions {
   readonly memberId: MemberId;
   /** Returns true if this member has all data up to the committed entry at `position`. */
   readonly holds: (position: LogPosition) => boolean;
-  /** Returns true if this member's log still contains that exact entry, which implies that all earlier entries match too. */
+  /** Returns true if this member's log still contains the entry at `position`, which implies that all earlier entries match too. */
   readonly hasEntry: (position: LogPosition) => boolean;
   readonly transport: Pick<Transport, "request" | "handle">;
   readonly scope: Scope;
 }
 
 interface CensusRequest {
-  /** A joint configuration needs a majority of both voter sets. */
+  /** The configuration whose voters are asked. If it is joint, a majority of both voter sets must confirm. */
   readonly configuration: Configuration;
-  /** The position of a committed entry. */
+  /** The entry up to which the voters must have all data. It is committed, unless `isDoubtful` is set. */
   readonly position: LogPosition;
   /** True if the entry may be uncommitted or from another history. Members that have compacted it cannot verify it, and do not count. */
   readonly isDoubtful?: boolean;
-  /** Members on this node do not count. */
+  /** The ID of a node whose members count as having no data. */
   readonly withoutNode?: string;
   readonly timeoutMs: number;
 }

@@ -14,7 +14,7 @@ import { notLeader } from "../sql-errors.ts";
 import { type MemberReport, successorAmong } from "./member-reports.ts";
 
 const TICK_MS = 1_000;
-/** The leader accepts its corrupt replica once no member has had an intact one for this long. Each member can report several times. */
+/** The leader accepts its corrupt replica once no member has had an intact one for this long, which allows several reports from each. */
 const ACCEPT_DAMAGE_MS = 10_000;
 /** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
@@ -38,11 +38,11 @@ interface StoreWatchdogOptions extends Context {
  */
 export class StoreWatchdog {
   readonly #options: StoreWatchdogOptions;
-  /** The database must be stuck on two consecutive ticks, because the result of a long query may have arrived but not been read yet. */
+  /** True if the database seemed stuck on the previous tick. One tick proves nothing: a long query's result may be waiting to be read. */
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
-  /** The time since which the leader's replica has been corrupt and no other member has had an intact one. Otherwise null. */
+  /** When the leader first saw that its own replica is corrupt and no other member's is intact. Null while that is not the case. */
   #bestSinceMs: number | null = null;
 
   constructor(options: StoreWatchdogOptions) {
@@ -94,7 +94,7 @@ export class StoreWatchdog {
   /** Returns the error with which this member, as the leader, rejects every command. Null if it accepts commands. */
   #refusal(): TrivetError | null {
     if (!this.#isStuck && !this.#isBehind) return null;
-    // The successor will accept the command shortly.
+    // This leader is about to hand over, so have the client retry with the new leader.
     if (this.#successor() !== null) return notLeader();
     const { stalledMs } = this.#options.replica.status();
     return stalledMs > REFUSED_MS ? storeStuck(stalledMs) : null;

@@ -24,7 +24,10 @@ export class ClientWrites {
   /** The entries up to this index are committed and contain no client writes, so they need not be searched again. */
   #searchedIndex = 0;
   #hasFound = false;
-  /** True if the agents run Kubernetes. Only then do its default keys not count, because they restart the API server after a merge. */
+  /**
+   * True if the agents run Kubernetes. Its default keys then do not count as client data, because the agents restart the API server after
+   * two clusters merge.
+   */
   #hasKubernetes = false;
 
   /** `isOwn` returns true for an object that the cluster itself wrote. */
@@ -40,7 +43,7 @@ export class ClientWrites {
     const committed = Math.min(index, log.commitIndex);
     if (this.#find(this.#searchedIndex + 1, committed)) this.#hasFound = true;
     else this.#searchedIndex = Math.max(this.#searchedIndex, committed);
-    // Uncommitted entries can still be replaced, so their result is not cached.
+    // Search the uncommitted entries on every call, because they can still be replaced.
     return this.#hasFound || this.#find(committed + 1, index);
   }
 

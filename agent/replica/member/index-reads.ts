@@ -17,7 +17,7 @@ interface IndexReadsOptions {
   readonly consensus: Pick<Consensus, "raft" | "read" | "learnCommitted">;
   readonly state: Pick<ReplicaState, "fault" | "assertServing">;
   readonly appliedIndex: () => number;
-  /** See `Applier.hurry`. */
+  /** Applies the entries up to `index` without the usual batching delay. */
   readonly hurry: (index: number) => void;
   readonly waiters: Waiters;
   /** The log's commit index and last entry at startup. */
@@ -86,7 +86,7 @@ export class IndexReads {
     }
     if (appliedIndex() >= index) return;
     this.#options.hurry(index);
-    // Otherwise this member would learn of the commit only from the leader's next message.
+    // Tell consensus that the entry is committed. Otherwise this member would have to wait for the leader's next message.
     if (consensus.raft.commitIndex < index) consensus.learnCommitted(position);
     await waiters.until(
       () => appliedIndex() >= index,

@@ -81,7 +81,7 @@ export class Leadership {
     this.#isUnfit = isUnfit;
   }
 
-  /** See `avoid`. */
+  /** True if the member is unfit to lead, according to the test that was passed to `avoid`. */
   isAvoided(member: MemberId): boolean {
     return this.#isUnfit(member);
   }

@@ -32,7 +32,7 @@ interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly proposer: Pick<Proposer, "propose">;
 }
 
-/** A new period starts with each change of leader and each clock adjustment. */
+/** The time since the last change of leader or clock adjustment. The leader renews leases once at the start of each period. */
 interface Period {
   readonly sinceMs: number;
   /** The wall clock minus the monotonic clock. */
@@ -53,7 +53,7 @@ export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;
   readonly #nextWork: Timeout;
   #period: Period;
-  /** The `#workMs` that the timer was set for. */
+  /** The due time (`#workMs`) for which the timer was last set, or null if there was no work. */
   #plannedMs: number | null = null;
   #isWorking = false;
 
@@ -119,7 +119,7 @@ export class LeaseExpiry {
     this.#plan(pauseMs);
   }
 
-  /** After a rejection, this resumes where it left off. If it started over, a busy leader might never finish, and no lease would expire. */
+  /** Renews the leases, resuming after a failed call. If it started over, a busy leader might never finish, and no lease would expire. */
   async #renew(): Promise<void> {
     const period = this.#period;
     period.toRenew ??= new Set(await this.#findRenewable());
@@ -140,7 +140,7 @@ export class LeaseExpiry {
       { kind: "kv-leases", id: 0 },
       { timeoutMs: TIMEOUT_MS },
     );
-    // A lease with more time left than it was granted comes from a leader whose clock was ahead.
+    // Also renew a lease that has more time left than its TTL, because its expiry was set by a leader whose clock was ahead.
     const latestMs = this.#options.clock.wallMs() + SLOWED_MS_MAX;
     return leases
       .filter(({ isKept, expiresMs, ttl }) => isKept || expiresMs > latestMs + 1_000 * ttl)

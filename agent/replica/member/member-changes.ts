@@ -25,7 +25,6 @@ interface MemberChangesOptions {
 /** Resolves within `timeoutMs`, with true if a majority of `voters` has a trusted replica. */
 type ReplicaCheck = (voters: readonly MemberId[], timeoutMs: number) => Promise<boolean>;
 
-/** Carries out membership changes, from the request to the applied result. */
 export class MemberChanges {
   readonly #options: MemberChangesOptions;
   #haveReplicas: ReplicaCheck = async () => true;
@@ -63,7 +62,7 @@ export class MemberChanges {
     if (position === null) return;
     await this.#untilSettled(position.index, deadline);
     if (isTarget(applier.membership, target)) return;
-    // Either a newer leader replaced the entry, or this change completed and another change followed.
+    // The membership is not `target`. Either a newer leader replaced the entry, or this change completed and another one followed.
     const term = consensus.raft.termAt(position.index);
     if (term === undefined) throw changeUnknown();
     if (term !== position.term) throw notLeader();

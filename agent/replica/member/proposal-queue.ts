@@ -2,7 +2,7 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 
-/** A request leaves the queue this long before its deadline. Otherwise its caller's own timeout, whose outcome is unknown, might fire first. */
+/** Requests are rejected this long before their deadline, so that the caller gets a definite error before its own timeout fires. */
 const MARGIN_MS = 3;
 
 /** How long a request with this deadline may still wait in the queue. */
@@ -20,7 +20,7 @@ export type Brake = keyof typeof BRAKES;
 
 interface ProposalQueueOptions {
   readonly clock: Clock;
-  /** Explains a timeout. */
+  /** Returns why the log cannot take more writes, or null. Used for the error message when a request times out. */
   readonly brake: () => Brake | null;
 }
 
@@ -56,7 +56,7 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     return 0;
   }
 
-  /** Settles through `settle` or `reject`. Rejects with `store-busy` at the request's deadline. */
+  /** Queues a request. The promise settles when `settle` or `reject` is called for it, or rejects with `store-busy` at its deadline. */
   add(request: Request): Promise<Result> {
     const { clock, brake } = this.#options;
     return new Promise((resolve, reject) => {

@@ -33,7 +33,6 @@ export interface ReplicaStatus {
   readonly timing: Timing;
   /** The leader's view of the other members. Null on a follower. */
   readonly peers: readonly PeerStatus[] | null;
-  /** The progress of an incoming snapshot. */
   readonly snapshot: SnapshotProgress | null;
   /** The additional free space that a pending snapshot download needs, or 0 if none is blocked. */
   readonly snapshotLackBytes: number;

@@ -70,7 +70,7 @@ export class Replica {
   readonly #applier: Applier;
   readonly #lag: ApplyLag;
   readonly #retention: LogRetention;
-  /** All waits reject when this member stops. */
+  /** The callers that are waiting for a condition. They are all rejected when this member stops. */
   readonly #waiters: Waiters;
   readonly #appliedListeners = new Set<() => void>();
   readonly #installedListeners = new Set<() => void>();
@@ -285,7 +285,8 @@ export class Replica {
 
   #backpressure(): Brake | null {
     const boundBytes = logBoundBytes(this.#options.logRetainBytes);
-    // Leave log space for the entries after a snapshot. A quorum may depend on a member that can only catch up from a snapshot.
+    // Limit uncommitted entries to half of the log's bound. A quorum may depend on a member that needs a snapshot first, and the log must
+    // have room for the entries that follow that snapshot.
     if (this.raft.uncommittedBytes > boundBytes / 2) {
       // mark: replica: writes wait for a majority
       return "majority";
@@ -295,7 +296,7 @@ export class Replica {
       return "database";
     }
     if (!this.#waitsForReceiver) return null;
-    // Let the log grow from half its bound to all of it as the transfer advances. This slows writes down, where a full log would stop them.
+    // Raise the log's limit from half its bound to the full bound as the snapshot is sent, so that writes slow down instead of stopping.
     if (this.raft.logBytes <= (boundBytes * (1 + this.snapshots.server.sentShare)) / 2) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";

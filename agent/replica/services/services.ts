@@ -55,7 +55,8 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
         return plan.complete(result);
-      // A retry gets the first attempt's results. If that attempt dropped tables, their number differs, so plan for the old schema.
+      // This is a retry, and it got the first attempt's results. That attempt dropped tables, so it was planned for a different schema and
+      // had a different number of statements. Rebuild its plan to match the results to the client's statements.
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, {
         wantsTransaction,

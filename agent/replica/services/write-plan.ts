@@ -27,7 +27,7 @@ interface WritePlan {
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
-/** True if one statement may affect the whole request, which then must not be merged with other requests. May give false positives. */
+/** True if the request must not be merged with others, because one of its statements may affect all the rest. May give false positives. */
 export function mustRunAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
@@ -78,7 +78,7 @@ export function planWrite(
   /** The result that is known in advance for each statement, or null if the statement must run. */
   const presets = checks.map((check, nth) => {
     if (isSkipped(check, nth)) return NOTHING_CHANGED;
-    // A trailing PRAGMA is allowed in a script with BEGIN and COMMIT, such as the dump of an empty database.
+    // Reject a scoped PRAGMA that no write follows, except in a script with BEGIN and COMMIT, such as the dump of an empty database.
     if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
     return statementRefusal(check) ?? (check.ok ? check.result : null);
   });
@@ -116,7 +116,7 @@ function needsNoRewrite(check: SqlCheck, statement: SqlStatement | undefined): b
   return check.ok && check.result === null && !check.isNodeSpecific && check.sql === statement?.sql;
 }
 
-/** A dump clears `sqlite_sequence` if its database ever had a table with AUTOINCREMENT, even if no such table remains. */
+/** True for DELETE FROM sqlite_sequence. A dump has this statement if its database ever had an AUTOINCREMENT table, even a dropped one. */
 function clearsSequences(check: SqlCheck): boolean {
   return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
@@ -195,7 +195,7 @@ function findRelaxed(
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
-  /** New names that this request gave to referenced tables. Foreign keys follow a renamed table. */
+  /** The new names of tables that this request renames and that foreign keys reference. The foreign keys follow the new name. */
   const renamed = new Set<string>();
   const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
@@ -205,7 +205,7 @@ function findRelaxed(
     const { verb, tokens, isExplain } = readSqlShape(sql, DROP_OR_RENAME_TOKENS);
     if (isExplain) continue;
     const name = tokens.text(tokens.length - 1).toLowerCase();
-    // The table is being recreated, and the remaining statements refill it.
+    // A dropped table is being recreated. Keep foreign keys off to the end, because the remaining statements refill it.
     if (verb === "CREATE" && dropped.has(createdTable(tokens)) && cascades(createdTable(tokens)))
       to = statements.length;
     if (verb === "DROP" && tokens.keyword(1) === "TABLE") {

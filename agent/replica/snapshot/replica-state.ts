@@ -21,7 +21,7 @@ export interface ReplicaStateOptions extends Context {
   readonly store: Store;
   readonly raft: Consensus["raft"];
   readonly applier: Applier;
-  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, which ends with `logRestored`. */
+  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, after which `logRestored` is called. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
@@ -44,7 +44,7 @@ type State =
 export class ReplicaState {
   readonly #options: ReplicaStateOptions;
   #state: State = { kind: "sound" };
-  /** The index of the newest installed snapshot, until the log durably starts there. */
+  /** After a snapshot is installed, the index at which the log must start. Reset to null once that new start is durable. */
   #logFollowsTo: number | null = null;
 
   constructor(options: ReplicaStateOptions) {
@@ -95,7 +95,7 @@ export class ReplicaState {
 
   /** Resumes with the same replica. The store must have finished its batch. */
   returnToService(): void {
-    // A doubtful replica has no unfinished installation, so it returns as sound. Any other fault may have interrupted one.
+    // A replica becomes `doubtful` only when no installation is pending. Any other fault may have interrupted one, which must be finished.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
     this.#options.applier.release("snapshot");
     this.#maybeFinishInstall();
@@ -118,7 +118,7 @@ export class ReplicaState {
           "snapshot-unfit",
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
-      // Check again, because the last batch may have applied entries beyond the snapshot. Later changes, such as new entries, are safe.
+      // Check the snapshot's index again, because the last batch may have gone beyond it. Entries that arrive later are harmless.
       const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(

@@ -34,7 +34,7 @@ const WINDOW_CHUNKS = 4;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
 
-/** To open a snapshot, the source checksums both databases. The receiver waits as long as the source reports that it is working. */
+/** Very long, because the source checksums both databases to open a snapshot. The receiver gives up sooner if the source goes silent. */
 const OPEN_TIMEOUT_MS = 3_600_000;
 /** The source may be silent for this many request timeouts while it opens a snapshot. */
 const OPEN_SILENT_TIMEOUTS = 1.5;

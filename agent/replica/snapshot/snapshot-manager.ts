@@ -25,14 +25,13 @@ import {
   type SnapshotServerOptions,
 } from "./snapshot-server.ts";
 
-/** The pause between attempts. */
 const RETRY_MIN_MS = 100;
 const RETRY_MAX_MS = 3_000;
-/** How long a chunk is retried if there is an alternative: a better source, or a replica that can go back into service. */
+/** How long to retry a chunk when giving up is cheap: a better source exists, or the old replica can go back into service. */
 const SHORT_RETRY_MS = 3_000;
 /** After a change of leader, a source that is silent for this long is abandoned. It may be cut off with the old leader. */
 const SILENT_MS = 1_000;
-/** A replica with a corrupt page may wait for days until another node is repaired, so only its first failures are logged. */
+/** When replacing a corrupt replica, failed downloads beyond this count go to the debug log. It may take days until a source is intact. */
 const LOGGED_FAILURES = 8;
 
 export interface SnapshotManagerOptions
@@ -48,7 +47,7 @@ export interface SnapshotManagerOptions
 interface Attempt {
   readonly request: SnapshotRequest;
   readonly download: SnapshotDownload;
-  /** The first of `snapshotSources` when the attempt began. */
+  /** The node that was the best source when this attempt began. The attempt itself may use another one. */
   readonly preferred: string | undefined;
 }
 
@@ -62,7 +61,7 @@ export class SnapshotManager {
   readonly state: ReplicaState;
   readonly server: SnapshotServer;
   readonly #options: SnapshotManagerOptions;
-  /** The newest request. `#fetch` runs exactly while this is not null. */
+  /** The latest request for a snapshot, or null if none is needed. The `#fetch` loop runs for as long as this is set. */
   #request: SnapshotRequest | null = null;
   #attempt: Attempt | null = null;
   /** The size of the last snapshot that a source offered. No new attempt starts until that much fits on the disk. */
@@ -79,7 +78,6 @@ export class SnapshotManager {
     options.scope.defer(() => this.#attempt?.download.abort(options.scope.signal.reason));
   }
 
-  /** Null unless a snapshot is being downloaded. */
   get progress(): SnapshotProgress | null {
     return this.#attempt?.download.progress ?? null;
   }
@@ -161,7 +159,7 @@ export class SnapshotManager {
         const download = new SnapshotDownload(source, this.#options);
         try {
           await this.#fetchFrom({ request, download, preferred: sources[0] });
-          // A fault that was found during the installation needs another snapshot.
+          // Stop, unless a new fault was found during the installation. That fault needs another snapshot.
           if (this.state.fault === null) break;
         } catch (error) {
           if (signal.aborted || !isTrivetError(error) || isStoreEnded(error)) throw error;
@@ -187,7 +185,7 @@ export class SnapshotManager {
     try {
       let opened = await this.#open(attempt);
       if (request.reason === "doubtful") await this.#suspendCorrupt();
-      // Reopen the snapshot if this member has applied entries beyond it in the meantime, because clients may have read them.
+      // Ask for a newer snapshot if this member has since applied entries beyond this one, because clients may have read their effects.
       if (opened.manifest.position.index < minSnapshotIndex(request, this.#member())) {
         await download.close();
         opened = await this.#open(attempt);
@@ -203,7 +201,7 @@ export class SnapshotManager {
     } finally {
       this.#attempt = null;
       if (!this.#options.scope.isClosed) void download.close();
-      // A replica with a corrupt page is better than none.
+      // If the download failed, put the old replica back into service: a replica with a corrupt page is better than none.
       if (this.state.fault === "doubtful") this.state.returnToService();
       await receiver?.discard();
     }
@@ -279,7 +277,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** Returns a diverged replica to service, because the replica that it was compared with is corrupt. It may be the only correct one. */
+  /** Returns this member's diverged replica to service when the other replica turns out to be corrupt. This one may be the correct one. */
   async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.

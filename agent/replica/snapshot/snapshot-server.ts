@@ -22,11 +22,10 @@ import type { Transport } from "../ports.ts";
 
 /** Opens a snapshot for the requesting member. */
 export const SNAPSHOT_OPEN = "snapshot/open";
-/** Reads a chunk of a file. */
 export const SNAPSHOT_READ = "snapshot/read";
 /** The receiver repeats this while it installs the snapshot. The body is the transfer's ID, as `text`. */
 export const SNAPSHOT_INSTALLING = "snapshot/installing";
-/** The receiver no longer needs the snapshot. The body is the same. */
+/** Tells the source that the receiver no longer needs the snapshot. The body is the transfer's ID, as `text`. */
 export const SNAPSHOT_CLOSE = "snapshot/close";
 
 /** A chunk and its envelope fit in one datagram, so a chunk is never fragmented. */
@@ -40,7 +39,6 @@ export function requestTimeoutMs({ electionMs }: { readonly electionMs: number }
   return Math.max(2_000, 2 * electionMs);
 }
 
-/** A snapshot that a member has open. */
 export interface OpenedSnapshot {
   /** Identifies the transfer in later requests. */
   readonly id: string;
@@ -98,9 +96,9 @@ export function decodeChunk(body: Uint8Array, length: number): Uint8Array {
   );
 }
 
-/** A receiver has stalled after this many request timeouts without progress (5 s on a LAN). It can lose a chunk twice before that. */
+/** A receiver counts as stalled after this many request timeouts without progress (5 s on a LAN), which allows for two lost attempts. */
 const STALL_TIMEOUTS = 2.5;
-/** An installation counts as progress for at most this long. */
+/** A receiver that reports that it is installing the snapshot counts as making progress, but only for this long. */
 const INSTALL_MS_MAX = 120_000;
 const ID_BYTES = 8;
 
@@ -120,11 +118,14 @@ interface Transfer {
   readonly ended: AbortController;
   /** In `following`, the snapshot is closed, and the receiver is fetching the log entries after it. */
   phase: "opening" | "sending" | "following";
-  /** The snapshot's last entry; a lower bound while it is being opened. In `following`, it advances with the receiver. */
+  /** The index of the snapshot's last entry (only a lower bound in `opening`). In `following`, the last index that the receiver has. */
   index: number;
-  /** The commit index when `following` began, or 0. Later entries are not progress, or a slow member could throttle writes forever. */
+  /**
+   * The commit index when the `following` phase began, or 0 before that. Fetching entries beyond this index does not count as progress,
+   * because a slow receiver could then throttle writes forever.
+   */
   catchUpIndex: number;
-  /** Set in `sending`. */
+  /** The open snapshot. Null except in the `sending` phase. */
   snapshot: StoreSnapshot | null;
   /** The furthest offset that was read, over all files. Reading a chunk again is not progress. */
   sentBytes: number;
@@ -219,7 +220,7 @@ export class SnapshotServer {
         "Snapshot refused: the source node belongs to a different cluster.",
       );
     assertIntact();
-    // A receiver that missed the response asks again, and must not cause a second pass over the databases.
+    // A receiver that missed the response asks again. Reuse its transfer, so that the databases are not checksummed a second time.
     const isRepeated = this.#transfer?.receiver === from && this.#transfer.sentBytes === 0;
     const transfer = (isRepeated ? this.#transfer : null) ?? this.#begin(from);
     try {

@@ -42,7 +42,7 @@ export interface StoredKeys {
   readonly fileDigest: string | null;
   /** The version of the newest key record that this node has read from the replicated state; null if it has read none. */
   readonly record: RecordVersion | null;
-  /** The version of the record behind the keys that another node has granted. Null once this node has read that version or a newer one. */
+  /** The key record version that came with the keys in a `Grant`. Reset to null once this node adopts that version or a newer one. */
   readonly granted: RecordVersion | null;
   /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
   readonly trusted: readonly string[];
@@ -78,7 +78,7 @@ function keysAtStart(stored: StoredKeys | null, fileKey: Uint8Array | null): Sto
   if (stored === null)
     return { ring: ringOf(fileKey), origin: "file", fileDigest, record: null, granted: null, trusted: [] };
   if (stored.fileDigest === fileDigest) return stored;
-  // A file that was merely updated to the cluster's current key is not an override.
+  // If the changed file holds a key that this node already has, keep the stored keys: the operator is not overriding them.
   const id = keyIdOf(fileKey);
   if (stored.ring.keys.some(({ secret }) => keyIdOf(secret).equals(id))) return { ...stored, fileDigest };
   const number = 1 + Math.max(...stored.ring.keys.map((key) => key.number));
@@ -167,7 +167,7 @@ export class ClusterKeys {
     before: ClusterKeys | null,
   ): Promise<ClusterKeys> {
     const { ring, version: granted } = grant;
-    // Keep the digest, so that the old key file is not mistaken for a new key from the operator.
+    // Keep the key file's hash, so that the next start does not mistake the unchanged file for a new key from the operator.
     const fileDigest = before === null ? null : before.#stored.fileDigest;
     const stored = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
     await writeStoredKeys(directory, stored);
@@ -189,7 +189,7 @@ export class ClusterKeys {
     return this.#stored.origin;
   }
 
-  /** See `StoredKeys`. */
+  /** The version of the newest key record that this node has read, or null. */
   get record(): RecordVersion | null {
     return this.#stored.record;
   }
@@ -277,7 +277,7 @@ export class ClusterKeys {
   }
 }
 
-/** Computes `RecordedKey.id`. */
+/** Returns the hex id under which the key record lists this key. */
 export function hexKeyId(secret: Uint8Array): string {
   return keyIdOf(secret).toString("hex");
 }

@@ -24,7 +24,7 @@ export interface JoinToken {
   readonly key: KeyObject;
   /** The ids of the nodes whose responses are trusted. This prevents an attacker from luring the new node into another cluster. */
   readonly members: readonly string[];
-  /** The URLs of the brokers through which those nodes can be reached. */
+  /** The URLs of the brokers through which the nodes in `members` can be reached. */
   readonly brokers: readonly string[];
 }
 
@@ -50,7 +50,6 @@ export function formatJoinToken({ cluster, key, members, brokers }: JoinToken): 
   return PREFIX + TOKEN.encode(token).toString("base64url");
 }
 
-/** Returns undefined if the text is not a join token. */
 export function parseJoinToken(text: string): JoinToken | undefined {
   const trimmed = text.trim();
   if (!trimmed.startsWith(PREFIX)) return undefined;

@@ -57,7 +57,7 @@ function isNewer(one: RecordVersion, other: RecordVersion | null): boolean {
   return other === null || one.clusterId !== other.clusterId || one.revision > other.revision;
 }
 
-/** Allows time for an election, since the cluster must commit the use of the token. */
+/** The timeout for a key request with a join token. It allows for an election, because the cluster must commit the token's use. */
 const TOKEN_TIMEOUT_MS = 5_000;
 const TOKEN_RETRY_MS = 2_000;
 const LOG_EVERY = 30;

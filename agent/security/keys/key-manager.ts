@@ -35,7 +35,7 @@ export interface KeyStatus {
   readonly inUse: number;
   /** True during a key rotation, when more than one key is valid. */
   readonly isChanging: boolean;
-  /** The ids of the members that are unreachable or do not use that key. */
+  /** The ids of the members that are unreachable or encrypt with a different key than this node. */
   readonly lacking: readonly string[];
 }
 
@@ -43,9 +43,9 @@ export interface KeyStatus {
 export class KeyManager {
   readonly tokens: JoinTokens;
   readonly #options: KeyManagerOptions;
-  /** Since when this node has had no leader while it sees members whose messages it cannot decrypt. */
+  /** When this node began to suspect that its key is outdated: it has no leader, and cannot decrypt some members' messages. */
   #outdatedSinceMs: number | null = null;
-  /** Infinite while a fetch is running. */
+  /** The earliest time for the next attempt to fetch keys. Infinite while a fetch is running. */
   #nextFetchMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: KeyManagerOptions) {
@@ -127,9 +127,9 @@ function notRecorded(): TrivetError {
   );
 }
 
-/** More than the number of objects that share the key record's kind. */
+/** The limit for the mirror that watches the key record. It must cover all objects of the same kind. */
 const OBJECTS_MAX = 16;
-/** Changes are applied at once. This interval is for keys that could not be saved. */
+/** How often the key record is applied again, to retry saving keys after a failed write. Changes to the record apply at once. */
 const REAPPLY_MS = 60_000;
 
 interface KeyFollowOptions extends Pick<KeyManagerOptions, "scope" | "logger" | "clusterId" | "keys"> {
@@ -178,14 +178,14 @@ export function grantKeys(options: KeyGrantOptions): void {
     const request = readKeyRequest(payload, { cluster, nodeId: keys.nodeId }, isWithinRate);
     if (request === null || !(await isEntitled(request, options))) return;
     const { ring, record: version, origin } = keys;
-    // Pass on only keys from the record. Granted keys may be newer than this node's list of removed nodes.
+    // Send keys only if they came from the key record. Keys that another node granted may be newer than this node's list of removed nodes.
     if (version === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });
     bus.respondUnauthenticated(nodeId, encodeGrant(request, { ring, version }, keys.identity));
   };
   const refuse = (reason: unknown): void => {
-    // This is expected when there is no leader to record the use of a token.
+    // A `TrivetError` is expected here, for example when there is no leader to record the use of a token.
     if (!isTrivetError(reason)) throw reason;
     logger.log("debug", "Did not send the cluster key to a node that requested it.", { reason });
   };
@@ -196,7 +196,7 @@ export function grantKeys(options: KeyGrantOptions): void {
 
 async function isEntitled({ publicKey, token }: ReceivedKeyRequest, { keys, tokens }: KeyGrantOptions) {
   const nodeId = nodeIdOfKey(publicKey);
-  // A member does not use up a token that it may still present.
+  // A current member needs no token. If it sends one anyway, that does not count as a use of the token.
   if (keys.trusted.includes(nodeId) && !keys.ring.revoked.includes(nodeId)) return true;
   return token !== null && tokens.redeem(token, nodeId);
 }

@@ -31,7 +31,7 @@ export interface KeyRecord {
 
 export interface RecordedKey {
   readonly number: number;
-  /** The result of `keyIdOf`, in hex. */
+  /** Identifies the key without revealing it. See `hexKeyId`. */
   readonly id: string;
   /** The key as wrapped for each node, by node id. See `wrapKey`. */
   readonly wrapped: ReadonlyMap<string, Uint8Array>;
@@ -39,7 +39,7 @@ export interface RecordedKey {
 
 /** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
-  // If the node is already removed and its rotation is under way, do not request another: the node never gets a key created since then.
+  // Do not request a second rotation for a node that is already removed. The pending rotation's new key is never sent to that node.
   if (isKeyCompromised(record) && record.revoked.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
   return { ...record, nodes, revoked: [...new Set([...record.revoked, nodeId])], isDue: true };
@@ -62,7 +62,7 @@ export const KEY_RECORD_BODY = struct<KeyRecord>({
 const TIMEOUT_MS = 5_000;
 
 export interface FoundKeyRecord {
-  /** Null if there is none, or if it cannot be read. */
+  /** Null if the cluster has no key record, or if the record cannot be decoded. */
   readonly record: KeyRecord | null;
   /** The revision of the object; 0 if there is none. */
   readonly revision: number;

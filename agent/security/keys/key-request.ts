@@ -25,7 +25,7 @@ interface KeyRequestOptions {
 export interface ReceivedKeyRequest {
   readonly publicKey: Uint8Array;
   readonly nonce: Uint8Array;
-  /** The token's public key, or null if the request has no token. */
+  /** The join token's public key, or null if the request has no token. */
   readonly token: Uint8Array | null;
 }
 

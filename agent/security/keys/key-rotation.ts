@@ -69,7 +69,10 @@ export class KeyRotation {
     logger.log("info", `Cluster key: ${next.why}.`, { number });
   }
 
-  /** Rejects with `key-changing` while an unknown node could be a removed node under a new identity, and as `ObjectsService.get` does. */
+  /**
+   * Rejects with `key-changing` while a removed node still knows a valid key, because it could rejoin under a new identity. Can also reject
+   * like `ObjectsService.get`.
+   */
   async requireUncompromisedKey(): Promise<void> {
     const { record } = await readKeyRecord(this.#options.objects, "weak");
     if (record === null || !isKeyCompromised(record)) return;
@@ -91,7 +94,6 @@ export class KeyRotation {
 /** The leader's input to `nextKeyRecord`. */
 export interface KeysView {
   readonly clusterId: string;
-  /** Null if there is none yet. */
   readonly record: KeyRecord | null;
   /** The leader's own keys. */
   readonly ring: KeyRing;

@@ -22,7 +22,7 @@ export function operatorToken(identity: KeyObject, request: OperatorRequest, wal
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
-/** `upMs` is how long this agent has been listening. An older token is rejected, because it must have been sent to another program. */
+/** Verifies a token. One that is older than `upMs`, the time this agent has been listening, is rejected: it was sent to another program. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,

@@ -9,7 +9,6 @@ import { CommandRunner } from "./command-runner.ts";
 import { ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 
-/** Reserved tables of `app.db`. */
 export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
 
 /** `app.db`, which holds the user's tables. */

@@ -56,7 +56,7 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
     if (session !== null && app.hasResponse(session, timeMs)) continue;
     const refusal = runCommand(app, command, limit.mayGrow);
     if (refusal !== null) return refusal;
-    // The batch shares its time and disk limits, so stop after a slow or large command. The next one could fail only because of it.
+    // Stop after a slow or large command. The batch shares one time limit and one disk limit, so the next command might fail unfairly.
     if (performance.now() > endMs || writes.bytes > writtenBefore) break;
     // A real apply would commit before the next entry. A dry run cannot commit, so it ends the batch here.
     if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;

@@ -59,7 +59,7 @@ function requireExpected({ expect }: SqlStatement, changes: number): void {
   );
 }
 
-/** SQLite would compile the first statement and silently ignore the rest. */
+/** Throws if the SQL has more than one statement, because SQLite would compile the first and silently ignore the rest. */
 function requireSingle({ prepared }: CachedStatement): void {
   if (prepared.tail === "" || readSqlShape(prepared.tail).tokens.length === 0) return;
   throw new StatementError(

@@ -33,7 +33,7 @@ export class DatabaseLoader {
   readonly #file: DatabaseFile;
   readonly #install: InstallDatabase;
   readonly #path: string;
-  /** A cache, which every change resets to undefined. */
+  /** Caches `waitingBytes`. Reset to undefined whenever the stored chunks change. */
   #waitingBytes: number | undefined;
 
   /** `path` is the temporary file in which a database is assembled. */
@@ -58,7 +58,8 @@ export class DatabaseLoader {
   run(command: LoadCommand, index: number): StatementResult {
     const { session, chunk, keysChunk } = command;
     this.#waitingBytes = undefined;
-    // A load into both files must finish in both or neither, so a one-file load must not cancel it. A negated ID marks a two-file load.
+    // Store the chunks of a load into both databases under the negated session ID. A load into one database then cannot cancel it, which
+    // could leave it finished in only one of the two.
     const owner = keysChunk === undefined ? session.id : -session.id;
     // Allow one load at a time, because the chunks of an earlier attempt would waste space on every node.
     let droppedBytes = 0;

@@ -33,7 +33,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
     if (format === "database" && withUnjournaled(wasm, path, mergeFullText)) {
-      // Copy again, because merging leaves remnants of the old index, and so of deleted text, in the unused parts of pages.
+      // Copy the database again, because merging the full-text indexes leaves fragments of deleted text in the unused parts of pages.
       withReadOnly(wasm, path, (merged) => copyUserData(merged, tempPath));
       renameSync(tempPath, path);
     }

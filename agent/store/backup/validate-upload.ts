@@ -76,7 +76,7 @@ export function validateUpload(
 /** The header offset of the 4-byte text encoding, which is 2 or 3 for UTF-16 (SQLite's file format, section 1.3.13). */
 const ENCODING_AT = 56;
 
-/** This build of SQLite would misread UTF-16 text as UTF-8. */
+/** Rejects a UTF-16 database, because this build of SQLite would misread its text as UTF-8. */
 function refuseUtf16(path: string): void {
   const found = Buffer.alloc(4);
   withFile(path, "r", (file) => readSync(file, found, { position: ENCODING_AT }));
@@ -89,7 +89,7 @@ function refuseUtf16(path: string): void {
 
 function requireUsable(database: SqliteConnection): void {
   database.run("PRAGMA ignore_check_constraints = ON");
-  // An index that does not match its table would stop every node at the first write that touches it.
+  // Check every table's integrity. An index that does not match its table would stop every node at the first write that touches it.
   for (const table of listStoredTables(database)) {
     const problem = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
     if (problem !== "ok")
@@ -104,7 +104,7 @@ function requireUsable(database: SqliteConnection): void {
       "not-loadable",
       `A row in ${oversized} exceeds the limit of ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
-  // CREATE TABLE accepts a foreign key that cannot be checked, so even Trivet's own backups can contain one.
+  // Skip foreign keys that SQLite cannot check. CREATE TABLE accepts them, so even Trivet's own backups can contain one.
   requireParents(database, { skipsUncheckable: true });
   // The next check needs a journal to roll back its changes.
   database.run("PRAGMA journal_mode = MEMORY");

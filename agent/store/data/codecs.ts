@@ -70,7 +70,7 @@ function areParameters(value: unknown): boolean {
   return Object.values(value).every((each) => isSqlValue(each) || isSqlReal(each));
 }
 
-/** Replaces lone surrogates, as `text` does. */
+/** Replaces lone UTF-16 surrogates in text parameters, as the `text` codec does. */
 function wellFormed(given: SqlParameters): SqlParameters {
   const repair = (value: SqlParameter): SqlParameter =>
     typeof value === "string" ? value.toWellFormed() : value;

@@ -83,9 +83,9 @@ export const DELETE_RANGE_RESPONSE = message({
 export type DeleteRangeResponse = Decoded<typeof DELETE_RANGE_RESPONSE>;
 
 const COMPARE = message({
-  /** See `COMPARISONS`. */
+  /** The operator: equal (0), greater (1), less (2) or not equal (3). */
   result: int(1),
-  /** See `COMPARED`. */
+  /** Selects which property of the key is compared. See `COMPARED` in store/keyvalue/comparisons.ts. */
   target: int(2),
   key: bytes(3),
   version: int(4),

@@ -17,7 +17,7 @@ import { EVENT_BYTES } from "./limits.ts";
 
 /** The data types of etcd's key space, and the checks that a request must pass before it enters the log. */
 
-/** The messages are etcd's own, because its clients compare them (api/v3rpc/rpctypes/error.go). */
+/** These error texts must match etcd's, because its clients compare them (api/v3rpc/rpctypes/error.go). */
 export const KV_ERRORS = {
   "kv-compacted": "etcdserver: mvcc: required revision has been compacted",
   "kv-future-revision": "etcdserver: mvcc: required revision is a future revision",
@@ -141,7 +141,7 @@ export interface PageLimits {
 /** Collects changes in order, without splitting a revision across pages. */
 export class ChangePage {
   readonly changes: KvChange[] = [];
-  /** The last revision in the page. Null until `add` has rejected a change. */
+  /** The revision at which the page was cut off because it was full. Null as long as `add` has accepted every change. */
   cutAfter: number | null = null;
   readonly #limits: PageLimits;
   #bytes = 0;
@@ -182,7 +182,6 @@ export interface HistoryRequest {
   readonly limits: PageLimits;
 }
 
-/** A read request for the key space. */
 export type KvReadRequest =
   /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response ends after `pageBytes` of data, with `more` set. */
   | { readonly kind: "kv-range"; readonly request: Uint8Array; readonly pageBytes?: number | undefined }
@@ -209,10 +208,10 @@ export type KvReadResponse =
   | (SpaceView & { readonly kind: "kv-hash"; readonly hash: number; readonly next: Uint8Array | null })
   | { readonly kind: "kv-leases"; readonly revision: number; readonly leases: readonly KvLease[] };
 
-/** This limit and the next are etcd's defaults. */
+/** etcd's default limits on the operations in a transaction and on the size of a request. */
 const OPERATIONS_MAX = 128;
 const REQUEST_BYTES_MAX = 1.5 * 1024 * 1024;
-/** The protobuf fields in one request. A full transaction fits. Without a limit, 1.5 MiB of empty fields would take seconds to decode. */
+/** The limit on protobuf fields in a request, enough for a full transaction. 1.5 MiB of empty fields would take seconds to decode. */
 export const REQUEST_FIELDS_MAX = 4_096;
 const TTL_S_MAX = 9_000_000_000;
 

@@ -8,8 +8,8 @@ export const STATEMENTS_MAX = 4096;
 export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 
 /**
- * SQL tokens in one request, enough for a VALUES list of about 750 KB. Checking this many blocks the main thread, and so delays heartbeats,
- * for 10 to 30 ms on a PC (`npm run bench -- check`).
+ * The most SQL tokens in one request, enough for a VALUES list of about 750 KB. Checking a request of this size blocks the main thread for
+ * 10 to 30 ms on a PC (`npm run bench -- check`), which delays heartbeats.
  */
 export const TOKENS_MAX = 256 * 1024;
 
@@ -37,7 +37,7 @@ export const HISTORY_EVENTS_MAX = 10_000;
 export const HISTORY_BYTES_MAX = 16 * 1024 * 1024;
 /** Objects or events in one response. */
 export const OBJECTS_READ_MAX = 10_000;
-/** The assumed overhead of an event besides its body, for estimates that do not measure its key. */
+/** The assumed memory overhead of one event or key-value pair. Size estimates add it to the payload, or use it as a minimum. */
 export const EVENT_BYTES = 256;
 /** The total size of the object bodies in one list response. It exceeds `OBJECT_BODY_BYTES_MAX`, so any object fits. */
 export const OBJECTS_READ_BYTES_MAX = 4 * 1024 * 1024;
@@ -83,7 +83,7 @@ export const STATEMENT_CACHE_BYTES_MAX = 1024 * 1024;
  */
 export const COMMIT_ENTRIES_MAX = 4096;
 export const COMMIT_BYTES_MAX = 1024 * 1024;
-/** Also commit at this size, but at most once per `COMMIT_DELAY_MS_MIN`, because frequent commits would rewrite the same pages. */
+/** A soft limit: commit at this size too, but at most once per `COMMIT_DELAY_MS_MIN`, because frequent commits rewrite the same pages. */
 export const COMMIT_BYTES = 256 * 1024;
 export const COMMIT_DELAY_MS_MIN = 1_000;
 export const COMMIT_DELAY_MS = 60_000;
@@ -109,7 +109,7 @@ export function fileTimeoutMs(bytes: number): number {
 
 /**
  * Scrubbing verifies the page checksums. The first pass begins shortly after startup and reads 2.5 MiB/s, which a slow SD card can spare.
- * Each later pass takes one period. Other work waits while a slice (256 KiB) is read.
+ * Each later pass is spread over `SCRUB_PERIOD_MS`. Other work waits while a slice (256 KiB) is read.
  */
 export const SCRUB_SLICE_PAGES = 64;
 export const SCRUB_DELAY_MS = 5_000;
@@ -135,12 +135,12 @@ export const QUERIES_MAX = 1024;
 export const APPLY_ENTRIES_MAX = 65_536;
 export const APPLY_BYTES_MAX = 64 * 1024 * 1024;
 
-/** The store fails if its worker crashes more often than this within the window. */
+/** The store fails if its worker crashes more often than this within `WORKER_RESTARTS_WINDOW_MS`. */
 export const WORKER_RESTARTS_MAX = 3;
 export const WORKER_RESTARTS_WINDOW_MS = 10 * 60_000;
 /**
  * SQLite's memory never shrinks, so the worker keeps whatever a large sort allocated. An idle worker above this size is replaced, at most
- * once per window. Small statements need about 25 MiB.
+ * once per `WORKER_RENEWAL_INTERVAL_MS`. Small statements need about 25 MiB.
  */
 export const WORKER_MEMORY_MAX = 64 * 1024 * 1024;
 export const WORKER_RENEWAL_INTERVAL_MS = 60_000;

@@ -72,7 +72,6 @@ export interface ObjectList {
   readonly isComplete: boolean;
 }
 
-/** A read request for objects. */
 export type ObjectReadRequest =
   | { readonly kind: "get-object"; readonly key: ObjectKey }
   | { readonly kind: "list-objects"; readonly range: ObjectRange; readonly limit: number };
@@ -84,7 +83,6 @@ export interface ObjectRange {
   readonly after: { readonly namespace: string; readonly name: string } | null;
 }
 
-/** `kind` matches the request. */
 export type ObjectReadResponse =
   | { readonly kind: "get-object"; readonly revision: number; readonly object: StoredObject | null }
   | (ObjectList & { readonly kind: "list-objects" });

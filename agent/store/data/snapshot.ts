@@ -38,7 +38,6 @@ export function contradicts(
   return last === undefined ? term > first.term : term !== last.term;
 }
 
-/** Returns the total size of both files. */
 export function snapshotBytes({ files }: Pick<SnapshotManifest, "files">): number {
   return files.reduce((sum, { bytes }) => sum + bytes, 0);
 }
@@ -54,7 +53,6 @@ export interface StoreSnapshot extends SnapshotManifest {
   close(): Promise<void>;
 }
 
-/** Receives a snapshot from another node. */
 export interface SnapshotReceiver {
   /**
    * Writes may come in any order and may repeat. `bytes` must not change until the promise resolves. Rejects with `snapshot-corrupt` if the
@@ -105,7 +103,7 @@ export function snapshotGone(reason: string): TrivetError {
   );
 }
 
-/** One database is ahead of the other. A snapshot would contain rows or a membership from entries after its own position. */
+/** The error while one database is ahead of the other. A snapshot taken then would contain changes from after its stated position. */
 export function snapshotNotReady({ index }: LogPosition): TrivetError {
   return new TrivetError(
     "snapshot-not-ready",

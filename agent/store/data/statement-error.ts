@@ -91,8 +91,8 @@ const SQLITE_CORRUPT_VTAB = 267;
 const SQLITE_IOERR_NOMEM = 3082;
 
 /**
- * This is an allowlist, so an unknown code safely stops the store. SQLITE_FULL is included because it means that an AUTOINCREMENT table has
- * run out of rowids. This build reports a full disk as SQLITE_IOERR.
+ * The result codes that every replica gets alike. Any other code stops the store, which is the safe default. SQLITE_FULL is listed because
+ * here it means that an AUTOINCREMENT table has run out of rowids: this build reports a full disk as SQLITE_IOERR.
  */
 const DETERMINISTIC_CODES: ReadonlySet<number> = new Set([
   SQLITE_ERROR,

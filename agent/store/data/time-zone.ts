@@ -8,7 +8,7 @@ import type { ObjectKey } from "./objects.ts";
 export interface TimeZone {
   /** An IANA name, such as `Europe/Berlin`. */
   readonly name: string;
-  /** The zone to return to when the fleet no longer sets one. */
+  /** The site's own zone, which the cluster returns to when the fleet stops setting a zone. */
   readonly ownName?: string;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;

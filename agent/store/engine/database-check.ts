@@ -30,7 +30,7 @@ export function requireIntact(connection: SqliteConnection): void {
       throw new SqliteError(SQLITE_CORRUPT, `database disk image is malformed: ${problem}`);
     }
   } catch (error) {
-    // The user's schema made the check fail, which is no evidence of corruption.
+    // Ignore an SQL error that the user's schema caused, because it is no evidence of corruption. Rethrow anything else.
     if (!(error instanceof SqliteError) || error.isEnvironmental) throw error;
     // mark: store: a database could not be checked because of the user's schema
   } finally {
@@ -38,7 +38,7 @@ export function requireIntact(connection: SqliteConnection): void {
   }
 }
 
-/** The log position at which all the files are, or the first problem found. */
+/** The log position that all the files share, or the first problem found. */
 export type FileCheckResult =
   | { readonly kind: "intact"; readonly position: LogPosition }
   | { readonly kind: "corrupt"; readonly problem: string };

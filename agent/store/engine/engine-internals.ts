@@ -52,11 +52,11 @@ const PRNG_BLOCKS_OFFSET = 48;
 const PRNG_LEFT_OFFSET = 128;
 const PRNG_BLOCK_BYTES = 64;
 
-/** sqliteLimit.h: LENGTH, SQL_LENGTH, COLUMN, EXPR_DEPTH, COMPOUND_SELECT, VDBE_OP, FUNCTION_ARG, ATTACHED. */
+/** SQLite's defaults (sqliteLimit.h) for LENGTH, SQL_LENGTH, COLUMN, EXPR_DEPTH, COMPOUND_SELECT, VDBE_OP, FUNCTION_ARG and ATTACHED. */
 const DEFAULT_LIMITS = [1_000_000_000, 1_000_000_000, 2000, 1000, 500, 250_000_000, 1000, 10] as const;
 const LIMIT_LENGTH = 0;
 const LIMIT_ATTACHED = 7;
-/** From sqliteInt.h: SQLITE_Defensive, and flags that a PRAGMA can toggle, which are used to locate the field. */
+/** Bits of `sqlite3.flags`, from sqliteInt.h. `findFlags` locates that field by toggling the bits that a PRAGMA can set. */
 const FLAG_DEFENSIVE = 0x10000000;
 const FLAG_FOREIGN_KEYS = 0x4000;
 const FLAG_IGNORE_CHECKS = 0x200;
@@ -73,8 +73,8 @@ const IMMEDIATE_OFFSET = 8;
 /** An upper bound on the size of struct sqlite3. */
 const CONNECTION_BYTES_MAX = 1024;
 /**
- * Sample statements, marked true if SQLite gives them a journal. It does that if a statement may write several rows and may abort.
- * The journal flag is found as the bit that follows this pattern. With fewer samples, a bit of some pointer could match by coincidence.
+ * Sample statements, marked true if SQLite gives them a journal, which it does if a statement may write several rows and may abort.
+ * `findJournal` looks for the one bit that matches these marks. With fewer samples, a bit of some pointer could match by coincidence.
  */
 const JOURNALED_STATEMENTS = [
   ["INSERT INTO lax VALUES (1)", false],
@@ -145,7 +145,7 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
   }
 }
 
-/** The connection must still have SQLite's built-in random(). */
+/** Locates SQLite's random generator and returns a function that counts the bytes drawn. random() must not have been replaced yet. */
 function findDrawnBytes(connection: SqliteConnection): () => number {
   const { wasm } = connection;
   connection.run("SELECT random()");
@@ -177,7 +177,7 @@ function findLimits({ wasm, pointer }: SqliteConnection): number {
   return found;
 }
 
-/** Finds the only counter that reads 3, 5 and 2 as violations are added and removed. */
+/** Returns the offset of SQLite's count of deferred foreign key violations. Finds it by causing violations and watching the memory. */
 function findDeferredViolations(connection: SqliteConnection): number {
   connection.run("CREATE TABLE parent (id INTEGER PRIMARY KEY)");
   connection.run("CREATE TABLE child (parent REFERENCES parent DEFERRABLE INITIALLY DEFERRED)");
@@ -221,7 +221,7 @@ function findCounters(connection: SqliteConnection): EngineInternals["resetCount
   return reset;
 }
 
-/** Runs the statements, and returns the offset of the only 64-bit field that has the given value after each. */
+/** Runs each step's SQL, and returns the offset of the connection's only 64-bit field that holds the step's `value` every time. */
 function findCounter(
   connection: SqliteConnection,
   what: string,
@@ -239,7 +239,7 @@ function readCounter({ wasm, pointer }: SqliteConnection, offset: number): numbe
   return Number(wasm.memory().readBigInt64LE(pointer + offset));
 }
 
-/** Finds the only word whose bits track each of `PRAGMA_FLAGS` as it is turned on and off. */
+/** Returns the offset of `sqlite3.flags`. Finds it by toggling each of `PRAGMA_FLAGS` and watching which 32-bit word follows. */
 function findFlags(connection: SqliteConnection): number {
   const { wasm, pointer } = connection;
   let candidates = connectionOffsets(4);
@@ -267,7 +267,7 @@ function notFound(what: string): string {
   return `this build of SQLite does not have its ${what} in the expected place`;
 }
 
-/** Finds the only bit that is set in exactly those statements that SQLite journals. */
+/** Locates the journal flag by comparing the compiled `JOURNALED_STATEMENTS`. Returns a function that sets the flag on a statement. */
 function findJournal(connection: SqliteConnection): (statement: PreparedStatement) => void {
   const { wasm } = connection;
   connection.run("CREATE TABLE lax (a)");

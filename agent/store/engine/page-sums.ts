@@ -44,7 +44,7 @@ const MAGIC = "trivetps";
 const FORMAT = 3;
 const IS_OPEN_AT = 16;
 const HEADER_BYTES = IS_OPEN_AT + 1;
-/** A flipped bit cannot turn one value into the other. */
+/** The values of the open flag. They differ in every bit, so that a bit flip cannot turn one into the other. */
 const [CLOSED, OPEN] = [0x00, 0xff];
 const STATE_BYTES = 28;
 const CRC_BYTES = 4;
@@ -87,7 +87,7 @@ export class PageSums {
     }
   }
 
-  /** See `SumsState`. */
+  /** The end of the WAL in the current or most recent checkpoint. Null before the first checkpoint. */
   get mark(): WalMark | null {
     return this.#mark;
   }
@@ -148,7 +148,7 @@ export class PageSums {
     this.#tableEnd = end;
   }
 
-  /** Changes nothing unless the whole file can be read. */
+  /** Loads the checksum file into this object. Leaves the object unchanged unless the whole file can be read. */
   #read(file: number): SumsOrigin {
     const { size } = fs.fstatSync(file);
     if (size < HEADER_BYTES) return "damaged";

@@ -3,7 +3,6 @@ import { SQLITE_DONE, SQLITE_OK, SQLITE_ROW, StatementError } from "../data/stat
 import type { SqlParameter, SqlParameters, SqlValue } from "../data/types.ts";
 import { copyIn, copyTextIn, readText, requirePointer, type SqliteWasm } from "./sqlite-wasm.ts";
 
-/** The part of a connection that a statement uses. */
 interface StatementOwner {
   readonly wasm: SqliteWasm;
   /** Returns the error for SQLite's last call, which returned `code`. */

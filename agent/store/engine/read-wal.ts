@@ -19,7 +19,7 @@ export interface WalContent {
   readonly pageCount: number;
   /** The checksum of the newest frame of each page. */
   readonly sums: ReadonlyMap<number, number>;
-  /** The value of `sums` at the requested mark, or null if the WAL does not reach that mark. */
+  /** What `sums` held at the `mark` that was passed to `readWal`. Null if the WAL does not reach that mark. */
   readonly atMark: ReadonlyMap<number, number> | null;
 }
 
@@ -30,8 +30,8 @@ export function belongsToWal(path: string, mark: WalMark): boolean {
 }
 
 /**
- * Reads at most `framesMax` frames, stopping at the first invalid one. SQLite verifies the checksums only when it opens a WAL, so it would
- * copy any later corruption into the database unnoticed.
+ * Reads and verifies at most `framesMax` frames, stopping at the first invalid one. SQLite verifies a WAL only when it opens it, so without
+ * this check a checkpoint would copy frames that were corrupted later into the database.
  */
 export function readWal(path: string, framesMax: number, mark: WalMark | null): WalContent {
   const sums = new Map<number, number>();
@@ -56,7 +56,7 @@ export function readWal(path: string, framesMax: number, mark: WalMark | null): 
 interface Frame {
   readonly page: number;
   readonly sum: number;
-  /** 0 unless a commit ends here. */
+  /** The number of pages in the database if this frame ends a commit, and otherwise 0. */
   readonly pageCount: number;
   readonly end: WalMark;
 }

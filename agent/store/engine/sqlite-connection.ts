@@ -3,7 +3,7 @@ import type { SqlValue } from "../data/types.ts";
 import { PreparedStatement } from "./prepared-statement.ts";
 import { copyTextIn, readText, type SqliteWasm } from "./sqlite-wasm.ts";
 
-/** Flags from sqlite3.h. The last one enables extended result codes. */
+/** Flags for `sqlite3_open_v2`, from sqlite3.h. `OPEN_EXRESCODE` enables extended result codes. */
 const OPEN_READONLY = 0x1;
 const OPEN_READWRITE = 0x2;
 const OPEN_CREATE = 0x4;

@@ -203,7 +203,7 @@ function isSqliteApi(value: unknown): value is SqliteApi {
   return API_NAMES.every((name) => typeof Reflect.get(value, name) === "function");
 }
 
-/** Enough for every depth that SQLite itself permits (expressions, views, triggers), several times over. */
+/** The size of the C stack. It is several times what SQLite's deepest permitted nesting of expressions, views or triggers needs. */
 const STACK_BYTES = 4 * 1024 * 1024;
 /** The C ABI requires an aligned stack. */
 const STACK_ALIGNMENT = 16;
@@ -257,7 +257,7 @@ interface DiskWrites {
  */
 const UNSYNCED_BYTES_MAX = 16 * 1024 * 1024;
 
-/** The build writes through `fs.writeSync`, so this wraps that function. Call this once per thread. */
+/** Counts SQLite's writes by wrapping `fs.writeSync`, which this build uses to write files. Call this once per thread. */
 function countDiskWrites(): DiskWrites {
   const { writeSync } = fs;
   let [bytes, left, isExceeded] = [0, Number.POSITIVE_INFINITY, false];

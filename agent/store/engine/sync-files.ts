@@ -11,7 +11,7 @@ export function withFile<T>(path: string, flags: "r" | "r+" | "w", use: (file: n
   }
 }
 
-/** The range must lie within the file. */
+/** Fills `into` with the bytes at `offset`. The file must be long enough. */
 export function readWhole<Bytes extends Uint8Array>(file: number, into: Bytes, offset: number): Bytes {
   for (let at = 0; at < into.length; ) {
     const read = fs.readSync(file, into, at, into.length - at, offset + at);

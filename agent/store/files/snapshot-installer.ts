@@ -131,7 +131,6 @@ interface StagedFile {
   readonly sha256: string;
 }
 
-/** The files of an incoming snapshot. */
 class StagedFiles {
   /** True from the end of `create` until `finish` or `discard` begins. */
   isOpen = false;

@@ -33,7 +33,7 @@ interface PinnedFiles {
 
 interface Sharing {
   readonly snapshot: Promise<PinnedFiles>;
-  /** Aborts the opening, or ends the snapshot once it is open. */
+  /** Aborting this ends the snapshot, whether it is still opening or already open. */
   readonly ending: AbortController;
   /** The progress callbacks of the callers that are waiting for the snapshot to open. */
   readonly listeners: Set<() => void>;
@@ -100,7 +100,7 @@ export class SnapshotSource {
     return { snapshot: this.#openFiles(ending.signal, onProgress), ending, listeners, readers: 0 };
   }
 
-  /** Pins and opens the files until `signal` aborts. Rejects with its reason, with `snapshot-not-ready`, or with the disk's error. */
+  /** Pins and opens the files. Releases them when `signal` aborts. Rejects with the abort reason, `snapshot-not-ready` or a disk error. */
   async #openFiles(signal: AbortSignal, onProgress: () => void): Promise<PinnedFiles> {
     this.#pins += 1;
     const { position, newest, configuration, terms, sums } = await this.#options.pin();

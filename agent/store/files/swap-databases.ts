@@ -5,7 +5,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { SNAPSHOT_FILES, type SnapshotFileName, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
 
-/** SQLite's auxiliary files. They would corrupt a replacement database, because a WAL does not identify the database that it belongs to. */
+/** SQLite's auxiliary files. A swap removes them, because SQLite would apply the old WAL to the new database and corrupt it. */
 const COMPANIONS = ["-wal", "-shm", "-journal"] as const;
 
 /**
@@ -62,7 +62,7 @@ async function swapStaged(directory: Directory): Promise<void> {
   // Sync before the first rename, so that a new database never appears next to the old one's WAL.
   await directory.sync();
   for (const name of staged) {
-    // Rename the checksums first. Once the database is renamed, recovery after a crash would skip it and leave the old checksums.
+    // Rename the checksum file first. Crash recovery skips a database that is already renamed, and would leave it with the old checksums.
     const sums = sumsName(stagedName(name));
     if (names.includes(sums)) await directory.rename(sums, sumsName(name));
     await directory.rename(stagedName(name), name);

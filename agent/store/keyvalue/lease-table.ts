@@ -14,7 +14,7 @@ export const LEASE_SCHEMA = [
   "CREATE INDEX IF NOT EXISTS _trivet_kv_lease ON _trivet_kv (lease) WHERE lease <> 0",
 ] as const;
 
-/** The order of the index `_trivet_kv_lease`. Row ids are the same on all nodes. */
+/** An ORDER BY clause that matches the index `_trivet_kv_lease`. It is deterministic, because row ids are the same on all nodes. */
 export const BY_LEASE = "lease, id";
 
 /** Selects the keys of a lease. `lease <> 0` lets SQLite use the partial index. */
@@ -30,7 +30,7 @@ export function whereExpired(timeMs: number): Where {
 /** The leases of etcd's clients, without their keys. */
 export class LeaseTable {
   readonly #file: DatabaseFile;
-  /** A cache, which every change resets to undefined. */
+  /** Caches `firstEndMs`. Every change to the leases resets it to undefined. */
   #firstEndMs: number | null | undefined;
 
   constructor(file: DatabaseFile) {
@@ -76,7 +76,7 @@ export class LeaseTable {
     this.#change(sql, [timeMs, id]);
   }
 
-  /** See `ClockLeapCommand`. */
+  /** Shifts the expiry of every lease by `ms`, after the leader's clock has jumped (see `ClockLeapCommand`). */
   move(ms: number): void {
     this.#change("UPDATE _trivet_lease SET expires_ms = expires_ms + ?", [ms]);
   }
@@ -89,7 +89,7 @@ export class LeaseTable {
     this.#change("DELETE FROM _trivet_lease", []);
   }
 
-  /** Removes the due leases that have no keys left, and marks the others as expired. */
+  /** Removes the leases that have run out by `timeMs`. One that still has keys is only marked as expired. */
   expire(timeMs: number): void {
     this.#change(
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",

@@ -30,7 +30,7 @@ export function mvccSchema(name: string): readonly string[] {
   ];
 }
 
-/** The bits of a log row's id that hold its position in the revision. SQLite computes ids in 64 bits, which allows 2^43 revisions. */
+/** The low bits of a history row's id number the changes within one revision. Ids have 64 bits, which leaves room for 2^43 revisions. */
 const PLACE_BITS = 20;
 const FIRST_ID = `(? << ${PLACE_BITS})`;
 /** The revision of an empty store, as in etcd. */
@@ -57,7 +57,7 @@ export function whereIn({ key, rangeEnd }: KeyRange): Where {
 }
 
 export interface ScanOptions {
-  /** Reads the state at this revision, which must not be compacted. The condition may then refer only to the key. */
+  /** Reads the state at this revision, which must not be compacted. If set, the scan's `Where` may refer only to the `key` column. */
   readonly at?: number | undefined;
   /** Values are truncated to this length. */
   readonly valueBytesMax?: number | undefined;
@@ -74,9 +74,9 @@ export class MvccStore {
   #revision: number;
   #compacted: number;
   #hasGarbage: boolean;
-  /** A cache, which every compaction resets to undefined. */
+  /** Caches `lingeringBytes`. Every compaction resets it to undefined. */
   #lingeringBytes: number | undefined;
-  /** The revision and the changes of the write in progress. */
+  /** The revision of the write in progress. */
   #writing = 0;
   #changes: KvChange[] = [];
 
@@ -141,7 +141,7 @@ export class MvccStore {
     this.#record(key, { key, createRevision, modRevision, version, value, lease }, before);
   }
 
-  /** Call this inside `write`. See `put` for `before`. */
+  /** Deletes a key. Call this inside `write`. `before` is the key's current state, which the history stores as given. */
   delete(before: KeyValue): void {
     this.#file.run(`DELETE FROM ${this.#table} WHERE key = ?`, [before.key]);
     this.#record(before.key, null, before);
@@ -230,7 +230,7 @@ export class MvccStore {
   /** Discards the history before `revision`, which must be greater than `compactedRevision`. `sweep` frees the space later. */
   compact(revision: number): void {
     this.#file.writeMeta(`${this.#name}_compacted`, revision);
-    // Save the revision, because the sweep may leave no log row to derive it from.
+    // Save the current revision. It is normally derived from the newest history row, but `sweep` may delete all of those rows.
     if (revision >= this.#revision) this.#file.writeMeta(`${this.#name}_revision`, this.#revision);
     this.#compacted = revision;
     this.#lingeringBytes = undefined;

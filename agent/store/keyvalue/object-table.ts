@@ -27,12 +27,12 @@ import { MvccStore, mvccSchema, whereIn } from "./mvcc-store.ts";
 export const OBJECT_SCHEMA = mvccSchema("object");
 
 /**
- * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes, and the history is compacted at its
- * limits. Of a previous value, the history keeps only the uid, because a small delete could otherwise produce a huge event.
+ * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes. The history is compacted when it grows
+ * too large. It keeps only the uid of an object's previous value, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
   readonly store: MvccStore;
-  /** The size of the history. */
+  /** The number of changes in the history. */
   #changes = 0;
   #bytes = 0;
 
@@ -133,7 +133,7 @@ export class ObjectTable {
     }
   }
 
-  /** Always keeps the newest revision, however large, because no watcher has seen it yet. */
+  /** Drops old history until it fits the limits. Keeps the `newest` revision, however large, because no watcher has seen it yet. */
   #trimHistory(newest: number): void {
     while (this.#changes > HISTORY_EVENTS_MAX || this.#bytes > HISTORY_BYTES_MAX) {
       const oldest = this.store.nextRevision(this.store.compactedRevision) ?? newest;

@@ -27,7 +27,7 @@ const TABLES = {
 type Table = keyof typeof TABLES;
 const NAMES = Object.keys(TABLES) as readonly Table[];
 
-/** An SQL condition that selects these tables in `sqlite_schema`. */
+/** An SQL condition on `sqlite_schema` that selects the tables in which a backup stores the key space. */
 export const IS_SAVED_TABLE = `name IN (${NAMES.map((name) => `'${name}'`)})`;
 
 const IS_CONSISTENT = `SELECT count(*) = 1 AND NOT EXISTS (SELECT 1 FROM _trivet_etcd_keys
@@ -50,7 +50,6 @@ function hasSavedKeySpace(backup: SqliteConnection): boolean {
   return backup.readValue(`SELECT 1 FROM sqlite_schema WHERE ${IS_SAVED_TABLE}`) !== undefined;
 }
 
-/** Returns the parts that a backup contains. */
 export function listParts(backup: SqliteConnection): readonly BackupPart[] {
   if (!hasSavedKeySpace(backup)) return ["sql"];
   return backup.readValue("SELECT has_sql FROM _trivet_etcd") === 0 ? ["etcd"] : ["sql", "etcd"];

@@ -48,7 +48,7 @@ function writtenIn(tokens: SqlTokens, start: number, end: number): string {
 /** True if the name at `at` is a reference to a whole table. */
 function isTable(tokens: SqlTokens, at: number): boolean {
   if (tokens.isOperator(at + 1, ".")) return false;
-  // A table-valued function with an argument returns only the table that the argument names.
+  // A call such as `pragma_table_list('t')` needs no filter, because it returns only the table that its argument names.
   if (tokens.isOperator(at + 1, "(") && !tokens.isOperator(at + 2, ")")) return false;
   const before = tokens.isOperator(at - 1, ".") ? at - 3 : at - 1;
   if (tokens.keyword(before) === "FROM" || isWord(tokens, before, "JOIN")) return true;

@@ -19,7 +19,6 @@ export const SCOPED_PRAGMAS: readonly string[] = [...DEFAULTS.keys()];
 export interface ScopedPragma {
   readonly name: string;
   readonly isOn: boolean;
-  /** True if the value is the default. */
   readonly isDefault: boolean;
 }
 
@@ -78,7 +77,7 @@ const SILENT: readonly string[] = [
   "temp_store",
 ];
 
-/** Ignored settings that echo the requested number. */
+/** PRAGMAs that are ignored when set, and respond with the number that the client sent. */
 const NUMBERS: readonly string[] = [
   "analysis_limit",
   "busy_timeout",
@@ -90,7 +89,7 @@ const NUMBERS: readonly string[] = [
   "wal_autocheckpoint",
 ];
 
-/** Ignored settings that return the mode in effect. */
+/** PRAGMAs that are ignored when set, and respond with the mode that the store actually uses. */
 const MODES: ReadonlyMap<string, string> = new Map([
   ["journal_mode", "wal"],
   ["locking_mode", "exclusive"],
@@ -265,7 +264,7 @@ function readArgument(tokens: SqlTokens): string | null {
 
 /** True if a statement may use the table-valued function `pragma_<name>`. Read-only statements may use more of them. */
 export function isPragmaFunctionAllowed(name: string, statementReads: boolean): boolean {
-  // `pragma_list` is the name of a PRAGMA, not of a function.
+  // Allow the name `pragma_list`, because it is a PRAGMA itself and not the function for a PRAGMA called `list`.
   if (name === "list") return true;
   if (isNodeLocal(name)) return statementReads;
   return SUPPORTED.has(name);

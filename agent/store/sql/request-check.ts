@@ -45,7 +45,6 @@ function tooLarge(message: string): TrivetError {
   return new TrivetError("too-large", message);
 }
 
-/** Returns the traits of the statements that passed the check. */
 export function collectTraits(checks: readonly SqlCheck[]): readonly WriteTraits[] {
   return checks.filter((check) => check.ok).map(({ traits }) => traits);
 }
@@ -67,7 +66,7 @@ export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const toRun: SqlStatement[] = [];
   for (const [at, { parameters }] of statements.entries()) {
     const check = checks[at];
-    // SQLite should report the syntax error of an unrecognized statement. EXPLAIN ensures that it never runs, even if it is valid.
+    // Prefix an unrecognized statement with EXPLAIN. SQLite then reports its syntax error, but does not run it if it turns out to be valid.
     if (known[at] === null && check?.ok)
       toRun.push({ sql: check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql, parameters });
   }

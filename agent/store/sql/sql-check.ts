@@ -119,7 +119,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
 
 function hideIn(sql: string, { verb, tokens }: SqlShape): string {
   const query = verb === "PRAGMA" ? rewriteTableList(tokens) : sql;
-  // Only `table_list` lists tables. Other PRAGMAs stay unchanged, because a subquery is not valid in them.
+  // Leave every PRAGMA except `table_list` unchanged. The others list no tables, and the rewrite's subquery would be invalid in them.
   if (query === null) return sql;
   return SUSPECT.test(query) ? hideReserved(query) : query;
 }
@@ -190,7 +190,7 @@ function createsTemporary(tokens: SqlTokens): boolean {
 const CREATED_KINDS: ReadonlySet<string> = new Set(["TABLE", "VIEW", "INDEX", "TRIGGER"]);
 
 function checkTokens({ tokens }: SqlShape, reads: boolean): Refusal | null {
-  // A statement without FROM or IN reads no table, so its strings cannot be table names.
+  // A statement without FROM or IN reads no table, so a string such as 'pragma_x' in it is only text and need not be checked.
   const mayRead = tokens.findIndex((at) => ["FROM", "IN"].includes(tokens.keyword(at))) >= 0;
   for (let at = 0; at < tokens.length; at++) {
     const isText = !mayRead && tokens.kind(at) === "string" && /^pragma_/i.test(tokens.text(at));

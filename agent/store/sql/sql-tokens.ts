@@ -182,7 +182,7 @@ function findBucket(text: string, start: number, end: number): number {
   return (end - start) * LETTERS + (text.charCodeAt(start) % LETTERS);
 }
 
-/** SQLite folds only ASCII letters. Clearing the case bit is safe, because it turns no other word character into a letter. */
+/** Compares a word with `keyword`, ignoring ASCII case as SQLite does. Clearing the case bit never turns a non-letter into A to Z. */
 function isSame(keyword: string, sql: string, start: number): boolean {
   for (let at = 0; at < keyword.length; at++) {
     if ((sql.charCodeAt(start + at) & ~SMALL) !== keyword.charCodeAt(at)) return false;
@@ -231,7 +231,6 @@ const CLASS_NUMBERED = 6;
 /** Punctuation that may begin a comment: - / */
 const CLASS_COMMENT = 7;
 
-/** Class of each ASCII character. */
 const CLASSES = new Uint8Array(128);
 for (const blank of " \t\n\f\r") CLASSES[blank.charCodeAt(0)] = CLASS_BLANK;
 for (const letter of "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ_") {
@@ -266,7 +265,7 @@ function skipBlank(sql: string, start: number): number {
   return at;
 }
 
-/** An unterminated comment extends to the end of the text. */
+/** Returns the offset after a comment's `terminator`. An unterminated comment extends to the end of the text. */
 function endAfter(sql: string, terminator: string, from: number): number {
   const found = sql.indexOf(terminator, from);
   return found < 0 ? sql.length : found + terminator.length;
@@ -315,7 +314,7 @@ function findEnd(kind: number, sql: string, start: number): number {
   }
 }
 
-/** x'...' */
+/** True if a blob literal, x'...', begins at `start`. */
 function isBlob(sql: string, start: number): boolean {
   return sql.charCodeAt(start + 1) === APOSTROPHE && (sql[start] === "x" || sql[start] === "X");
 }

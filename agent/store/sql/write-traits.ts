@@ -22,7 +22,7 @@ export interface PlainInsert {
 }
 
 export function readWriteTraits({ verb, tokens }: SqlShape): WriteTraits {
-  // INSERT OR IGNORE INTO t, DELETE FROM t, UPDATE t
+  // Find the table name. It follows `UPDATE`, `INSERT INTO` or `DELETE FROM`, two tokens later if there is a clause such as `OR IGNORE`.
   const tableAt = (verb === "UPDATE" ? 1 : 2) + (tokens.keyword(1) === "OR" ? 2 : 0);
   const hasTable = COUNTED_VERBS.has(tokens.keyword(0)) && !tokens.isOperator(tableAt + 1, ".");
   const mayRemove = verb === "INSERT" ? overwrites(tokens) : REMOVING_VERBS.includes(verb);
@@ -71,7 +71,7 @@ function readPlainInsert(tokens: SqlTokens): PlainInsert | null {
 
 function isPartOfConstant(tokens: SqlTokens, at: number): boolean {
   const endsValue = (next: number): boolean => tokens.isOperator(next, ",") || tokens.isOperator(next, ")");
-  // A word at the end of a value, such as NULL, is neither a function nor an operator.
+  // Accept a word only if it ends the value, as NULL does. Elsewhere it could be a function or an operator.
   if (tokens.isName(at)) return endsValue(at + 1);
   return (
     tokens.kind(at) !== "operator" ||

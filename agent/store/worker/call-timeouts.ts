@@ -49,7 +49,7 @@ export class CallTimeouts {
     }
   }
 
-  /** Cancels calls that block `call` for too long. A dry run is itself cancelled if it blocks other writes (`blockedMs`). */
+  /** Cancels reads and dry runs that delay the write `call` too long. For a dry run, `blockedMs` says how long it has delayed others. */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
     const checkAfter = (ms: number) =>
@@ -78,14 +78,14 @@ export class CallTimeouts {
     return WRITE_WAIT_MS_MAX;
   }
 
-  /** Returns for how much of its running time, `ranMs`, the call kept writes waiting. */
+  /** Returns how long `call` has kept writes waiting. The result is at most `ranMs`, the time for which the call has run. */
   #blockedMs(call: Call, ranMs: number): number {
     const waitedMs = (write: Write): number =>
       write.call === call ? write.blockedMs() : this.#clock.nowMs() - write.sinceMs;
     return Math.min(ranMs, Math.max(0, ...[...this.#writes].map(waitedMs)));
   }
 
-  /** Pauses reads once they have used up their allowance. */
+  /** Deducts `blockedMs` from the time for which reads may block writes, and pauses reads if too little is left. */
   #charge(blockedMs: number): void {
     const nowMs = this.#clock.nowMs();
     this.#allowance.take(blockedMs, nowMs);
@@ -96,7 +96,7 @@ export class CallTimeouts {
   }
 }
 
-/** A token bucket for the time that reads may block writes: `WRITE_WAIT_MS_MAX` in a burst, and `READ_BLOCKING_SHARE` in the long run. */
+/** A token bucket that limits how long reads block writes: `WRITE_WAIT_MS_MAX` at once, and `READ_BLOCKING_SHARE` of the time overall. */
 export class BlockingAllowance {
   #leftMs = WRITE_WAIT_MS_MAX;
   #asOfMs: number;

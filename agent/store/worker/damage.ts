@@ -60,7 +60,7 @@ export class DamageAlarm {
     return this.#damage;
   }
 
-  /** Records `count` corrupt places. `text` describes one of them. */
+  /** Records that `count` corruptions were found. `text` describes one of them. */
   found(text: string, count: number): void {
     if (this.#context.scope.isClosed) return;
     this.#damage ??= text;

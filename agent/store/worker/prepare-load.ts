@@ -15,7 +15,7 @@ import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
-/** The space that a load needs, in file sizes: one for the chunks, one for the assembled file, and two more to copy rows via the WAL. */
+/** A load's disk space, in multiples of the file size: 1 for the chunks, 1 for the assembled file, 2 more to copy rows via the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
 export interface FreeSpace {

@@ -7,7 +7,7 @@ import { WRITE_WAIT_MS_MAX } from "../data/limits.ts";
  */
 export class StallTimer {
   readonly #clock: Pick<Clock, "nowMs">;
-  /** Null while there is no work. */
+  /** When the worker last made progress, or received work after being idle. Null while there is no work. */
   #sinceMs: number | null = null;
   #activity = { seen: "", sinceMs: Number.NEGATIVE_INFINITY };
 
@@ -19,7 +19,10 @@ export class StallTimer {
     return this.#sinceMs === null ? 0 : this.#clock.nowMs() - this.#sinceMs;
   }
 
-  /** Returns the part of `ms` during which the result of `activity` has not changed. The precision is the interval between calls. */
+  /**
+   * Returns how long the worker has been stalled with no sign of life. Each call samples `activity`, a string that changes whenever the
+   * thread runs, so the result is only as precise as the interval between calls.
+   */
   hungMs(activity: () => string): number {
     const { ms } = this;
     // `activity` makes system calls, so skip it until the worker has been silent for unusually long.
@@ -33,7 +36,7 @@ export class StallTimer {
     this.#sinceMs ??= this.#clock.nowMs();
   }
 
-  /** Records progress. `isIdle` is true if no work is left. */
+  /** Restarts the timer because the worker made progress, or stops it if no work is left (`isIdle`). */
   progress(isIdle: boolean): void {
     this.#sinceMs = isIdle ? null : this.#clock.nowMs();
   }

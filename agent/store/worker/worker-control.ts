@@ -35,8 +35,8 @@ export class WorkerControl {
   }
 
   /**
-   * Returns a string that changes whenever the worker runs, made of its CPU time and context switches (proc(5)). A slow disk wakes the
-   * thread occasionally, even within one system call, but a hung disk does not. Empty if there is no such thread.
+   * Returns the worker thread's CPU time and context switches (proc(5)) as a string, which changes whenever the thread runs. A slow disk
+   * wakes the thread occasionally, even within one system call, but a hung disk does not. Returns "" if /proc does not list the thread.
    */
   readActivity(): string {
     const id = Atomics.load(this.#cells, THREAD_ID);
@@ -55,7 +55,6 @@ export class WorkerControl {
     return Atomics.load(this.#cells, RUNNING_CALL);
   }
 
-  /** How long the current call has been running. */
   get runningMs(): number {
     return (uptimeMs() - Atomics.load(this.#cells, RUNNING_SINCE)) | 0;
   }
@@ -82,13 +81,13 @@ export class WorkerControl {
     Atomics.add(this.#cells, UNREAD_BYTES, bytes);
   }
 
-  /** Called by the main thread when it receives the result. */
+  /** Called by the main thread when it receives a result. Wakes the worker if it is blocked in `waitUntilRead`. */
   take(bytes: number): void {
     Atomics.sub(this.#cells, UNREAD_BYTES, bytes);
     Atomics.notify(this.#cells, UNREAD_BYTES);
   }
 
-  /** Blocks the worker's thread until at most `bytesMax` are in transit. */
+  /** Blocks the worker until the results that the main thread has not yet received total at most `bytesMax`. */
   waitUntilRead(bytesMax: number): void {
     for (let bytes = this.unreadBytes; bytes > bytesMax; bytes = this.unreadBytes) {
       Atomics.wait(this.#cells, UNREAD_BYTES, bytes);

@@ -28,7 +28,7 @@ import { startWorker, type WorkerThread } from "./worker-thread.ts";
 interface WorkerSupervisorOptions extends Pick<Context, "clock" | "logger"> {
   readonly directory: string;
   readonly workerUrl: URL;
-  /** Called for each new thread. */
+  /** Returns the state that a new thread needs to take over from the previous one. */
   readonly recovery: () => Recovery;
   readonly onEvent: (event: WorkerEvent) => void;
   /** Called once, if the store fails after it was open. */
@@ -76,7 +76,7 @@ export class WorkerSupervisor {
   #isDiskFull = false;
   #swapFiles: (() => Promise<void>) | null = null;
   #crashTimesMs: readonly number[] = [];
-  /** The current thread's memory use if it is above the limit, otherwise 0. */
+  /** The current thread's memory use, once it has exceeded `WORKER_MEMORY_MAX`. 0 until then. */
   #bloatBytes = 0;
   #renewedMs = Number.NEGATIVE_INFINITY;
 
@@ -138,13 +138,13 @@ export class WorkerSupervisor {
       [...this.#sent].find(([, each]) => each === call) ?? [];
     if (pending === undefined) return;
     this.#waiting = this.#waiting.filter((each) => each !== call);
-    // The flag must be set before `running` is read: see `WorkerControl`.
+    // Set the cancellation flag before reading `running`, so that the call cannot start unnoticed (see `WorkerControl`).
     if (id > 0) this.#thread?.control.cancel(id);
     const wasRunning = this.running?.call === call;
     pending.isCancelled = true;
     pending.reject(createError(wasRunning));
     if (!wasRunning) return;
-    // The time that the call was allowed to run does not count as a stall.
+    // Reset the stall timer, because the time that the cancelled call spent running was not a stall.
     this.#stall.progress(false);
     this.#restart();
   }
@@ -221,7 +221,7 @@ export class WorkerSupervisor {
     }
   }
 
-  /** Other calls overtake reads, so that reads see newer data. `close` waits for the queued reads, which then run even if paused. */
+  /** Picks the next call. Others go before reads, so that reads see newer data. `close` goes last, and makes even paused reads run. */
   #takeNext(): PendingCall | undefined {
     const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
@@ -297,7 +297,7 @@ export class WorkerSupervisor {
       this.#fail("store-failed", `the worker exited: ${reason}`);
   }
 
-  /** A WebAssembly heap never shrinks, so only a new thread releases its memory. */
+  /** Replaces a thread that uses too much memory. A WebAssembly heap never shrinks, so there is no other way to release it. */
   #maybeRenew(): void {
     const { logger, clock } = this.#options;
     if (clock.nowMs() - this.#renewedMs < WORKER_RENEWAL_INTERVAL_MS) return;
