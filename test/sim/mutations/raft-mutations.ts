@@ -107,8 +107,8 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     name: "never send a lost append again",
     stops: true,
     file: "raft/progress.ts",
-    find: "this.#isProbeOut = false; return true; } /** Contexts",
-    replace: "return false; } /** Contexts",
+    find: "this.#retriedMs = nowMs; this.#isProbeOut = false; return true;",
+    replace: "this.#retriedMs = nowMs; return false;",
     seeds: 50,
   },
   {
