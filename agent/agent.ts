@@ -82,8 +82,8 @@ export async function runAgent(options: AgentOptions): Promise<void> {
 }
 
 /**
- * Wraps a run-time error so that it cannot look like a configuration error, after which a service manager would not restart the agent. The
- * next start either repairs the fault or reports it.
+ * Wraps a run-time error so that it cannot be mistaken for a configuration error. The service manager does not restart the agent after a
+ * configuration error, but here it should: the next start either repairs the fault or reports it.
  */
 function failedRunning(error: unknown): TrivetError {
   return new TrivetError("agent-failed", messageOf(error), { cause: error });

@@ -57,7 +57,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const load = orLeader((request) => loads.load(request, "any"));
   router.route("/db/load", { POST: "local" }, load);
   router.route("/boot", { POST: "local" }, (request) => loads.load(request, "database"));
-  // The writer role is enough, since this only adds tables, as SQL could. `trivet sql` uses it for large dumps.
+  // The writer role is enough, because this route only adds tables, which SQL can do too. `trivet sql` uses it for large dumps.
   router.route("/db/add", write, (request) => loads.load(request, "addition"));
 
   const objects: Handler = async (request) => {

@@ -141,7 +141,7 @@ export class Observer {
 
 /** The label of requests that match no route. */
 const OTHER = "other";
-/** The most path prefixes that `routeLabel` tries. No route has this many segments. */
+/** The maximum number of path prefixes that `routeLabel` tries. Every route has fewer segments than this. */
 const PARTS_MAX = 8;
 
 /** Returns the longest prefix of the URL's path that is in `routes`. */

@@ -95,7 +95,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const { scope, access = null, loopbackRole = "writer", identity = null, isHot = isHotRoute } = options;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentResponses();
-  // `parseHost` checks the Host header instead of Node, whose error response would have no `code`.
+  // Turn off Node's check of the Host header, because its error response has no `code`. `parseHost` does the check instead.
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 

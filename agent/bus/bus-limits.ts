@@ -11,7 +11,7 @@ export const DEFAULT_BUS_LIMITS = {
   fragmentBacklogBytes: 256 * KIB,
   /** The total size of the bodies waiting to be sent in fragments. */
   fragmentQueueBytesMax: 48 * MIB,
-  /** Limits on incomplete bodies: the bytes per sender, the total bytes, and the time since the last fragment. */
+  /** Limits on the reassembly of fragmented bodies: the buffered bytes per sender and in total, and the wait for the next fragment. */
   assemblyBytesPerSenderMax: 32 * MIB,
   assemblyBytesMax: 48 * MIB,
   assemblyTimeoutMs: 10_000,
@@ -38,19 +38,19 @@ export const DEFAULT_BUS_LIMITS = {
   reconnectMaxMs: 3_000,
   /** The longest reconnect delay while no broker is connected. It is short, because nothing can be sent until a link is up. */
   reconnectAloneMaxMs: 400,
-  /** How long the broker of a node that is down is retried, unless discovery still offers it. */
+  /** How long to keep reconnecting to the broker of a node that is down. There is no limit while discovery still reports that broker. */
   deadBrokerRetryMs: 120_000,
   /**
-   * The reconnect delay for a broker that has been unreachable for `reconnectLateAfterMs`. Each attempt costs a fraction of a millisecond
-   * of CPU, and every link may stay in this state forever.
+   * The reconnect delay for a broker that has been unreachable for `reconnectLateAfterMs`. The delay is long because every link may keep
+   * retrying forever, and each attempt costs a fraction of a millisecond of CPU.
    */
   reconnectLateMs: 10_000,
   reconnectLateAfterMs: 60_000,
   /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   redundantRetryMs: 60_000,
-  /** The minimum interval between new epochs while another agent with this node's identity is running. */
+  /** How often, at most, this node takes a newer epoch to win its identity back from a duplicate agent that is still running. */
   retakeMs: 60_000,
-  /** The minimum interval between new epochs once the other agent has stopped. */
+  /** Replaces `retakeMs` once the duplicate agent has stopped. */
   retakeAfterEndMs: 1_000,
   /** The maximum number of nodes in the peer table. */
   peersMax: 256,
@@ -63,8 +63,9 @@ export const DEFAULT_BUS_LIMITS = {
   presenceBytesMax: 16 * KIB,
   /** A link is closed when this many presence messages are unacknowledged. */
   presenceUnackedMax: 16,
-  /** Limits on pending outgoing requests, on running handlers, and on running handlers per peer. */
+  /** The maximum number of outgoing requests that are waiting for a response. */
   requestsMax: 4096,
+  /** The maximum number of incoming requests that are handled at once, in total and per peer. */
   handlersMax: 1024,
   handlersPerPeerMax: 512,
   /**
@@ -80,11 +81,11 @@ export const DEFAULT_BUS_LIMITS = {
   brokerRetainedPerAddressMax: 64,
   /** The packet rate per address; see `ClientLimiter`. It is several times the peak rate of Raft. */
   brokerPacketsPerSecondMax: 20_000,
-  /** Limits on clients without a certificate from this cluster: their number, their connection time and their packet size. */
+  /** Limits on guests, which are clients without a certificate from this cluster: how many, how long each may stay, and the packet size. */
   brokerGuestsMax: 8,
   brokerGuestMs: 10_000,
   brokerGuestPacketBytesMax: 4 * KIB,
-  /** Limits on data that the embedded broker's clients have not read: the bytes per client, the total bytes, and the time to read them. */
+  /** Limits on the embedded broker's send queues: the bytes per client and in total, and how long a client may take to drain its queue. */
   brokerClientQueueBytesMax: 2 * MIB,
   brokerQueueBytesMax: 32 * MIB,
   brokerDrainTimeoutMs: 30_000,
@@ -102,7 +103,7 @@ export function limitsForHeartbeats(heartbeatMs: number) {
     silenceMsMax: 20 * heartbeatMs,
     /** The interval at which a silent path is retried. */
     probeMs: 6 * heartbeatMs,
-    /** The longest delay before a datagram is confirmed. It exceeds the heartbeat interval, so that other traffic can confirm it. */
+    /** The longest wait before confirming a received datagram. It exceeds the heartbeat interval, so that other traffic can confirm it. */
     confirmDelayMs: 1.4 * heartbeatMs,
   };
 }
@@ -147,7 +148,7 @@ export function limitsAfterFailure(
   return wasAccepted ? current : configured;
 }
 
-/** Raises the connect timeout and the keep-alive. Returns `configured` itself if `wantedMs` is no longer than its timeout. */
+/** Raises the connect timeout to `wantedMs`, and the keep-alive to match. Returns `configured` itself if there is nothing to raise. */
 export function withLinkTimeout(configured: BusLimits, wantedMs: number): BusLimits {
   const connectTimeoutMs = Math.min(wantedMs, configured.linkTimeoutMsMax);
   if (connectTimeoutMs <= configured.connectTimeoutMs) return configured;

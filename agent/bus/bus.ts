@@ -50,7 +50,7 @@ const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
     "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
   "wrong-key":
     "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
-  // This is normal after a restart, until the peers have received the new process's presence.
+  // Misdirected packets are normal after a restart, until the peers have received the new process's presence.
   misdirected: null,
   malformed: null,
 };
@@ -119,7 +119,7 @@ export class Bus {
     const { nodeId, listen, scope } = options;
     invariant(isNodeId(nodeId), `node id "${nodeId}" is not 32 hexadecimal digits`);
     invariant(isClusterName(options.cluster), `cluster name "${options.cluster}" cannot be a topic level`);
-    // The codec of `mqtt` and `aedes` would cache a buffer for each two-byte number. That takes 7 MB and saves almost no work.
+    // By default, the packet encoder of `mqtt` and `aedes` caches a buffer for every 16-bit number. That takes 7 MB and saves little.
     writeToStream.cacheNumbers = false;
     const limits = { ...DEFAULT_BUS_LIMITS, ...options.limits };
     const broker = listen && (await EmbeddedBroker.open({ ...options, listen, limits }));
@@ -219,8 +219,8 @@ export class Bus {
   }
 
   /**
-   * Replaces the list of discovered broker URLs, best first. They are retried as long as they are listed and there are free links. A share
-   * of the links is reserved for them.
+   * Replaces the list of discovered broker URLs, best first. The bus keeps trying to connect to each listed broker while it is below its
+   * limit of links. Part of that limit is reserved for discovered brokers.
    */
   setFoundSeeds(urls: readonly string[]): void {
     if (!this.#options.scope.isClosed) this.#mesh.setFoundSeeds(urls);
@@ -265,7 +265,6 @@ export class Bus {
     return this.#client.request(to, method, body, options);
   }
 
-  /** Registers the handler for requests of `method`. Returns a function that removes it. */
   handle(method: string, handler: RequestHandler): () => void {
     return this.#server.handle(method, handler);
   }
@@ -339,7 +338,7 @@ export class Bus {
     this.#mesh.publishPresence();
   }
 
-  /** Handles a packet from the inbox. Returns false if it counts against its sender's rate: it has a wrong key or is unauthenticated. */
+  /** Handles a packet from the inbox. Returns false for a wrong key or an unauthenticated request, so the sender is rate-limited. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
     if (payload[0] !== UNAUTHENTICATED_REQUEST) return this.#datagrams.receive(payload, tlsPeer);
     this.#onUnauthenticatedRequest?.(payload.subarray(1));

@@ -10,9 +10,9 @@ export interface Envelope {
   readonly epoch: number;
   /** Increases with each datagram within the epoch. Copies of a datagram that are sent on different paths have the same `seq`. */
   readonly seq: number;
-  /** The path that this copy is sent on, as numbered by the sender. Null if the sender wants no confirmation. */
+  /** The sender's number for the path (the broker) that carries this copy. Null if the receiver need not confirm that the path works. */
   readonly path: number | null;
-  /** Confirms the paths on which the receiver's datagrams have arrived since the last confirmation. It uses the receiver's path numbers. */
+  /** Tells the receiver which of its paths work: the `path` numbers of the datagrams that arrived from it since the last confirmation. */
   readonly heard: readonly number[];
   readonly kind: string;
   readonly body: Uint8Array;

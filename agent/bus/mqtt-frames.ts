@@ -40,8 +40,8 @@ const EMPTY = Buffer.alloc(0);
 const LENGTH_BYTES_MAX = 4;
 
 /**
- * Removes oversized packets from an MQTT stream. Anyone can leave such a packet as a retained message on a site broker. Closing the
- * connection instead would lose all other messages, again after every reconnect.
+ * Removes oversized packets from an MQTT stream. Closing the connection is not an option: anyone can leave an oversized retained message on
+ * a site broker, which would then close the connection again after every reconnect.
  */
 export class FrameFilter {
   readonly #remainingLengthMax: number;
@@ -90,7 +90,7 @@ export class FrameFilter {
   }
 }
 
-/** Hides oversized packets from the reader of `socket`. Call this before reading starts. For `onDropped`, see `FrameFilter`. */
+/** Hides oversized packets from the reader of `socket`, and calls `onDropped` for each one. Call this before reading starts. */
 export function dropLargePackets(socket: Readable, remainingLengthMax: number, onDropped?: () => void): void {
   const filter = new FrameFilter(remainingLengthMax, onDropped);
   const push = socket.push.bind(socket);
@@ -123,8 +123,8 @@ export class FrameGuard {
   }
 
   /**
-   * Consumes the next bytes of the stream, starting at most `packetsMax` packets. Returns the number of bytes consumed, or null if a packet
-   * exceeds the limit or has a malformed length. The caller must then close the connection.
+   * Consumes the next bytes of the stream, and stops once it has read `packetsMax` new packets. Returns the number of bytes consumed.
+   * Returns null if a packet is too large or has a malformed length, and the caller must then close the connection.
    */
   take(chunk: Uint8Array, packetsMax: number): number | null {
     const carried = this.#head.length;
@@ -144,7 +144,7 @@ export class FrameGuard {
   }
 }
 
-/** Parses the fixed header at `at`, or returns null if it is incomplete. A malformed length reads as 0, and the stream's reader rejects it. */
+/** Parses the fixed header at `at`, or returns null if it is incomplete. A malformed length is returned as 0, with `isMalformed` set. */
 function frameAt(
   bytes: Uint8Array,
   at: number,

@@ -117,9 +117,9 @@ export interface LinkStatus {
   /** The node that runs the embedded broker; null for a site broker, or while unknown. */
   readonly nodeId: string | null;
   readonly up: boolean;
-  /** Why the link is down, for people. Empty if it is up. */
+  /** A human-readable reason why the link is down. Empty if it is up. */
   readonly reason: string;
-  /** Why the link is down, for programs. Null if it is up. `unresponsive` means that the broker did not respond in time. */
+  /** An error code that says why the link is down, or null if it is up. `unresponsive` means that the broker did not respond in time. */
   readonly code: "unresponsive" | "disconnected" | null;
 }
 

@@ -23,10 +23,10 @@ export const SETTING_FLAGS: readonly FlagSpec[] = [
 
 interface AgentSettings {
   readonly settings: Settings;
-  /** The key from the configured key file. Like `token`, it is null if it is not configured or not usable. */
+  /** The key from the configured key file. Null if no key file is configured, or if the file is unusable (see `faults`). */
   readonly clusterKey: ReturnType<typeof readClusterKey> | null;
   readonly token: JoinToken | null;
-  /** Errors from reading the key or token on a node that already has stored cluster keys. They are not fatal, since it needs neither. */
+  /** Errors from reading the key file or token. They are tolerated only if the node has stored cluster keys, and so needs neither. */
   readonly faults: readonly ConfigError[];
   readonly sources: SettingsFound["sources"];
   /** Reloads the settings with different values from the fleet. Throws a `ConfigError` if those are invalid. */

@@ -213,7 +213,7 @@ export async function firstApi<T>(
 /** The HTTP statuses that guarantee that nothing was done. */
 const NOT_DONE_STATUSES = [503];
 
-/** Converts an error response into an error to throw inside `firstApi`, which tries the next agent if the status is in `retryStatuses`. */
+/** Converts an error response into an error. A status in `retryStatuses` becomes `try-next-agent`, which makes `firstApi` move on. */
 export function errorForFailover(response: ApiResponse, retryStatuses = NOT_DONE_STATUSES): TrivetError {
   const error = errorFromResponse(response);
   return retryStatuses.includes(response.status) ? new TrivetError("try-next-agent", error.message) : error;

@@ -99,7 +99,7 @@ export interface ApiAddress {
   readonly url: string;
   /** The secret access token, or null if there is none. */
   readonly token: string | null;
-  /** Creates a one-request proof of authorization, which is sent instead of `token`. */
+  /** Creates a proof of authorization that is valid for one request. It is sent instead of `token`. */
   readonly prove?: (request: { readonly method: string; readonly path: string }) => string;
   /** If set, an agent of another cluster refuses the request. */
   readonly clusterId?: string;

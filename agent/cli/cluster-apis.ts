@@ -7,7 +7,7 @@ import { printable } from "./text-table.ts";
 /** The APIs of the other `trivet dev` nodes, which use the ports that follow the default port. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
 const DEFAULT_TIMEOUT_MS = 1_000;
-/** The timeout for `NEXT_APIS`. It is longer, because the command fails if none of them responds. */
+/** The timeout for probing `NEXT_APIS`. It is longer than for the default API, because the command fails if none of them responds. */
 const NEXT_TIMEOUT_MS = 5_000;
 
 /**
@@ -40,8 +40,8 @@ async function findNeighbour(url: string): Promise<AgentStatus> {
 }
 
 /**
- * Whether a `trivet dev` node belongs with the default API (node-1's), judging by its name and port. This covers a node that does not
- * list that API among its cluster's APIs, because node-1 was removed or has been down since the node started.
+ * Guesses from a node's name and port whether it is in the same `trivet dev` cluster as node-1, which serves the default API. The guess is
+ * needed if the node does not know node-1's API address, because node-1 was removed or has been down since the node started.
  */
 function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);

@@ -88,7 +88,7 @@ function read(path: string): readonly Buffer[] {
   }
 }
 
-/** Root reads these files, so guard against the agent's user replacing one with a symlink or with a FIFO that blocks forever. */
+/** Reads a file safely as root. The agent's user could have replaced it with a symlink, or with a FIFO that blocks forever. */
 function readWithoutFollowing(path: string): Buffer {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
   try {

@@ -29,7 +29,7 @@ interface HelperSocket {
   readonly isBusy: () => boolean;
 }
 
-/** Listens, and resolves when `signal` aborts or the helper is idle. systemd restarts it on the next connection. */
+/** Serves until `signal` aborts or the helper is idle. After an idle exit, systemd starts the helper again on the next connection. */
 export async function serveUntilIdle(
   server: Server,
   signal: AbortSignal,

@@ -36,7 +36,7 @@ export class Progress {
   }
 }
 
-/** This is very long because no bytes flow while the agent writes, checks or installs a large database. The agent has its own timeouts. */
+/** The default stall timeout. It is long because no bytes flow while the agent, which has its own timeouts, processes a large database. */
 const STALL_MS = 24 * 3_600_000;
 /** After this long without data, the agent is probed. The probe has the same timeout. */
 const QUIET_MS = 5_000;

@@ -79,7 +79,7 @@ async function saveAs(path: string, content: Readable): Promise<void> {
   const partial = `${path}.part`;
   const cancelRemoval = removeOnSignal(partial);
   try {
-    // Root may be writing into the agent's backup directory. Create the file exclusively, so that a planted symlink is not followed.
+    // Create the file exclusively, so that a planted symlink is not followed. This may run as root in a directory that the agent can write.
     await rm(partial, { force: true });
     await pipeline(content, createWriteStream(partial, { flags: "wx", mode: 0o600, flush: true }));
     await rename(partial, path);

@@ -27,7 +27,7 @@ export function didYouMean(found: string, known: readonly string[]): string {
   return nearest === undefined ? "" : `; did you mean "${nearest}"?`;
 }
 
-/** Returns the word in `known` that is closest to `found`, if it takes at most 2 edits and they change less than half of the word. */
+/** Returns the word in `known` closest to `found`. The edit distance must be at most 2, and less than half of that word's length. */
 export function nearestWord(found: string, known: readonly string[]): string | undefined {
   if (found.length > 64) return undefined;
   const ranked = known

@@ -184,7 +184,7 @@ export function brokerPeers(countMax: number): SettingKind<readonly BrokerPeer[]
   };
 }
 
-/** Origins of web pages, at most `countMax`, each as a browser writes it in the Origin header (RFC 6454 6.2). */
+/** At most `countMax` web origins, each written as in a browser's Origin header (RFC 6454 6.2). */
 export function webOrigins(countMax: number): SettingKind<readonly string[]> {
   const isOrigin = (url: unknown): url is string =>
     typeof url === "string" && /^https?:\/\/[^\s/\\?#@*]+\/?$/i.test(url) && URL.canParse(url);

@@ -87,7 +87,7 @@ function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.E
   );
 }
 
-/** Shows only the charts that have data. An idle cluster also writes occasionally, so a few writes do not count as load. */
+/** Shows the write charts that have data. A rate below `LOAD_MIN` does not count, because even an idle cluster writes occasionally. */
 function Load({ overview: { history, status } }: { readonly overview: Overview }): preact.JSX.Element {
   const hasLatency = history.some(({ writeMs }) => writeMs !== null);
   const hasWrites = hasLatency || history.some(({ writesPerSecond }) => (writesPerSecond ?? 0) >= LOAD_MIN);

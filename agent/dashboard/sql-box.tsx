@@ -13,7 +13,7 @@ interface SqlResult {
 }
 
 const MAY_WRITE = "allow writes";
-/** After a failover to another node, the URL fragment carries the previous text. See `useOverview`. */
+/** The initial text of the SQL box. When `useOverview` fails over to another node, it passes the user's text in the URL fragment. */
 const FIRST_SQL =
   new URLSearchParams(location.hash.slice(1)).get("sql") ?? "SELECT name, sql FROM sqlite_schema";
 

@@ -36,7 +36,7 @@ export class CallStream {
     });
     stream.on("end", () => this.#wakeReceiver());
     stream.on("drain", () => this.#wakeSender());
-    // If the client resets the stream without an error code, Node would keep it until all its data has been read and written.
+    // Destroy a stream that the client resets without an error code. Node would otherwise keep it until all its data is read and written.
     stream.on("aborted", () => clock.defer(() => stream.destroy()));
     this.closed = new Promise((resolve) => {
       stream.on("close", () => {
@@ -134,11 +134,11 @@ export class CallStream {
 
 const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
 /**
- * One backlog entry is charged at most this much, the size of the largest read response. The events of one revision may be larger, but
- * must still be sent.
+ * The most that one backlog entry counts towards `BYTES_MAX`. It is the size of the largest read response. The watch events of one revision
+ * may be larger, and the cap ensures that they can still be sent.
  */
 const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** A new large response waits while more than this many bytes have been queued within the last `FRESH_MS` and are still unsent. */
+/** New large responses wait while the unsent data that was queued within the last `FRESH_MS` exceeds this size. */
 const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const FRESH_MS = 1_000;
 const WAIT_MS_MAX = 5 * 60_000;

@@ -24,7 +24,7 @@ import { watchMethod } from "./watch.ts";
 
 const HEALTH_TIMEOUT_MS = 2_000;
 const [SERVING, NOT_SERVING] = [1, 2];
-/** Generated lease ids fit in a double without loss. Clients may choose larger ones. */
+/** The size of a generated lease ID, small enough to be exact as a JavaScript number. Clients may choose larger IDs. */
 const LEASE_ID_BYTES = 6;
 /** The default interval between a watch's progress notifications. kubeadm and k3s configure the same value for etcd. */
 const PROGRESS_MS = 5_000;
@@ -105,7 +105,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
   ]);
 }
 
-/** Resolves with null if this node can serve a read at this level, or else with the reason. */
+/** Tries a read at `level`. Resolves with null if it succeeds, and otherwise with the error message. */
 export function checkHealth(kv: KvService, level: "none" | "linearizable"): Promise<string | null> {
   return kv.revision({ level, timeoutMs: HEALTH_TIMEOUT_MS }).then(() => null, messageOf);
 }

@@ -33,7 +33,7 @@ const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
 const CALL_BYTES = 24 * KIB;
 /** A streaming call may also buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
-/** The limit on concurrent unary calls per connection. Further calls queue here, so that they do not delay other clients in the store. */
+/** The limit on concurrent unary calls per connection. Further calls queue in this server, so that they do not crowd out other clients. */
 const RUNNING_MAX = 64;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;

@@ -123,6 +123,6 @@ function createTlsAcceptor(
 }
 
 function socketOrigin(scheme: string, { localAddress = "", localPort = 0 }: Socket): string {
-  // A listener on [::] shows IPv4 addresses with this prefix. A URL has no place for the zone of an IPv6 address.
+  // Strip the `::ffff:` that a listener on [::] puts before IPv4 addresses, and the `%zone` of an IPv6 address, which a URL cannot hold.
   return formatUrl(scheme, localAddress.replace(/^::ffff:|%.*/g, ""), localPort);
 }

@@ -117,7 +117,7 @@ async function hashKeys(
   }
 }
 
-/** Sends a backup followed by its SHA-256, as etcd does. It contains only the key space, since etcd clients may not read the SQL tables. */
+/** Sends a backup and then its SHA-256, as etcd does. The backup has only the key space, as etcd clients may not read the SQL tables. */
 async function sendSnapshot(
   { database, scratch, clock }: Options,
   stream: MessageStream,

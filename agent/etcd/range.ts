@@ -19,7 +19,7 @@ const RESPONSE_BYTES_MAX = 64 * MIB;
 
 type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 
-/** Implements etcd's Range. A large range is read page by page at a single revision, and only one is assembled at a time. */
+/** Implements etcd's Range. Large ranges are read one at a time, each page by page at a single revision. */
 export function rangeReader(
   kv: KvService,
   clock: Clock,
@@ -43,7 +43,7 @@ export function rangeReader(
         return joinPages(request, (next) => read(next, false));
       });
     };
-    // For a large range, discard the first page and read it again later, so that it holds no memory while queued.
+    // A large range must queue. Discard its first page and read that page again later, so that queued requests hold no memory.
     return read(request).then((found) =>
       found.response.byteLength < PAGE_BYTES ? found : large.run(readLarge),
     );

@@ -22,7 +22,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
   let recent = options.status();
   const methods = etcdMethods({ ...options, recentStatus: () => recent });
   const http = createProbeServer(options.kv);
-  // Create the listeners' scope first so that it closes last. The listeners wait for their connections, which the gRPC server must end.
+  // Create the listeners' scope first so that it closes last. A listener cannot close until the gRPC server has ended its connections.
   const scope = options.scope.child();
   const grpc = new GrpcServer({ ...options, methods });
   const url = await openListeners({

@@ -65,9 +65,7 @@ class WatchStream {
     this.#stream = stream;
   }
 
-  /**
-   * Resolves when the client disconnects. A client that only half-closes still gets events. Rejects if this node cannot serve the watches.
-   */
+  /** Serves the watches until the client disconnects. A half-close does not end them. Rejects if this node cannot serve them. */
   async run(signal: AbortSignal): Promise<void> {
     const over = new Promise<void>((resolve, reject) => {
       signal.addEventListener("abort", () => resolve());
@@ -128,11 +126,12 @@ class WatchStream {
       await watch.wait(this.#shared.progressMs).then((found) => this.#takeTurn(watch, found));
   }
 
-  /** This method is deliberately not async: a suspended async function would keep `found` in memory. */
+  /** Queues `found` for sending. This method must not be async, because a suspended async function would keep `found` in memory. */
   #takeTurn(watch: Watch, found: KvChanges | "quiet" | "woken"): Promise<void> | undefined {
     if (found === "woken") return undefined;
     if (found === "quiet") return this.#turns.run(() => this.#notifyProgress(watch));
-    // If this watch must wait for its turn, drop a large page and read it again later. A client that stops reading would keep it in memory.
+    // If this watch must wait for its turn, drop a large page and read it again later. Otherwise a client that stops reading would keep the
+    // page in this node's memory.
     const kept = this.#turns.isFull && isLarge(found) ? null : found;
     return this.#turns.run(async () => {
       if (!watch.isEnded) await this.#sendPage(watch, kept ?? (await watch.read()));
@@ -166,8 +165,8 @@ class WatchStream {
   }
 
   /**
-   * Responds to a progress request with a revision, from which the client resumes its watches if it reconnects. So all events up to that
-   * revision must be sent first, and no later ones. If that is impossible, no response is sent (as in etcd), and the client asks again.
+   * Responds to a progress request with a revision. The client resumes from that revision if it reconnects, so it must first get all events
+   * up to the revision, and no later ones. If that is impossible, no response is sent (as in etcd), and the client asks again.
    */
   async #sendProgress(): Promise<void> {
     const revision = Math.max(await this.#currentRevision("none"), this.#reportedRevision);
@@ -265,9 +264,7 @@ class Watch {
     return WATCH_BYTES + 2 * (this.range.key.byteLength + this.range.rangeEnd.byteLength);
   }
 
-  /**
-   * Resolves with the next changes, or with the reason why there are none. With `progress_notify`, it returns "quiet" after `progressMs`.
-   */
+  /** Resolves with the next changes, "woken" after `wake`, or "quiet" on a timeout, which is `progressMs` if the client wants progress. */
   async wait(progressMs: number): Promise<KvChanges | "quiet" | "woken"> {
     const { signal } = this.#wake;
     const waiting = this.read(this.wantsProgress ? progressMs : WAIT_MS);
@@ -278,7 +275,7 @@ class Watch {
     return signal.aborted ? "woken" : "quiet";
   }
 
-  /** Interrupts `wait`, whose read then moves `next` past the revisions that changed only other keys, even if they are now compacted. */
+  /** Interrupts `wait`, so that `next` advances past the revisions that changed only other keys, even if those have been compacted. */
   async wake(): Promise<void> {
     this.#wake.abort("woken");
     this.#wake = new AbortController();

@@ -63,7 +63,7 @@ const FENCE_POLL_MS = 50;
 const ROUNDS = 4;
 /** Problems with the site address are not reported for this long after startup, because the fence starts only with the first lease file. */
 const REPORT_DELAY_MS = 10_000;
-/** How long a box is skipped after it failed to bring up the site address. Only another attempt can show whether it has been repaired. */
+/** How long a box is not offered the site address after failing to add it. It is then retried, since nothing else can reveal a repair. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "it is configured with `kubernetes: vote`.",
@@ -199,7 +199,7 @@ export class Failover implements Service {
     if (!this.#nextRound.isSet && this.#isDetector(status)) this.#detect(new FailureDetector(probeKubelet));
   }
 
-  /** Call this when `LocalPods.spared` has changed. The fence gets the list only with a lease renewal. */
+  /** Call this when the list of pods that may outlive the lease has changed. The fence receives that list only with a lease renewal. */
   renewSoon(): void {
     this.#wake.abort();
   }
@@ -212,7 +212,7 @@ export class Failover implements Service {
     return this.#records.all ?? new Map();
   }
 
-  /** On close, this releases the site address and extends the pods' lease so that the next agent has time to start. */
+  /** Renews the lease until the scope closes. Then extends it to give the next agent time to start, and releases the site address. */
   async #renewUntilClosed(leaseMs: number): Promise<void> {
     const { scope, clock, logger } = this.#options;
     while (!scope.isClosed) {
@@ -251,7 +251,7 @@ export class Failover implements Service {
     }
   }
 
-  /** Updates `#addressState`. A missing address counts as a failure only if the fence has just been given a lease (`isRenewed`). */
+  /** Checks whether this box really has the site address. Its absence is a failure only if the lease was just renewed (`isRenewed`). */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
     const [address, record] = [this.#address, this.#allRecords.get(nodeId)?.record];
@@ -259,7 +259,7 @@ export class Failover implements Service {
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
     const endMs = clock.nowMs() + FENCE_MS;
-    // Stop waiting if this box's record changes, because the lease that the fence has may be based on the old record.
+    // Stop waiting for the address if this box's failover record changes, because the fence's lease may be based on the old record.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
       await delay(FENCE_POLL_MS);
@@ -279,8 +279,8 @@ export class Failover implements Service {
   }
 
   /**
-   * Whether this box should run failure detection. Normally the leader does. If the leader does not run failover, the job goes to the
-   * failover box with the lowest node id, which notices failures a few seconds later.
+   * True if this box should run failure detection. Normally the leader does. If failover is off on the leader, the job goes to the box with
+   * the lowest node id among those that run failover. That box notices failures a few seconds later than the leader would.
    */
   #isDetector(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;
@@ -325,7 +325,7 @@ export class Failover implements Service {
 
   #observe(nodeId: string, { members }: AgentStatus): Observation {
     const { nodeId: self, bus } = this.#options;
-    // Replication state reveals silence long before the connections time out. But only the leader has it, and only for boxes with data.
+    // Raft notices a silent box long before its connections time out. But only the leader has this state, and only for replica holders.
     const replication = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
     const isSilent = !isUp || (replication.length > 0 && !replication.some(({ isActive }) => isActive));

@@ -22,7 +22,7 @@ export interface FailoverStatus {
   readonly addressState: "held" | "failed" | null;
   /** True if its kubelet is allowed to run. */
   readonly hasLease: boolean;
-  /** If the box was meant for Kubernetes but serves only as a voter, this is the reason. Otherwise null. */
+  /** Why the box serves only as a voter although it was meant to run Kubernetes, or null if that is not the case. */
   readonly vote: string | null;
   readonly problems: readonly string[];
 }
@@ -41,7 +41,7 @@ export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
 /** The current state of a box, as input to failure detection. */
 export interface Observation {
   readonly nodeId: string;
-  /** Probing of the kubelet starts when the agent is `late`, so that the result is ready by the time the agent counts as `silent`. */
+  /** Whether the box's agent is being heard. Kubelet probes start at `late`, so that their result is ready when it turns `silent`. */
   readonly agent: "heard" | "late" | "silent";
   /** Null if its agent does not run failover or has not been seen. */
   readonly announced: FailoverStatus | null;
@@ -49,7 +49,7 @@ export interface Observation {
   readonly isReady: boolean;
 }
 
-/** `accepted`: the kernel accepted the connection, even if the kubelet is frozen. `responded`: TLS succeeded, or the box refused. */
+/** `accepted`: TCP connected, even if the kubelet is frozen. `responded`: TLS succeeded, or the connection was refused or reset. */
 export type ProbeResult = "accepted" | "responded";
 /** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
 type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
@@ -60,7 +60,7 @@ const FROZEN_MS = 5_000;
 /** How long a box may be without a lease before it is marked as out. Its kubelet and exclusive pods are down during that time. */
 const ABSENT_MS = 20_000;
 
-/** A box that may have failed. Its durations grow by a fixed interval per round, so a pause of this process is not blamed on the box. */
+/** A box that may have failed. Its times advance per round and not by the clock, so a pause of this process does not count against it. */
 interface Suspect {
   absentMs: number;
   unresponsiveMs: number;
@@ -72,9 +72,9 @@ const ELECTION_MAX = 3;
 const GRACE_MS = 10_000;
 
 /**
- * A grace period after a loss of quorum. When a switch restarts or all addresses change, the boxes reconnect one by one. The first two form
- * a quorum, and must not declare the third dead. A box that was the only one cut off cannot tell the difference, so it also starts a grace
- * period. Any leader seen since the reconnection is exempt, because it is known to be back: if it then falls silent, it has really died.
+ * Keeps boxes from being declared dead just after a lost quorum returns. When a switch restarts or all addresses change, the boxes
+ * reconnect one by one, and the first two must not declare the third dead. A box that alone was cut off sees the same symptoms, so it also
+ * starts a grace period. A node that has led since the reconnection gets no grace: it was back, so if it falls silent, it has died.
  */
 export class ReconnectGrace {
   #leaderlessSinceMs: number | null = null;
@@ -109,7 +109,7 @@ export class FailureDetector {
     this.#probePort = probePort;
   }
 
-  /** Runs one round, `intervalMs` after the last, and returns the record changes to write. `isAwaited` exempts a box from being marked. */
+  /** Runs one detection round, `intervalMs` after the last. Returns the records to change. No box is marked `out` while `isAwaited`. */
   round(
     records: Records,
     observe: (nodeId: string) => Observation,
@@ -118,7 +118,7 @@ export class FailureDetector {
   ): readonly RecordChange[] {
     const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...observe(nodeId) }));
     const suspects = new Map<string, Suspect>();
-    // A missing lease counts against a box only once some box is ready, because after a site-wide power cut no box has a lease at first.
+    // Ignore missing leases until at least one box is ready, because after a site-wide power cut no box has a lease at first.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
     const marked = boxes.map(({ nodeId, revision, record, agent, announced }): BoxRecord => {
       const isWell = agent === "heard" && (announced?.hasLease || !isAnyReady);
@@ -137,7 +137,8 @@ export class FailureDetector {
     const holder = chooseHolder(boxes);
     return boxes.flatMap(
       ({ nodeId, revision, record: before, agent, announced }, nth): readonly RecordChange[] => {
-        // Keep the record of a silent box with a kubelet, as it may still have pods. Removing the box from Kubernetes deletes the record.
+        // Delete the record of a box that announces no failover status, unless the box is silent and has a kubelet: it may still have pods.
+        // Such a record is deleted when the box is removed from Kubernetes.
         if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
         const record = { ...(marked[nth] ?? before), holdsAddress: nodeId === holder };

@@ -12,7 +12,7 @@ import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 export interface Fence {
   /** The box's uptime. It is monotonic, continues across agent restarts, and keeps running while the box is suspended. */
   uptimeMs(): number;
-  /** Returns the pod lease that the fence is enforcing. Its `endMs` is 0 if there has been none since boot. */
+  /** Returns the pod lease that the fence is enforcing. Its `endMs` is 0 if the fence has had no lease since boot. */
   podsLease(): Promise<PodsLease>;
   allowPods(lease: PodsLease): Promise<void>;
   /** Lets the box hold the site address until `endMs`. The address is released if `endMs` is 0 or there is an `addressObstacle`. */

@@ -64,7 +64,7 @@ export interface LocalPods {
   readonly condition: string | null;
   /** The UIDs of the pods that the fence must not kill when the lease expires. Null until the box's pods are known. */
   readonly spared: readonly string[] | null;
-  /** Resolves once the box's API server would show a new kubelet everything that was committed before this call. */
+  /** Resolves once the box's API server has caught up, so that a new kubelet would see everything committed before this call. */
   catchUp(): Promise<void>;
   /** Force-deletes the pods, ignoring any that are already gone. */
   delete(pods: readonly PodId[]): Promise<void>;
@@ -163,7 +163,8 @@ export class Lease {
     const reason = pods?.condition ?? null;
     if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
     if (mark === null || !this.#options.hasKubernetes) return null;
-    // The agent was alive when the box was marked, so the kubelet may be hung. Keep the mark until the lease expires, which restarts it.
+    // If the agent was alive when the box was marked, the kubelet may be hung. Keep the mark, so that the lease expires and the kubelet
+    // restarts.
     if (!mark.isSilent && !hasLapsed) return mark;
     if (!hasLapsed && !mark.taken) return null;
     // Keep the mark until this box's Kubernetes service is ready, because the two steps below need its API server.
@@ -177,7 +178,7 @@ export class Lease {
 /** A box that is marked `out`. */
 export interface Outage {
   readonly mark: Mark;
-  /** The time until its exclusive pods are certain to have been killed, or 0 after that. */
+  /** The time until the box's exclusive pods are certain to have been killed. It is 0 from then on. */
   readonly waitMs: number;
 }
 
@@ -233,7 +234,7 @@ export class Takeovers {
     return (await this.#amend(nodeId, markId, () => ({}))) !== null;
   }
 
-  /** Records in the mark which pods were moved immediately, so that every box can report it. Rejects as `ObjectsService` does. */
+  /** Records in the mark which pods have moved and which are waiting, for any box to report. Rejects as `ObjectsService` does. */
   async note(nodeId: string, markId: number, pods: NonNullable<Mark["pods"]>): Promise<void> {
     await this.#amend(nodeId, markId, (mark) => ({ pods: mark.pods ?? pods }));
   }

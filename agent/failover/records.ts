@@ -13,7 +13,7 @@ export interface BoxRecord {
 }
 
 export interface Mark {
-  /** Identifies the mark among this box's marks. It is the revision that the box's record had just before it was marked. */
+  /** Distinguishes this `out` mark from the box's earlier ones. It is the revision of the box's record just before the mark was set. */
   readonly id: number;
   /** Why the box is out, as a clause that can follow "shop-2 is out: ". */
   readonly reason: string;
@@ -21,7 +21,7 @@ export interface Mark {
   readonly isSilent: boolean;
   /** Set once Kubernetes has been updated. It lists the pods that were deleted immediately and those that wait for the fence. */
   readonly pods?: { readonly moved: readonly PodId[]; readonly waiting: readonly PodId[] };
-  /** The pods that were taken from the box after the wait for its fence. Once they are listed here, any box may delete them. */
+  /** The pods that were still on the box when the wait for its fence ended. Once they are listed here, any box may delete them. */
   readonly taken?: readonly PodId[];
 }
 
@@ -41,7 +41,7 @@ export type Records = ReadonlyMap<string, StoredRecord>;
 export type RecordStore = Pick<ObjectsService, "get" | "write">;
 
 export const RECORD_KIND = "failover";
-/** The timeout is short so that a request lost with its leader can be retried within the same lease. */
+/** The timeout is short, so that a request that is lost when the leader fails can be retried before the box's lease expires. */
 const TIMEOUT_MS = 2_000;
 
 export function parseRecord({ revision, body }: StoredObject): StoredRecord {

@@ -102,8 +102,8 @@ export interface Artifact {
   readonly manifestBytes: Uint8Array;
   readonly signatures: readonly Signature[];
   /**
-   * Iterates over the files in order, and can be used only once. Read each body to its end: only then does it throw `artifact-unusable` if
-   * its hash does not match the manifest. The artifact is fully validated only when the iteration has finished.
+   * Iterates over the files in order, and can be used only once. Read each body to its end, because its hash is checked only there: a
+   * mismatch with the manifest throws `artifact-unusable`. The artifact is fully validated only when the iteration has finished.
    */
   files(): AsyncIterable<{ readonly file: ArtifactFile; readonly body: AsyncIterable<Uint8Array> }>;
 }

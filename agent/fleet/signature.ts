@@ -78,7 +78,7 @@ const HEAD = /^\{\s*"signatures"\s*:\s*\[[^\]]*\]\s*,/;
 
 export interface SignedJson {
   readonly signatures: readonly Signature[];
-  /** The bytes that the signatures cover. Use these to compare or hash messages, since the rest can be altered in transit. */
+  /** The bytes that the signatures cover. Compare or hash messages by these, since the rest of a message can be altered in transit. */
   readonly signed: Buffer;
   readonly content: Readonly<Record<string, unknown>>;
 }

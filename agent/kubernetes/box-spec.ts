@@ -13,10 +13,10 @@ import { STATE_DIRECTORY } from "./installation.ts";
 /** This directory is in memory, so it is empty after a reboot. It has a folder of keys and settings per program. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
-/** Root owns this directory and does all reading and writing, so the agent cannot plant a symbolic link in it. The agent only lists it. */
+/** Only root reads and writes the files here, so the agent cannot plant a symbolic link among them. The agent only lists the directory. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 
-/** These are the ranges of k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
+/** The address ranges are the same as in k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
 export const POD_NETWORK = "10.42.0.0/16";
 export const SERVICE_NETWORK = "10.43.0.0/16";
 export const API_SERVICE_ADDRESS = "10.43.0.1";
@@ -83,7 +83,7 @@ export interface BoxSpec extends BoxPlace {
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
   readonly nameservers: readonly string[];
-  /** True once the API server has been ready. Its clients start only then, or they would back off. False never stops a running client. */
+  /** True once the API server has been ready. Its clients start no earlier, or they would back off. A later false does not stop them. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */

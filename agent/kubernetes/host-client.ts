@@ -16,7 +16,7 @@ export interface HostVerbs {
   readonly "import-images": null;
   /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, the caller renames it to `NAME`. */
   readonly "try-image": string;
-  /** Pins these images and those from archives, so that the kubelet cannot delete them, and unpins all others. Returns the box's images. */
+  /** Protects the listed images and those from archives against deletion by the kubelet, and unpins the rest. Returns the box's images. */
   readonly "keep-images": readonly string[];
   /** Returns an archive of the named image. */
   readonly "export-image": string;

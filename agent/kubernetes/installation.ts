@@ -4,7 +4,7 @@ import type { KubernetesMode, Settings } from "../config/settings.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
 
-/** An agent without Kubernetes loads only this file from the folder, plus `retireBox` if Kubernetes has been turned off. */
+/** An agent without Kubernetes loads no other file from this folder, except the one with `retireBox` if Kubernetes was turned off. */
 
 /** The socket of the root program. It exists wherever the package trivet-kubernetes is installed. */
 export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
@@ -19,8 +19,8 @@ const MEMORY_BYTES_MIN = 2 ** 30;
 const SMALL_FILE = "too-small-for-kubernetes";
 
 /**
- * Only an agent that runs as a service (`manager` is not null) enables Kubernetes automatically. An agent started by hand must not touch
- * the box's Kubernetes. Memory is checked once, before Kubernetes first starts, so the result does not vary with the load.
+ * Decides whether this box runs Kubernetes. In `auto` mode, the agent must run as a service (`manager` is not null): one started by hand
+ * must not touch the box's Kubernetes. Free memory is checked only before Kubernetes first starts, so load cannot change the result.
  */
 export async function findKubernetesMode(
   agent: {

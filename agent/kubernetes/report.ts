@@ -22,7 +22,7 @@ export interface BoxReport extends BoxState {
   readonly isUp: boolean;
   /** A message about why the box's pods are being moved and how far that has got. Null if they are not being moved. */
   readonly out: string | null;
-  /** The claims whose volumes are directories of this box, as `namespace/name`. Their pods can run nowhere else. */
+  /** The PersistentVolumeClaims that are stored on this box, as `namespace/name`. Pods that use them can run nowhere else. */
   readonly volumes: readonly string[];
 }
 

@@ -14,7 +14,7 @@ import { SEGMENT_BYTES_MIN } from "./segment-set.ts";
 
 /** The default size of a segment file. The log uses enough segments for the retained entries, plus about two spare ones. */
 export const SEGMENT_BYTES = 4 * 1024 * 1024;
-/** The overhead charged for each call, so that empty calls also count against the queue limit. */
+/** A fixed size that is added to each queued write, so that writes without entries also count towards the queue limit. */
 const ITEM_BYTES = 256;
 /**
  * Space reserved at the end of each segment for use on a full disk (see `LogWriter`). It holds the terms and votes of several hundred
@@ -38,7 +38,7 @@ interface OpenedLog {
 /** A log that has been read but not modified. */
 export interface UnopenedLog {
   readonly content: LogContent;
-  /** True if the log ends with a clean close. Its tail is then complete, unless later writes were lost without a trace. */
+  /** True if the log ends with the record of a clean close. Nothing is then missing, unless the disk lost all of a later run's writes. */
   readonly wasClosed: boolean;
   /** Repairs what a crash left behind, and opens the log. Call this at most once, and only if the directory is unchanged since the read. */
   readonly open: () => Promise<OpenedLog>;
@@ -138,9 +138,9 @@ export class DurableLog {
   }
 
   /**
-   * Writes the batch atomically and resolves once it is durable. Calls resolve in order, and those made during a sync share the next one.
-   * If the batch has a base, obsolete segments are removed or recycled afterwards.
-   * A batch that changes only `commit` is not worth a sync. It resolves when the earlier calls do, and is written with the next batch.
+   * Writes the batch atomically and resolves once it is durable. Calls resolve in order, and calls made during a sync share the next sync.
+   * If the batch has a base, obsolete segments are removed or recycled afterwards. A batch that changes only `commit` is not worth a sync:
+   * it resolves when the earlier calls do, and is written with the next batch.
    */
   async append(batch: LogBatch): Promise<void> {
     this.#checkOpen();

@@ -51,7 +51,7 @@ export class GroupCommit<T> {
     return this.#last;
   }
 
-  /** Settles with the last submitted item, or resolves immediately if nothing is pending. */
+  /** Returns the promise of the last submitted item, or a resolved promise if nothing is pending. */
   afterLast(): Promise<void> {
     return this.#last ?? Promise.resolve();
   }

@@ -196,7 +196,7 @@ class Replay {
     this.#entries.push(record);
   }
 
-  /** Checks the headers after a segment's last complete batch, which ends at `end`. */
+  /** Scans a segment from `end`, where its last complete batch ends. Records a torn batch, and throws on a header of any other batch. */
   #checkRemainder(image: Buffer, segment: Segment, end: number): void {
     for (const { offset, header } of findFrames(image, segment.number, end)) {
       const isElsewhere = this.#torn !== undefined && this.#torn.segment !== segment;
@@ -252,7 +252,7 @@ function wrongFormat({ number }: Segment, format: number): TrivetError {
   );
 }
 
-/** Throws if the file is truncated. This works even if the first batch is torn, because the size is in that batch's first record. */
+/** Throws if the file is shorter than the size stored in its first record. That record may be readable even if the first batch is torn. */
 function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   const header = readFrameHeader(image, 0, number);
   const payload = header && readFramePayload(image, 0, header);
@@ -319,7 +319,7 @@ export async function repairLog(
   return found.tail && (await rewriteTail(directory, found.tail));
 }
 
-/** Overwrites the remains of a torn batch, which would be mistaken for corruption once newer batches precede them. */
+/** Overwrites the remains of a torn batch. Otherwise recovery would mistake them for corruption after newer batches have been written. */
 async function wipe(directory: Directory, { segment, from, to }: TornBatch): Promise<void> {
   const file = await directory.open(segmentName(segment.number));
   try {

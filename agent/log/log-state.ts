@@ -10,15 +10,15 @@ interface TermRun {
 }
 
 /**
- * The state that the records so far describe, without the contents of the entries. The writer and the replay share these rules, so the
- * replay treats any record that the writer could not have written as corruption.
+ * The state of the log after the records seen so far, without the contents of the entries. The writer and the replay both use this class,
+ * so the replay treats any record that the writer could not have written as corruption.
  * Invariants: base.index <= commit <= last.index, and terms never decrease along the log.
  */
 export class LogState {
   #base: LogPosition;
   #last: LogPosition;
   #hardState: HardState;
-  /** In ascending order, with different terms in adjacent runs. May start after the base if the replay began mid-stream. */
+  /** The entries' terms in log order, one run per term. If the replay began in the middle of the log, the first entries may have no run. */
   #runs: TermRun[];
 
   constructor(from: Pick<SegmentRecord, "base" | "last" | "hardState">) {

@@ -38,7 +38,7 @@ export interface RecoveredLog extends LogContent {
   readonly tornBytes: number;
 }
 
-/** Builds the error for acknowledged data that is missing or malformed. No other error means that the log's files are unusable. */
+/** Builds the error for acknowledged data that is missing or malformed. It is the only error that marks the log's files as unusable. */
 export function logCorrupt(where: string, what: string, cause?: unknown): TrivetError {
   const next =
     "This node has stopped voting. The cluster keeps running if a quorum remains. " +
@@ -59,7 +59,7 @@ export function diskError(doing: string, error: unknown): Error {
   return logFailed(doing, error);
 }
 
-/** A write or sync has failed, so the contents of the disk are unknown until the log is read again. */
+/** Builds the error for a failed write or sync. After such a failure, the contents of the disk are unknown until the log is read again. */
 export function logFailed(doing: string, error: unknown): TrivetError {
   const next = "The log is no longer writable. Stop the agent, check the disk, then restart";
   return new TrivetError("log-failed", `${doing} failed: ${messageOf(error)}. ${next}.`, { cause: error });
@@ -75,7 +75,6 @@ export function segmentName(number: number): string {
   return `${String(number).padStart(10, "0")}.log`;
 }
 
-/** Returns the segment number in a file name, or undefined if the file is not a segment. */
 export function parseSegmentName(name: string): number | undefined {
   const digits = NAME.exec(name)?.[1];
   return digits === undefined ? undefined : Number(digits);

@@ -27,7 +27,7 @@ const UINT32_END = 2 ** 32;
 /** The largest payload of one record. The length field allows more, but recovery reads each segment into one buffer. */
 const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
 
-/** The uninterpreted fields of a frame. */
+/** The fields of a frame that the caller supplies. This module stores them without interpreting them. */
 export interface FrameContent {
   readonly type: number;
   readonly index: number;

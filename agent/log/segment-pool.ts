@@ -10,13 +10,13 @@ import { messageOf } from "../platform/trivet-error.ts";
 import { diskError, segmentName, UNFINISHED_SEGMENT_NAME } from "./log-types.ts";
 import type { Segment } from "./segment-set.ts";
 
-/** The most spare segments to keep. The log needs only one, but a second avoids removing a file and zero-filling a new one soon after. */
+/** The most spare segments to keep. One is enough, but a second avoids deleting a file only to zero-fill a new one soon after. */
 const PREPARED_MAX = 2;
-/** Sync after filling this much, because the log's own syncs have to wait for these writes on the same disk. */
+/** While zero-filling a segment, sync after this many bytes, so that the log's own syncs never wait behind a large backlog of writes. */
 const FILL_BYTES = 256 * 1024;
 /**
- * The size of each fill write. Linux caches a large write as one large folio, and then charges the whole folio for every later write to it.
- * With larger writes, iotop and cgroups would report a hundred times the real disk traffic.
+ * The size of each write when zero-filling a segment. Linux caches a large write as one block of pages (a folio), and counts any later
+ * write to it as a write of the whole block. iotop and cgroups would then report a hundred times the real disk traffic.
  */
 const FILL_PAGE_BYTES = 4096;
 

@@ -39,7 +39,7 @@ export class SegmentSet {
     return this.#segments.splice(0, needed === -1 ? this.#segments.length - 1 : needed);
   }
 
-  /** Walks backward and stops at the first segment that ends before `index`, because older segments end even earlier. */
+  /** Forgets the entries from `index` on. Walks backward, and stops at a segment that ends before `index`, as all older ones do. */
   #dropFrom(index: number): void {
     for (let at = this.#segments.length - 1; at >= 0; at -= 1) {
       const segment = this.#segments[at];

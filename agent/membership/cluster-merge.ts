@@ -6,7 +6,7 @@ import { nodeIdOf } from "../replica/member-id.ts";
 
 type Peers = ReadonlyMap<string, Peer>;
 
-/** A leader announces this in its presence if its cluster admits new nodes automatically. */
+/** What a leader announces about its cluster in its presence, if the cluster admits new nodes automatically. */
 export interface OpenCluster {
   /** True if no client or operator has written anything yet. */
   readonly isBlank: boolean;
@@ -65,7 +65,7 @@ export function isOutnumbered(
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
 
-/** True if the peer may be running as this member. An inactive peer announces an empty member ID, which matches any of its members. */
+/** True if `memberId` may be running on the peer. An inactive peer announces an empty member ID, so it may be any member of its node. */
 function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
   return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
 }
@@ -96,7 +96,7 @@ export function isOutranked(peers: Peers, own: { readonly id: string; readonly s
   );
 }
 
-/** Returns another reachable cluster that has data, or null. A node leaving a blank cluster waits for it even if it drops out briefly. */
+/** Returns the ID of another reachable cluster with data, or null. After leaving a blank cluster, a node waits for that one to admit it. */
 export function clusterToFollow(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
 }
@@ -129,7 +129,7 @@ export function isSuccessor(one: string, other: string): boolean {
   return own !== undefined && before.includes(own);
 }
 
-/** True if a node of cluster `own` would have to leave it to join `other`. False if `own` is null, equals `other` or descends from it. */
+/** True if joining `other` would take a node out of its cluster `own`. False if `own` is null, equals `other` or descends from `other`. */
 export function isOtherThan(own: string | null, other: string): boolean {
   return own !== null && own !== other && !isSuccessor(own, other);
 }

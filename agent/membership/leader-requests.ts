@@ -58,7 +58,7 @@ export function requireSameCluster(requested: string, own: string | null): void 
 
 type LeaderResponse =
   | { readonly kind: "granted"; readonly body: Uint8Array }
-  /** `code` comes from the last leader that was tried. It is null if no request was sent. */
+  /** `code` is the error code from the last leader that was tried, or null if no request was sent. */
   | { readonly kind: "refused"; readonly reason: string; readonly code: ErrorCode | null };
 
 /** Sends the request to each node that is announced as leader, newest term first, until one grants it. */
@@ -102,7 +102,7 @@ export function announcedLeaders(
   return [...leaders].map(([term, leader]) => ({ leader, term })).sort((one, other) => other.term - one.term);
 }
 
-/** Returns the IDs of the clusters for which a running node announces a leader. Normally there is only one. */
+/** Returns the IDs of the clusters that have a leader, according to the presence of running nodes. Normally there is only one. */
 export function clustersWithLeader(peers: ReadonlyMap<string, Peer>): readonly string[] {
   const up = [...peers.values()].filter((peer) => peer.up && peer.presence?.raft.leader != null);
   return [...new Set(up.flatMap(({ presence }) => presence?.clusterId ?? []))];

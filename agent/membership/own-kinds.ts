@@ -31,9 +31,9 @@ export function isInternalWrite(write: ObjectWrite): boolean {
 }
 
 /**
- * True for a write that the cluster makes automatically. A cluster is blank if it has only such writes. Fleet documents count, because they
- * can be fetched from the broker again, and so does an enrolment that the box also has in a file. What an operator has created and would
- * lose does not count: access tokens, join tokens, key rotation requests and any other enrolment.
+ * True for a write that the cluster makes automatically. A cluster with only such writes is blank, and may be dissolved. Fleet documents
+ * count as automatic, because the broker can supply them again, and so does an enrolment that the box also has in a file. Anything that an
+ * operator has created and would lose does not count: access tokens, join tokens, key rotation requests and other enrolments.
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;

@@ -10,8 +10,9 @@ export interface AgentOptions {
   /** Some settings may change while the agent runs. */
   readonly settings: Settings;
   readonly live: LiveSettings;
-  /** `clusterKey` and `siteAuthorities` hold the contents of the files that the settings name. */
+  /** The contents of the cluster key file that the settings name. */
   readonly clusterKey: Uint8Array | null;
+  /** The CA certificates for site brokers, as PEM, from the file that the settings name. */
   readonly siteAuthorities: string | null;
   /** A node needs the token if it has no cluster key, or an outdated one. */
   readonly token: JoinToken | null;

@@ -46,7 +46,7 @@ export class ClusterTimeZone implements Service {
     const { timeZone } = live.settings;
     const isFromFleet = ORIGINS.some((origin) => origin === live.sources.get("timeZone"));
     const ownName = (isFromFleet ? null : timeZone) ?? stored?.ownName ?? systemTimeZone();
-    // Keep the stored zone until this node has read the fleet's documents, because the fleet may still be setting that zone.
+    // With no `time-zone` setting, keep the stored zone until this node has read the fleet's documents, which may contain the setting.
     const name = timeZone ?? (live.isFollowing ? null : stored?.name) ?? ownName;
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
     if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;

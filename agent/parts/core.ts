@@ -52,7 +52,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const hasToken = token !== null;
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
-  // Skip the token if this node already has keys and its cluster has other members. It asks those members first: see `fetchMissedKeys`.
+  // Skip the token if this node has keys and its cluster has other members. The node first asks them for newer keys (`fetchMissedKeys`).
   if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({

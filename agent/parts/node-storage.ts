@@ -67,7 +67,7 @@ export class NodeStorage implements MemberStorage {
       this.#store = store;
       return { log, recovered, store };
     } catch (error) {
-      // Close the store to make the databases durable. If they are ahead of the log, the next start will then detect the same mismatch.
+      // Close the store to make the databases durable. If they are ahead of the log, they prove at the next start that it lost entries.
       await store.close();
       throw error;
     }
@@ -85,7 +85,7 @@ export class NodeStorage implements MemberStorage {
       return await openSqliteStore(options);
     } catch (error) {
       if (!isTrivetError(error, "store-damaged")) throw error;
-      // With corrupt databases, a log that was not closed cleanly cannot be verified. That matters only if other members rely on it.
+      // After an unclean shutdown, only intact databases can prove that the log is complete. That matters if there are other members.
       if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw logUnproven(error);
       if (!log.isWhole) throw error;
       // mark: agent: damaged databases are rebuilt from the log

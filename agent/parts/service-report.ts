@@ -4,7 +4,7 @@ import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 
-/** The number of keep-alives per watchdog period, so that losing one is harmless. */
+/** The number of keep-alives per watchdog period. Several are sent, so that losing one is harmless. */
 const FEEDS = 3;
 
 /**

@@ -36,7 +36,7 @@ interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
   readonly membership: Membership;
 }
 
-/** A service can take this as its options, and declare only the fields that it needs. Each service gets its own scope. */
+/** Everything that a service may need. A service's own options type declares only the fields it uses. Each service gets its own scope. */
 interface ServiceContext extends CoreParts {
   readonly nodeId: string;
   readonly clusterId: () => string | null;
@@ -258,7 +258,7 @@ function apiCertificate(
       Object.values(networkInterfaces()).flatMap((each) => each ?? []),
     ].flat();
     const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
-    // Reissue when the names change, and also when the node's own certificate changes, because the CA may have changed with it.
+    // Reissue the certificate when the names change. Also do so when the node's own certificate changes, since the CA may be new too.
     const wanted = [node.credentials.cert, ...names].join();
     if (wanted !== certified) cert = node.certify(publicKey, [...new Set(names)]);
     certified = wanted;

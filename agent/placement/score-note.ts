@@ -77,7 +77,7 @@ interface VoterPolicy {
 const MEMORY_BYTES_MIN = 64 * 1024 ** 2;
 /** A voter's free disk space must be at least this multiple of `diskWatermarkBytes`. */
 const WATERMARKS_MIN = 2;
-/** A box that was short of disk or memory may vote again only at this multiple of the minimum, so that it does not flap at the limit. */
+/** A box that ran short of disk or memory needs this multiple of the minimum before it may vote again. This prevents flapping. */
 const HYSTERESIS = 1.5;
 
 /** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */

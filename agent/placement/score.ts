@@ -29,7 +29,7 @@ interface FigureScore {
   readonly name: string;
   /** The measured value in the figure's unit (see `FIGURES`), or null if unknown. */
   readonly value: number | null;
-  /** The measured value, formatted for display. So are the two ends of its scale, below. */
+  /** The measured value, formatted for display. `worst` and `best` are the ends of its scale, in the same format. */
   readonly shown: string;
   readonly worst: string;
   readonly best: string;
@@ -112,7 +112,7 @@ type DimensionName = keyof typeof DIMENSION_WEIGHTS;
 interface FigureKind {
   readonly dimension: DimensionName;
   readonly name: string;
-  /** A dimension is unknown without its main figure. Other figures can only lower the mark, and are ignored while unknown. */
+  /** A dimension can be rated only if its main figure is known. Its other figures can only lower the mark, and are ignored if unknown. */
   readonly isMain?: true;
   readonly scale: Scale;
   readonly valueOf: (measures: Measures) => number | null;

@@ -111,7 +111,7 @@ export const ERRORS = {
   "query-timeout": { outcome: "unknown", http: 504, grpc: TIMED_OUT },
   timeout: { outcome: "unknown", retry: "later", http: 504, grpc: TIMED_OUT },
 
-  // The result of the write is no longer available, but the write was executed or an earlier attempt may have been.
+  // With these errors, this attempt or an earlier one may have executed the write, but the client cannot get the result.
   "answer-too-large": { outcome: "unknown", http: 422, grpc: TIMED_OUT },
   "session-expired": { outcome: "unknown", http: 410 },
   "session-stale": { outcome: "unknown", http: 409 },

@@ -49,9 +49,8 @@ const PATH_BYTES_MAX = 107;
 const OWNER_ONLY = 0o177;
 
 /**
- * Listens on a Unix socket that only root and this process's user can access. A stale socket, such as one left by kill -9, is
- * replaced. Rejects with `socket-unavailable` if the socket is in use or cannot be created. The error message suggests changing
- * `flag`.
+ * Listens on a Unix socket that only root and this process's user can access. Replaces a stale socket, such as one left by kill -9. Rejects
+ * with `socket-unavailable` if the socket is in use or cannot be created. The error message suggests changing `flag`.
  */
 export async function listenOnPath(server: Server, path: string, flag = "--socket"): Promise<void> {
   try {
@@ -69,7 +68,7 @@ export async function listenOnPath(server: Server, path: string, flag = "--socke
 }
 
 function listen(server: Server, path: string): Promise<unknown> {
-  // `listen` creates the file synchronously, so a umask works. A later chmod would briefly let any user connect.
+  // Use a umask, since a later chmod would briefly let any user connect. This works because `listen` creates the file synchronously.
   const umask = process.umask(OWNER_ONLY);
   try {
     return once(server.listen(path), "listening");

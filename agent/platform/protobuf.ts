@@ -33,7 +33,7 @@ export interface Message<T> {
   decode(bytes: Uint8Array, fieldsMax?: number): T;
 }
 
-/** Deeper than any legitimate message, but shallow enough not to overflow the stack. */
+/** The nesting limit. It is deeper than any legitimate message, but shallow enough not to overflow the stack. */
 const DEPTH_MAX = 64;
 
 const INTEGER: Kind<Integer> = {

@@ -9,7 +9,7 @@ export interface Random {
 
 /** Random bytes are fetched in blocks, because each call has a high fixed cost and every write needs a few bytes. */
 const STOCK_BYTES = 4096;
-/** A request for more bytes than this may be for a secret key, so it bypasses the shared buffer. */
+/** The largest request that is served from the shared buffer. A larger request may be for a secret key, so it gets its own buffer. */
 const SHORT_BYTES_MAX = 16;
 
 let stock = Buffer.alloc(0);

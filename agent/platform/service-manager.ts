@@ -16,8 +16,8 @@ export type ServiceManager = Pick<Systemd, "watchdogMs" | "notify">;
 type Send = (text: string, done: (error: Error | null) => void) => void;
 
 /**
- * Returns null unless this process runs in a `Type=notify` unit. Node cannot open systemd's datagram socket, so the agent writes to a
- * descriptor that systemd 253 and later pass in. With older versions it runs the `systemd-notify` program.
+ * Returns the connection to systemd, or null outside a `Type=notify` unit. Node cannot open systemd's datagram socket, so the agent writes
+ * to a descriptor that systemd 253 and later pass in. With older versions, the agent runs the `systemd-notify` program.
  */
 export function findServiceManager(
   env: Readonly<Record<string, string | undefined>>,
@@ -66,7 +66,7 @@ class Systemd {
     });
   }
 
-  /** Logs a failure unless it repeats the previous one. The service keeps running, and systemd decides how to react. */
+  /** Logs a failed send, unless the previous send failed in the same way. The agent keeps running, and systemd decides how to react. */
   #logFailure(error: Error | null): void {
     const failure = error === null ? "" : messageOf(error);
     if (failure !== "" && failure !== this.#failure)

@@ -90,9 +90,9 @@ export class Campaign implements Role {
   }
 
   /**
-   * Ends this campaign early, because another candidate in the same term may split the vote. Only the candidate with the lower id does
-   * this. Its rival's rejection has just arrived, so the time since the campaign began shows how long a vote takes. Wait twice that long,
-   * so that the next campaign does not depose a leader that the voters are about to elect.
+   * Ends this campaign early, because a rival in the same term may split the vote. Only the candidate with the lower ID calls this, when
+   * the rival's rejection arrives. The time since the campaign began therefore shows how long a vote takes. The campaign runs on for twice
+   * that time, so that the next one does not depose a leader that the voters are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;
@@ -100,7 +100,7 @@ export class Campaign implements Role {
     this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
   }
 
-  /** A vote arrived after its election timed out, so lengthen the timeout. Only once per campaign, since votes may be duplicated. */
+  /** Lengthens the election timeout after a vote has arrived too late. Acts once per campaign, because votes may be duplicated. */
   #backOff(): void {
     if (!this.#hasBackedOff) this.#core.pace.backOff();
     this.#hasBackedOff = true;

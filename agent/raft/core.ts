@@ -72,7 +72,7 @@ export class Core {
   freshTerm: number;
   /** The leader that has asked this member to fetch a snapshot since the last `takeEffects`. */
   snapshotFrom: MemberId | null = null;
-  /** This member is forked if it has committed entries that a leader lacks. Holds that leader's term, or null if not forked. */
+  /** The term of a leader that lacks entries which this member has committed, or null. While it is set, this member is called forked. */
   forkedTerm: number | null = null;
   /** The position of an installed snapshot that has not been passed to the durable log yet. */
   #restored: LogPosition | null = null;
@@ -147,7 +147,7 @@ export class Core {
     return this.pace.timing;
   }
 
-  /** The deadline for the oldest pending write. After it, the disk counts as stalled or full. Infinity if no write is pending. */
+  /** The time at which the disk will count as stalled or full, unless the oldest pending write finishes. Infinity if none is pending. */
   get diskHangsMs(): number {
     return this.#hangsMs(0);
   }
@@ -255,12 +255,12 @@ export class Core {
   }
 
   /**
-   * Call after a snapshot has replaced the state machine and its term has been entered. Returns true if the snapshot is ahead of
-   * `applicable`. The log then starts after the snapshot, and the next write records that.
+   * Call this once a snapshot has replaced the state machine, and this member's term is at least the snapshot's. Returns true if the
+   * snapshot is ahead of `applicable`. In that case the log now starts after the snapshot, and the next write stores the new base.
    */
   restore({ index, term, configuration }: RestoredSnapshot): boolean {
     if (index <= this.applicable) {
-      // Adopt the snapshot's configuration anyway. A member that lost its state machine and compacted the entry has no other copy.
+      // Still adopt the snapshot's configuration. This member may have lost its state machine and compacted the configuration's log entry.
       this.#configurations.rebase(index, configuration);
       return false;
     }

@@ -83,9 +83,9 @@ export class Durability {
   }
 
   /**
-   * Stops the pending writes from advancing `persisted` beyond `index`, even if identical entries are appended again later (the ABA
-   * problem). A write in between truncates those entries on disk, and a crash could follow it. So they count as durable only once they are
-   * rewritten.
+   * Stops the pending writes from advancing `persisted` beyond `index`. This holds even if identical entries are appended again later (the
+   * ABA problem): a later write first truncates the old copies on disk, and the node could crash right then. The entries are durable only
+   * once they have been written again.
    */
   #disown(index: number): void {
     for (const write of this.#openWrites) {

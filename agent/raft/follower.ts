@@ -11,7 +11,7 @@ export class Follower implements Role {
   readonly #core: Core;
   readonly #transitions: Transitions;
   #leader: MemberId | null;
-  /** The time from which the leader counts as silent: its last sign of life, plus any agreed pause. */
+  /** The leader counts as silent from this time on: the time of its last sign of life, plus any agreed pause in heartbeats. */
   #silentFromMs: number;
   #deadlineMs: number;
 
@@ -51,7 +51,7 @@ export class Follower implements Role {
     this.#postpone();
   }
 
-  /** Forgets the leader and campaigns within `delayMs`. A wrong guess is harmless, because the pre-vote then fails. */
+  /** Forgets the leader and campaigns within `delayMs`. This is harmless if the leader is still alive, because the pre-vote then fails. */
   campaignWithin(delayMs: number): void {
     this.#leader = null;
     this.#silentFromMs = this.#core.nowMs;
@@ -137,8 +137,8 @@ export class Follower implements Role {
 }
 
 /**
- * Reports this member's commit index to the leader, which has all committed entries unless a disk has lost synced data (Raft 5.4.3).
- * `places` are positions in the leader's log. If one conflicts with an entry committed here, this member acknowledges nothing.
+ * Acknowledges this member's committed entries to the leader. A leader has all of them, unless a disk has lost synced data (Raft 5.4.3).
+ * `places` are positions in the leader's log. If one conflicts with an entry committed here, this member is forked and acknowledges none.
  */
 function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
   const { id, term, log, committed } = core;

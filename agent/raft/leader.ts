@@ -56,7 +56,7 @@ export class Leader implements Role {
   #pause: Pause | null = null;
 
   constructor(core: Core, transitions: Transitions, reads: Reads) {
-    // A leader cannot be forked, because its history is now the one that the others follow.
+    // Clear any fork: a leader's log cannot conflict with the cluster's history, because the other members now follow that log.
     core.forkedTerm = null;
     this.#core = core;
     this.#transitions = transitions;
@@ -223,7 +223,7 @@ export class Leader implements Role {
       this.#handover.maybeFinish(from);
       return;
     }
-    // Up to `hint.index`, the peer has no term above `hint.term`. So skip the leader's entries of higher terms, which cannot match.
+    // The peer's entries up to `hint.index` have no term above `hint.term`. Skip the leader's entries of higher terms: they cannot match.
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
@@ -272,7 +272,7 @@ export class Leader implements Role {
     } else if (!configuration.voters.includes(id) && !this.#handover.isFinal) {
       // mark: raft: a leader that is voted out hands over
       this.#handover.beginFinal();
-      // Announce the commit index. If a successor has been elected, its response carries the higher term that makes this leader step down.
+      // Announce the commit index. If a successor is already elected, its response has a higher term, which makes this leader step down.
       this.#sendHeartbeats();
     }
   }
@@ -311,7 +311,7 @@ export class Leader implements Role {
     this.#reads.confirmed(this.#peers.quorumReadContext(this.#reads.context));
   }
 
-  /** Null unless the leader is idle: it has appended nothing recently, all entries are committed, and no transfer is running. */
+  /** The heartbeat pause to offer. Null if the leader has appended recently, has uncommitted entries, or is transferring leadership. */
   get #possiblePause(): Pause | null {
     const { nowMs, timing, commit, log } = this.#core;
     if (timing.quiescence === undefined || nowMs - this.#appendedMs < timing.quiescence.afterMs) return null;

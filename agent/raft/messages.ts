@@ -30,7 +30,7 @@ export interface VoteRequest extends Header {
   readonly kind: "vote-request";
   readonly lastIndex: number;
   readonly lastTerm: number;
-  /** True if the old leader asked for this election. Voters then do not protect that leader. */
+  /** True if the old leader asked for this election. Voters then consider the request even if they have just heard from that leader. */
   readonly transfer: boolean;
 }
 
@@ -52,11 +52,11 @@ export interface AppendResponse extends Header {
   readonly kind: "append-response";
   /** If accepted, the logs match durably up to this index. If rejected, this is the `previousIndex` that did not match. */
   readonly index: number;
-  /** Null if accepted. Otherwise the last position at which the logs may match, which lets the leader skip a term per round trip. */
+  /** After a rejection, the last position at which the logs may match, so the leader can skip a whole term at a time. Otherwise null. */
   readonly hint: LogPosition | null;
   /**
-   * The last entry that the sender knows to be committed, or null if this response simply accepts the request's entries. A leader
-   * that lacks this entry is missing writes that were acknowledged to clients.
+   * The last entry that the sender knows to be committed. If the leader lacks this entry, it is missing writes that were acknowledged to
+   * clients. Null if this response simply accepts the request's entries.
    */
   readonly committed: LogPosition | null;
   /** True if the sender found that the leader lacks `committed`. The leader cannot check this itself once its log is compacted. */
@@ -76,7 +76,7 @@ export interface HeartbeatRequest extends Header {
   readonly electionMs: number;
   /** True if the follower has committed entries that the leader lacks. See `Progress`. */
   readonly isForked: boolean;
-  /** Offers a pause: if the follower agrees, the next heartbeat may take this long. See `QuiescenceTiming`. */
+  /** Set if an idle leader offers to pause its heartbeats for this long. The follower may agree or not. See `QuiescenceTiming`. */
   readonly pauseMs?: number;
 }
 

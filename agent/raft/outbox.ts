@@ -7,9 +7,9 @@ export interface LogWrite {
   /** Increases by one per batch. Pass it to `Raft.persisted` once the batch is durable. */
   readonly sequence: number;
   /**
-   * The position of a snapshot that has replaced the state machine. The log must first drop all entries up to it, or all its
-   * entries if it does not contain this exact position. This write repeats every later entry that is not durable yet, so earlier
-   * writes that have not reached the disk can be skipped.
+   * The position of a snapshot that has replaced the state machine. If the log has an entry with this index and term, the log must first
+   * drop the entries up to that one. Otherwise the log must drop all entries. Earlier writes that have not reached the disk can be skipped,
+   * because this write repeats every entry after the snapshot that is not durable yet.
    */
   readonly restored: LogPosition | null;
   readonly hardState: HardState;
@@ -28,7 +28,7 @@ export interface LogWrite {
 export class Outbox {
   #issued = 0;
   #durable = 0;
-  /** The last write whose term and vote are durable. It is ahead of `#durable` while entries wait for free space. */
+  /** The number of the last write whose term and vote are durable. It exceeds `#durable` while entries wait for free disk space. */
   #hardStateDurable = 0;
   /** The write that contains the current term and vote. */
   #hardStateWrite = 0;

@@ -12,8 +12,8 @@ export interface Timing {
 const ELECTION_PER_MEASURED = 10;
 
 /**
- * The maximum factor by which the election timeout grows between heartbeats. The heartbeat interval grows with it, but a follower that
- * missed the update still uses the old timeout. With this limit, that follower can miss three heartbeats in a row without timing out.
+ * The maximum factor by which the election timeout grows from one heartbeat to the next. The heartbeat interval grows too, but a follower
+ * that missed the update still uses the old timeout. This limit lets it miss three heartbeats in a row without timing out.
  */
 const GROWTH_MAX = 1.25;
 
@@ -116,7 +116,7 @@ export class Quiescence {
   #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
   #endMs = 0;
 
-  /** The end of the last agreed pause. Until then the follower is expected to be silent. */
+  /** When the last agreed heartbeat pause ends. Until then the follower is expected to be silent. */
   get endMs(): number {
     return this.#endMs;
   }
@@ -131,7 +131,7 @@ export class Quiescence {
     return this.#newest.offered;
   }
 
-  /** Only a response to the newest heartbeat counts, because that heartbeat carries the current commit index and read round. */
+  /** Records a heartbeat response. Only the newest heartbeat counts, because only that one has the current commit index and read round. */
   responded(sentMs: number, isResting: boolean): void {
     const newest = this.#newest;
     if (newest?.sentMs !== sentMs) return;

@@ -139,7 +139,7 @@ export class Peers {
     return nowMs - Math.max(heardMs, quiescence.endMs) <= timeouts * timing.electionMs;
   }
 
-  /** The earliest end of any peer's pause. It is in the past unless all peers are quiescent, and infinity if there are no peers. */
+  /** When the first peer's agreed pause in heartbeats ends. In the past if any peer is not paused, and infinity if there are no peers. */
   get pauseEndMs(): number {
     let endMs = Number.POSITIVE_INFINITY;
     for (const [, { quiescence }] of this.others()) endMs = Math.min(endMs, quiescence.endMs);
@@ -196,7 +196,7 @@ export class Replicator {
     }
   }
 
-  /** Sends a heartbeat to every peer that is not quiescent. Only peers that have the whole log are offered `pause`. */
+  /** Sends a heartbeat to every peer that is not paused. Peers that have the whole log are also offered `pause`, a break in heartbeats. */
   sendHeartbeats(readContext: number, pause: Pause | null): void {
     const { id, term, commit, outbox, nowMs, pace, log } = this.#core;
     pace.lead(this.#peers.quorumRttMs());

@@ -120,7 +120,7 @@ export class Progress {
   rejected(rejectedIndex: number, hintIndex: number): void {
     switch (this.#state) {
       case "replicate":
-        // The peer never rejects an index that it has acknowledged, so this response is stale.
+        // A rejection at or below `match` is stale, because the peer never rejects an index that it has already acknowledged.
         if (rejectedIndex <= this.#match) {
           // mark: raft: a rejection comes late
           return;

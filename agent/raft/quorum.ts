@@ -25,8 +25,8 @@ export function blocksQuorum(configuration: Configuration, refuses: (member: Mem
 }
 
 /**
- * Returns the highest value that a quorum has reached, given a monotonic watermark per voter. Match indexes yield the commit
- * index, and read contexts yield the confirmed round. Returns 0 for a configuration without voters.
+ * Returns the highest value that a quorum has reached, where `watermark` gives each voter's value. The leader uses this, for example, to
+ * find the commit index and the latest confirmed read round. Returns 0 for a configuration without voters.
  */
 export function quorumWatermark(
   configuration: Configuration,
@@ -40,7 +40,7 @@ export function quorumWatermark(
   );
 }
 
-/** Includes `voters` even if it is empty, so that a configuration without voters never has a quorum. */
+/** Returns the voter sets that each need a majority. An empty `voters` is included too, so that it never yields a quorum. */
 function decidingSets(configuration: Configuration): readonly (readonly MemberId[])[] {
   return configuration.outgoing.length > 0
     ? [configuration.voters, configuration.outgoing]

@@ -16,8 +16,8 @@ const NOT_LEADER = { kind: "refused", reason: "not-leader" } as const;
 /** The work that the caller must do now, like etcd's `Ready`. Every field must be handled, in any order. */
 interface Effects {
   /**
-   * Make this write durable, then call `persisted(sequence)`. Writes must reach the disk in order. While entries are blocked, the
-   * newest term and vote may be written first (`hardStatePersisted`), and so may a snapshot (`LogWrite.restored`).
+   * Make this write durable, then call `persisted(sequence)`. Writes must reach the disk in order, except while entries cannot be written:
+   * the newest term and vote (`hardStatePersisted`) and a snapshot (`LogWrite.restored`) may then go ahead of those entries.
    */
   readonly write: LogWrite | null;
   /** Send these now. Messages that depend on a write are returned later, after `persisted` or `hardStatePersisted`. */
@@ -124,7 +124,7 @@ export class Raft {
     return this.#core.forkedTerm !== null;
   }
 
-  /** Marks this member as forked. Call when the leader's snapshot lacks entries committed here. A compacted log cannot reveal that. */
+  /** Marks this member as forked. Call when the leader's snapshot lacks entries committed here, which its compacted log cannot show. */
   foundForked(): void {
     this.#core.forkedTerm = this.#core.term;
   }
@@ -225,7 +225,7 @@ export class Raft {
     if (follower?.leader === leader) follower.campaignWithin(delayMs);
   }
 
-  /** Hints that `member` may have died, restarted or lost its leader. The leader then ends that member's pause and sends a heartbeat. */
+  /** Hints that `member` may have died, restarted or lost its leader. A leader that has paused its heartbeats to `member` resumes them. */
   wake(member: MemberId): void {
     this.#roles.leader?.wake(member);
   }
@@ -235,7 +235,7 @@ export class Raft {
     this.#roles.follower?.campaignWithin(0);
   }
 
-  /** Records that another member knows this entry to be committed. It commits here as soon as the log contains it (Raft 5.3). */
+  /** Records that another member knows `position` to be committed. This member commits it once its own log has that entry (Raft 5.3). */
   learnCommitted(position: LogPosition): void {
     this.#core.learnCommitted(position);
   }
@@ -275,8 +275,8 @@ export class Raft {
   }
 
   /**
-   * Call when the term and vote of the writes up to `sequence` are durable but their entries are still blocked. This lets votes
-   * be sent. Call `persisted` later, when the entries are durable too.
+   * Call when the term and vote of the writes up to `sequence` are durable, but their entries cannot be written yet. This lets votes be
+   * sent. Call `persisted` later, when the entries are durable too.
    */
   hardStatePersisted(sequence: number): void {
     this.#core.outbox.hardStateDurable(sequence);

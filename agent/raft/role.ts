@@ -9,13 +9,13 @@ export interface Role {
   readonly kind: "follower" | "pre-candidate" | "candidate" | "leader";
   /** The leader of the current term, if known. */
   readonly leader: MemberId | null;
-  /** True while a leader is known to be alive. Vote requests are then ignored (Raft thesis 4.2.3). */
+  /** True while a leader is known to be alive. Vote requests are then ignored, except in a leadership transfer (Raft thesis 4.2.3). */
   readonly protectsLeader: boolean;
   /** The time at which `tick` is next due, on the core's clock. */
   readonly deadlineMs: number;
   /** Called when the deadline has passed. */
   tick(): void;
-  /** Handles a message of the current term, or a pre-vote message. `Roles` answers vote requests, and passes them only to a `Campaign`. */
+  /** Handles a message of the current term, or a pre-vote message. Only a `Campaign` gets vote requests, after `Roles` has answered. */
   step(message: Message): void;
   /** Sends any batched messages. Called before the effects are taken. */
   flush(): void;

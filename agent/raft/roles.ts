@@ -51,7 +51,7 @@ export class Roles {
   }
 
   step(message: Message): void {
-    // A pre-vote request shows that its sender knows no leader, perhaps after a restart. End its pause, so that it gets a heartbeat.
+    // The sender of a pre-vote request knows no leader, perhaps after a restart. If heartbeats to that member are paused, resume them.
     if (message.kind === "pre-vote-request") this.leader?.wake(message.from);
     if (message.term > this.#core.term && !this.#meetHigherTerm(message)) return;
     if (message.term < this.#core.term) {
@@ -99,7 +99,7 @@ export class Roles {
         // A pre-vote does not change the local term. Ignore it while the leader is known to be alive.
         return !this.#current.protectsLeader;
       case "pre-vote-response":
-        // A grant only echoes the requested term. A rejection carries the sender's real term, which this member must adopt.
+        // A granted pre-vote only echoes the term of the request. A rejection carries the sender's real term, which this member must adopt.
         if (message.granted) return true;
         break;
       case "vote-request":

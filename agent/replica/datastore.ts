@@ -83,7 +83,7 @@ export interface Servers {
   readonly reader: Datastore;
 }
 
-/** `whenServed` must wait until this node belongs to a cluster, reject at the deadline, and never throw synchronously. */
+/** Routes each call through `whenServed`, which must wait until this node is in a cluster or reject at the deadline, but never throw. */
 export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Promise<Servers>): Datastore {
   const route = <T>(deadline: Deadline, call: (servers: Servers) => Promise<T>): Promise<T> => {
     const servers = whenServed(deadline);

@@ -44,7 +44,7 @@ export function describeShortfall(bytes: number): string {
 
 /** The polling interval. Even at full write speed, using up the space below the watermark takes longer than this. */
 const POLL_MS = 1_000;
-/** With this much space above the watermark, polling slows down, because a small device cannot write that much between two polls. */
+/** Polling slows down when there is this much space above the watermark. A small device cannot fill that much between two polls. */
 const SLOW_POLL_BYTES = 1024 ** 3;
 const SLOW_POLL_MS = 5_000;
 
@@ -143,7 +143,7 @@ export class DiskWatch {
     for (const listener of this.#listeners) listener(state);
   }
 
-  /** Logs once per run of failures. The state stays the same, because there is no evidence that the free space has changed. */
+  /** Logs the first of a series of failed polls. The disk state is kept, because nothing shows that the free space has changed. */
   #reportUnknown(error: unknown): void {
     this.#freeBytes = null;
     if (this.#isUnknown) return;

@@ -38,6 +38,6 @@ export interface KvService {
   ): Promise<KvReadResponse>;
   /** Returns the revision that a read at this level would see. Rejects like `read`. */
   revision(options: { readonly level: ReadLevel; readonly timeoutMs: number }): Promise<number>;
-  /** No state is kept between calls, so a slow watcher costs nothing. Rejects like `ObjectsService.changes`. */
+  /** Returns a page of changes. The call is stateless, so a slow watcher costs nothing. Rejects like `ObjectsService.changes`. */
   changes(options: KvChangesOptions): Promise<KvChanges>;
 }

@@ -62,7 +62,7 @@ export interface ObjectChangesOptions {
   /** Returns changes after this revision, which comes from `watchFrom` or from the previous page. */
   readonly after: number;
   readonly filter: ObjectFilter;
-  /** How long to wait if there are no changes yet. After that the page is empty, and its `revision` is this node's position. */
+  /** How long to wait if there are no changes yet. On timeout the page is empty, and its `revision` is this node's applied index. */
   readonly waitMs: number;
   /** Cancels the wait, which also returns an empty page. */
   readonly signal: AbortSignal;
@@ -93,7 +93,7 @@ export interface ObjectsService {
   changes(options: ObjectChangesOptions): Promise<ObjectChanges>;
 }
 
-/** Enough attempts for this many nodes to update one object at once, for example when they all join with the same token. */
+/** The number of attempts. It lets as many nodes update one object at once, for example when they all join with the same token. */
 const TRIES_MAX = 20;
 
 /** Retries `write` after a `conflict`. `write` must read the objects again on each attempt. */

@@ -20,11 +20,11 @@ export class ParseQueue {
     this.#clock = clock;
   }
 
-  /** Resolves when it is the turn of `statements`; check them at once. The limit on received requests also bounds this queue. */
+  /** Resolves when the caller may check `statements`, which it must do at once. The limit on incoming requests keeps this queue bounded. */
   wait(statements: readonly { readonly sql: string }[]): Promise<void> {
     if (isShortSql(statements)) return Promise.resolve();
     const turn = this.#next;
-    // A timer lets other due timers run first. A deferred callback could run before them.
+    // Wait with a timer, so that other timers that are due run before the next check. A deferred callback could run ahead of them.
     this.#next = turn.then(() => pause(this.#clock, 0));
     return turn;
   }

@@ -21,7 +21,7 @@ export interface ReplicaLog {
 }
 
 interface RequestContext {
-  /** The monotonic time at which the sender gives up. It is counted from arrival, so a late duplicate gets the full timeout again. */
+  /** When the sender gives up, on the monotonic clock. The timeout starts when the request arrives, even if it is a late duplicate. */
   readonly deadlineMs: number;
 }
 

@@ -10,14 +10,14 @@ import { checkRequest, collectTraits } from "../store/sql/request-check.ts";
 import type { SqlCheck } from "../store/sql/sql-check.ts";
 import type { WriteTraits } from "../store/sql/write-traits.ts";
 
-/** This node announces its SQL memory limit, so that no leader accepts a write that needs more. */
+/** This node's memory limit for SQL. The node announces it, so that no leader accepts a write that needs more. */
 export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 
 type SentSql = Extract<UnstampedCommand, { kind: "sql" }>;
 
 /**
- * A command that this node has validated, together with the results of the check. The results are never sent to other nodes. The leader
- * checks SQL again, because the sender may run a different version, and adds the timestamp and the random seed.
+ * A command that this node has validated, with the results of that validation, which are never sent to other nodes. The leader adds the
+ * timestamp and the random seed. It also validates SQL again, because the sender may run a different version.
  */
 export type Proposal = SqlProposal | Exclude<UnstampedCommand, SentSql>;
 
@@ -110,7 +110,7 @@ function mayPut({ success, failure }: TxnRequest): boolean {
 
 const REVISION_DIGITS_MAX = 19;
 
-/** True for the put that kube-apiserver makes before it compacts. Rejecting that put would keep it from ever freeing space. */
+/** True for the put that kube-apiserver makes before it compacts. If the quota blocked this put, compaction could never free space. */
 function announcesCompaction({ key, value }: PutRequest): boolean {
   return keyToString(key) === "compact_rev_key" && value.byteLength <= REVISION_DIGITS_MAX;
 }

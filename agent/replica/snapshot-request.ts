@@ -15,7 +15,7 @@ export type ReplicaFault = "empty" | "diverged" | "damaged" | "doubtful" | "fork
 
 /** Why a member needs a snapshot. The reason decides which sources and which snapshots are acceptable. */
 export type SnapshotRequest =
-  /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's commit index at that time. */
+  /** The leader's log starts after this member's last entry. `commitIndex` is this member's commit index when the request was made. */
   | { readonly reason: "behind"; readonly leader: MemberId; readonly commitIndex: number }
   | { readonly reason: "empty" }
   /** `reference` is the member that had the correct state when the divergence was found. */
@@ -72,7 +72,7 @@ export function snapshotSources(request: SnapshotRequest, member: RequestingMemb
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }
 
-/** A diverged leader asks the member that it was compared with, even if that member has left the cluster since. */
+/** If this diverged member is the leader, returns `reference` as its snapshot source, even if `reference` has since left the cluster. */
 function referenceSources(reference: MemberId | null, { id, leader }: RequestingMember): readonly MemberId[] {
   return leader === id && reference !== null ? [reference] : [];
 }

@@ -11,7 +11,7 @@ import { isShortSql } from "./parse-queue.ts";
 export const LOAD_AS_DATABASE =
   "Convert the SQL to a database file and load that instead: `sqlite3 new.db < FILE`.";
 
-/** SQL in another encoding is rejected, because decoding it would silently lose characters. */
+/** The error for SQL that is not UTF-8. Decoding such SQL anyway would silently lose characters. */
 export function notUtf8(cause: unknown): TrivetError {
   const message = "The SQL is not UTF-8. Convert it first: `iconv -f WINDOWS-1252 -t UTF-8 FILE`.";
   return new TrivetError("not-loadable", message, { cause });
@@ -50,9 +50,9 @@ export function splitScript(script: string): readonly string[] {
       "The script has a BEGIN without a COMMIT and may be truncated. Nothing was changed.",
     );
   }
-  // Keep BEGIN and COMMIT, because a PRAGMA's effect depends on whether it is between them.
+  // If the script sets a PRAGMA to a non-default value, keep BEGIN and COMMIT: the effect depends on whether it is between them.
   if (statements.some((sql) => parseScopedPragma(sql)?.isDefault === false)) return statements;
-  // Drop BEGIN and COMMIT, because the whole script is one transaction anyway.
+  // Otherwise drop BEGIN and COMMIT, because the whole script is one transaction anyway.
   return statements.filter((sql) => !isFrame(sql));
 }
 
@@ -60,8 +60,8 @@ export function splitScript(script: string): readonly string[] {
 const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
 
 /**
- * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Always false for long
- * SQL, whose check must wait in the `ParseQueue`. That is safe because reads can also go through the log.
+ * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Long SQL always gives
+ * false, because it may only be parsed through the `ParseQueue`. A false result is safe, since the write path can also run reads.
  */
 export function areReads(statements: readonly SqlStatement[]): boolean {
   if (statements.some(({ sql }) => WRITE.test(sql)) || !isShortSql(statements)) return false;
@@ -74,7 +74,7 @@ export function areReads(statements: readonly SqlStatement[]): boolean {
 /** The length limit for a merged INSERT, because SQLite compiles each statement as a whole. */
 const JOINED_LENGTH_MAX = 64 * 1024;
 
-/** The keywords and functions that dumps use in values, such as `char(10)` or `CAST(X'00' AS TEXT)`. None depends on other rows. */
+/** The keywords and functions that dumps use in values, as in `char(10)` or `CAST(X'00' AS TEXT)`. None of them reads a table. */
 const PLAIN_WORDS = /^(?:as|cast|char|false|null|replace|text|true|unistr)$/i;
 
 /** Merges consecutive INSERTs into the same table. A dump has one statement per row, which can exceed the limit for a request. */

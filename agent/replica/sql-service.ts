@@ -80,8 +80,8 @@ export interface DatabaseService {
   /** Returns the free pages of this node to the file system. Rejects with `store-busy` while a snapshot or a backup reads the files. */
   vacuum(options: SqlOptions): Promise<void>;
   /**
-   * Atomically replaces the data on every node with the database at `path`, and modifies that file in the process. The file is first sent
-   * through the log. Other writes then wait while each node installs it.
+   * Atomically replaces the data on every node with the database at `path`. The file at `path` is rewritten, and then sent through the log.
+   * Other writes wait while each node installs it.
    *
    * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-space`, `load-superseded`, or like a write in a session.
    */

@@ -152,8 +152,8 @@ export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
 type TokenRole = (typeof ROLES)[number];
 
 /**
- * The role that a route requires or that a caller has. No token has the role `local`. Callers on the loopback port get that role with
- * `http-admin: on`, and it allows everything except managing keys and tokens.
+ * The role that a route requires or that a caller has. `local` allows everything except managing keys and tokens. No token has that role:
+ * callers on the loopback port get it if the setting `http-admin` is `on`.
  */
 export type Role = "anyone" | TokenRole | "local";
 

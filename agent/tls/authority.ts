@@ -18,7 +18,7 @@ import {
 /** The order of the P-256 group (SP 800-186, 3.2.1.3). */
 const ORDER = 0xffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551n;
 const SCALAR_BYTES = 32;
-/** The seed is 128 bits longer than a scalar, so that the modular reduction has negligible bias (FIPS 186-5, A.2.1). */
+/** A private key's seed is 128 bits longer than the key, so that reducing it modulo `ORDER` adds negligible bias (FIPS 186-5, A.2.1). */
 const SEED_BYTES = 48;
 /** A validity period that also works on boards without a clock. The end date means "no expiry" (RFC 5280 4.1.2.5). */
 export const ALWAYS = { fromMs: 0, untilMs: Date.UTC(9999, 11, 31, 23, 59, 59) };

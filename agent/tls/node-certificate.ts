@@ -55,7 +55,7 @@ export class NodeCertificate {
     return this.#credentials;
   }
 
-  /** The CAs for clients of the etcd API. Whenever they change, the node's certificate is renewed, so `onRenewed` reports the change. */
+  /** The CAs for clients of the etcd API. Use `onRenewed` to learn of changes, since each change also renews the node's certificate. */
   get clientAuthorities(): readonly Authority[] {
     return this.#clientAuthorities;
   }

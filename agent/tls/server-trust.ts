@@ -18,7 +18,7 @@ import { isClockSynchronized } from "../platform/clock-sync.ts";
 const EARLIEST_MS = Date.UTC(2026, 0);
 const CHAIN_LENGTH_MAX = 8;
 const SERVER_AUTH = "1.3.6.1.5.5.7.3.1";
-/** Hex patterns of two DER extensions that Node does not expose. */
+/** Node exposes neither name constraints nor the path length limit, so these patterns find them in a certificate's DER, as hex. */
 const NAME_CONSTRAINTS = "0603551d1e";
 const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
@@ -86,7 +86,7 @@ function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
   );
 }
 
-/** `depth` is the number of CAs between `issuer` and the server. An issuer with name constraints fails, as they cannot be checked here. */
+/** True if `issuer` signed `certificate` and may have `depth` CAs below it. Rejects a CA with name constraints, which we cannot check. */
 function hasIssued(issuer: X509Certificate, certificate: X509Certificate, depth: number): boolean {
   if (!issuer.ca || !certificate.checkIssued(issuer) || !certificate.verify(issuer.publicKey)) return false;
   const der = issuer.raw.toString("hex");

@@ -55,7 +55,7 @@ export class TlsClient {
     // Hold back writes until the server is verified. Node happens to buffer them too, but does not guarantee it.
     socket.cork();
     socket.once("secureConnect", () => {
-      // `getPeerX509Certificate` would remove the certificate from the chain, which `whyUntrusted` needs.
+      // Avoid `getPeerX509Certificate`: it removes the certificate from the socket's chain, and `whyUntrusted` needs the whole chain.
       const raw: Buffer | undefined = socket.getPeerCertificate().raw;
       const peer = raw && new X509Certificate(raw);
       const nodeId = peer === undefined ? null : (this.certificate?.authenticate(peer) ?? null);

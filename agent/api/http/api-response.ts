@@ -3,7 +3,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { TextPieces } from "./write-json.ts";
 
-/** Clients are told to retry after about the length of an election, which is sooner than their own backoff would. */
+/** The value of Retry-After. It is about the length of an election, so clients retry sooner than they would with their own backoff. */
 const RETRY_AFTER_SECONDS = 1;
 
 export const JSON_HEADERS = {

@@ -97,7 +97,7 @@ export class Authorizer {
     throw token === null ? noToken() : wrongToken();
   }
 
-  /** Logs the request both before and after it runs, since the agent may exit before the second line. */
+  /** Writes an audit line both before and after the request runs, because the agent may exit before the request ends. */
   #audit(request: ApiRequest, caller: Caller): void {
     const { incoming, outgoing, listener } = request;
     const { logger } = this.#options;

@@ -58,7 +58,7 @@ export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, ru
   endWithResponse(socket, describeParserError(error.code));
 }
 
-/** Rejects a CONNECT request. Node has detached the socket, so it will neither finish a response in progress nor enforce timeouts. */
+/** Rejects a CONNECT request and closes the socket, because Node no longer times it out or finishes a `running` response on it. */
 export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {
@@ -119,7 +119,7 @@ export function runInOrder(incoming: IncomingMessage, outgoing: ServerResponse, 
   });
 }
 
-/** Rejects the request and closes the connection. The response is queued at once, since queued output makes Node stop reading. */
+/** Rejects the request and closes the connection. Queues the response at once, because pending output stops Node from reading more. */
 function refusePipelined(outgoing: ServerResponse): void {
   const message = `Overloaded: ${WAITING_MAX} requests are already queued on this connection. Nothing was changed. Try again.`;
   const { status, headers, body } = describeError("overloaded", message);

@@ -19,7 +19,7 @@ const NO_CERTIFICATE = [
   "The HTTPS certificate is invalid. The --https listener is unavailable until it is fixed.",
 ] as const;
 
-/** The HTTP server treats the connections of these additional listeners like its own. */
+/** What is needed to open an additional listener. `server` handles that listener's connections like its own. */
 interface ExtraListeners extends Pick<Context, "scope" | "logger"> {
   readonly server: HttpServer;
   readonly group: ListenerGroup;
@@ -68,7 +68,7 @@ export async function openNetwork(
   };
   const reload = async (): Promise<void> => {
     await load().catch((error: unknown) => {
-      // The failure may be temporary, because the certificate file and the key file are not replaced at the same instant.
+      // Only log the failure. It may be temporary, because the certificate file and the key file are not replaced at the same instant.
       const [level, message] = loaded === null ? NO_CERTIFICATE : STALE_CERTIFICATE;
       logger.log(level, message, { reason: messageOf(error) });
     });

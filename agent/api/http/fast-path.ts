@@ -170,7 +170,7 @@ class FastConnection {
   }
 }
 
-/** Returns null unless `bytes` hold exactly one simple request, or its head and a part of its body. */
+/** Parses `bytes` as exactly one simple request. Returns "incomplete" if only part of the body is missing, and null for anything else. */
 function parseRequest(
   bytes: Buffer,
   socket: Socket,

@@ -32,7 +32,7 @@ export class Router {
     const route = this.#routes.find((candidate) => matches(candidate.segments, segments));
     // HEAD is allowed wherever GET is (RFC 9110 9.3.2). Node omits the body.
     const needed = route?.roles[method === "HEAD" ? "GET" : method];
-    // The 404 and 405 errors below list the routes and methods, so even they require the monitor role.
+    // Require the monitor role even for an unknown path or method, because the 404 and 405 responses list the routes and methods.
     request.admit(needed ?? "monitor");
     onAdmitted?.();
     if (route === undefined)

@@ -111,7 +111,7 @@ export class TextPieces {
     return this.#bytes + Buffer.byteLength(this.#unfinished);
   }
 
-  /** The whole text if it is shorter than one chunk, since a short string is faster to send. Null otherwise. */
+  /** The whole text as one string, which is faster to send than chunks. Null if the text has already filled a chunk. */
   get text(): string | null {
     return this.#pieces.length === 0 ? this.#unfinished : null;
   }

@@ -56,7 +56,7 @@ export class BackupHandler {
     if (this.#isCreating || this.#downloads >= DOWNLOADS_MAX) throw busy();
     this.#isCreating = true;
     try {
-      // The socket is idle while the backup is created, which can take long and has its own deadline.
+      // Disable the socket's idle timeout, because creating the backup can take long. That step has its own deadline.
       incoming.socket.setTimeout(0);
       const { content, size } = await (fmt === "raw" ? this.#openRaw(backup) : this.#createFile(backup));
       const headers = {

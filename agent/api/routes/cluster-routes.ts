@@ -15,7 +15,7 @@ export interface ClusterControl {
   leave(timeoutMs: number): Promise<void>;
   /** Makes this node the leader. Rejects with `not-elected`. */
   lead(): Promise<void>;
-  /** Removes a permanently lost node by name or id. With `isForced`, the node may still be reachable. */
+  /** Removes a permanently lost node by name or id. With `isForced`, the node is removed even if it is still reachable. */
   remove(
     node: string,
     how: { readonly isForced: boolean },

@@ -16,9 +16,9 @@ interface ResultFormat {
 
 /** Rows are nested this deep in the response (`results` > result > `values` or `rows` > row). Encoding can pause after each row. */
 const ROWS_DEPTH = 4;
-/** The limit on a response's BLOB bytes with `blob_array`, which writes each byte as up to 4 characters, or as a line with `pretty`. */
+/** The limit on BLOB bytes in a response with `blob_array`. That format takes up to 4 characters per byte, or a line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
-/** A response up to about this length is encoded in one step. The estimate adds `CELL_CHARACTERS` per value. */
+/** A response of up to about this many characters is encoded in one step. The length estimate adds `CELL_CHARACTERS` per value. */
 const PLAIN_CHARACTERS_MAX = 16 * 1024;
 const CELL_CHARACTERS = 8;
 

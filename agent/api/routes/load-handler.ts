@@ -35,7 +35,7 @@ export class LoadHandler {
     this.#api = api;
   }
 
-  /** `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response has a field `loaded`. */
+  /** `only=sql` or `only=etcd` loads one part of a backup. The response includes `loaded` if keys were loaded or etcd already has data. */
   async load(request: ApiRequest, kind: LoadKind): Promise<ApiResponse> {
     const { incoming, parameters } = request;
     const { database, scratch, limits, clock, status } = this.#api;

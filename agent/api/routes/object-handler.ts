@@ -144,7 +144,7 @@ function badPrecondition(reason: string): TrivetError {
   return new TrivetError("bad-parameter", `Invalid precondition: ${reason}.`);
 }
 
-/** Stands for the empty namespace in a path, which would otherwise contain two slashes in a row. */
+/** A path uses this for the empty namespace, to avoid two slashes in a row. */
 const NO_NAMESPACE = "-";
 
 /** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */

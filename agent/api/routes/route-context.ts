@@ -65,7 +65,7 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promi
   });
 }
 
-/** Runs a read within `withDeadline`. Memory for the response is checked before and after, since other reads may use it up meanwhile. */
+/** Runs a read within `withDeadline`. Checks the memory held by unsent responses before and after, since other reads may add to it. */
 export async function runRead<T>(api: RouteContext, timeoutMs: number, read: () => Promise<T>): Promise<T> {
   api.unsent.assertCapacityForRead();
   const found = await withDeadline(api.clock, timeoutMs, read());

@@ -13,7 +13,7 @@ import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./rout
 
 /** The SQL routes, which are compatible with rqlite. */
 
-/** `POST /db/execute`, or `POST /db/request` with `mayRead`. The latter runs a read-only request as a query. */
+/** Handles `POST /db/execute` and, if `mayRead` is true, `POST /db/request`, which runs a read-only request as a query. */
 export async function execute(
   api: RouteContext,
   { incoming, parameters }: ApiRequest,

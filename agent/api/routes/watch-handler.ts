@@ -26,7 +26,7 @@ const NDJSON_HEADERS = { ...JSON_HEADERS, "content-type": "application/x-ndjson"
 export class WatchHandler {
   readonly #api: RouteContext;
   readonly #watches = new Set<AbortController>();
-  /** Watches at the same position share a page. Eviction is safe: the log is immutable, so reading the changes again yields the same lines. */
+  /** Cached pages of changes, shared by watches at the same position. Eviction is safe, because rereading yields the same lines. */
   readonly #pages = new LruCache<WatchPage>({ countMax: PAGES_MAX, sizeMax: PAGES_BYTES_MAX });
   /** The size of each connection's unread chunk, oldest first. */
   readonly #unread = new Map<Outgoing, number>();
@@ -164,7 +164,7 @@ class ObjectWatch {
       const piece = Uint8Array.prototype.slice.call(page.bytes, this.#taken, this.#taken + WATCH_PIECE_BYTES);
       this.#taken += piece.length;
       if (this.#taken >= page.bytes.length) {
-        // Carry over any excess. A page that was evicted and read again starts with the same lines, but may be shorter or longer.
+        // Carry any excess offset over to the next page. A page that was evicted and reread has the same first lines, but may end earlier.
         this.#taken -= page.bytes.length;
         this.#after = page.end;
       }

@@ -40,7 +40,7 @@ const CLIENT_ID_LENGTH_MAX = 128;
  */
 export class BrokerAccess {
   readonly #options: BrokerAccessOptions;
-  /** The certificate that each connection has shown, or null for a guest. A packet may be processed after its connection has closed. */
+  /** Each connection's certificate, or null for a guest. Entries are kept after a close, because packets may still be processed then. */
   readonly #certificates = new WeakMap<object, MemberCertificate | null>();
   /** The connected guests, oldest first. */
   readonly #guests = new Map<
@@ -88,7 +88,7 @@ export class BrokerAccess {
       );
     if (member !== undefined && !clientId.startsWith(member))
       return denied(`Client id "${clientId}" does not match its certificate, which is for node ${member}.`);
-    // A guest may not set a last will, which would outlive it, or use a link's client ID, which would disconnect that link.
+    // Refuse a guest that sets a last will (it would outlive the guest) or uses a node's client ID (it would disconnect that node).
     if (this.isGuest(connection) && (will !== undefined || !isRequesterId(clientId)))
       return denied(`Client "${clientId}" has no certificate from this cluster.`);
     return will === undefined ? null : this.refusePublish(connection, clientId, will);
@@ -150,8 +150,8 @@ export class BrokerAccess {
   }
 
   /**
-   * Guests are limited in number and in time. At the limit, the oldest guest of the address with the most guests is disconnected, so an
-   * attacker cannot lock others out by staying connected or by reconnecting.
+   * Registers a guest, and disconnects it after a time limit. If there are too many guests, this finds the address with the most guests and
+   * disconnects its oldest one. An attacker therefore cannot lock others out by staying connected or by reconnecting.
    */
   #addGuest(socket: Socket): void {
     const { clock, limits } = this.#options;

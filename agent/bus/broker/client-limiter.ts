@@ -7,8 +7,9 @@ import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
-/** The cost, in packets, of accepting a connection. `WASTED_COST` is the cost of a useless datagram, such as one that fails to decrypt. */
+/** Accepting a connection counts as this many packets against the rate limit of the client's address. */
 const CONNECTION_COST = 50;
+/** A useless datagram, such as one that fails to decrypt, counts as this many packets. */
 export const WASTED_COST = 10;
 /** The number of member addresses to remember. */
 const FAMILIAR_MAX = 512;
@@ -26,8 +27,8 @@ const ADDRESSES_MAX = 1_024;
  * The broker shares its thread with Raft, so a flood must leave time for Raft and for other clients. An address that exceeds its packet
  * rate has to wait, which holds its average to the limit.
  *
- * If certificates are required, connections that have not shown one have a separate quota. They can neither use up the members' quota nor
- * lock out a member that connects from an address where a member was seen before.
+ * If certificates are required, a connection counts against a separate quota until it shows one, so strangers cannot use up the members'
+ * quota. A connection from an address that a member has used before goes straight to the members' quota, so strangers cannot lock it out.
  */
 export class ClientLimiter {
   readonly #clock: Clock;
@@ -38,7 +39,7 @@ export class ClientLimiter {
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #packetsPerMs: number;
-  /** Each packet uses up a slice of time. This maps each address to the end of its used-up time, with the most recently charged last. */
+  /** For each address, the time at which it is back within its rate limit. Every packet moves that time forward. In LRU order. */
   readonly #usedUntilMs = new Map<string, number>();
 
   constructor(limits: BusLimits, clock: Clock, requiresCertificates = false) {
@@ -107,7 +108,7 @@ export function addressOf(connection: unknown): string {
   return connection instanceof Socket ? (connection.remoteAddress ?? "") : "";
 }
 
-/** May handle the first packet in `bytes` instead of aedes. Returns the packet's length if it did, and 0 otherwise. */
+/** A fast path that may handle the first packet in `bytes`, bypassing aedes. Returns that packet's length, or 0 to leave it to aedes. */
 type Shortcut = (bytes: Buffer) => number;
 
 interface FairReaderOptions {
@@ -182,10 +183,10 @@ class FairReader {
 type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPerAddressMax">;
 
 /**
- * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit. When
- * the broker is full, the address with the most connections loses one, unless the new connection's address would then have more: in that
- * case the new connection is refused. With `evictsOldest`, room is always made, so that idle connections cannot lock others out. If several
- * addresses have the most connections, the one that has been connected longest loses one.
+ * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit.
+ * When the broker is full, a new connection evicts one from the busiest address: the address with the most connections, or in a tie, the
+ * one that has been connected longest. The new connection is refused instead if its own address would end up with more connections than
+ * the busiest. With `evictsOldest`, a full broker always evicts, so that idle connections cannot lock other clients out.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: QuotaLimits;
@@ -199,7 +200,7 @@ export class ConnectionQuota<Connection> {
     this.#evictsOldest = evictsOldest;
   }
 
-  /** Adds a connection. If that exceeds a limit, returns the one to close (possibly the new one), which the quota no longer counts. */
+  /** Adds a connection. If a limit is exceeded, removes a connection (possibly the new one) and returns it for the caller to close. */
   add(address: string, connection: Connection): Connection | null {
     const { brokerConnectionsMax, brokerConnectionsPerAddressMax } = this.#limits;
     const own = this.#held.get(address)?.size ?? 0;

@@ -41,9 +41,9 @@ const SUBSCRIPTION_REFUSED = 0x80;
 const SHORTCUT_MS = 250;
 
 /**
- * aedes supports clusters of brokers: every four heartbeats, it publishes the wills of the clients of any broker that has been silent for
- * three. It uses the wall clock, so a clock step (such as the first NTP sync on a box without an RTC) would make it publish the wills of
- * our own live clients. We prevent that with the longest heartbeat whose fourfold still fits `setInterval`.
+ * The longest heartbeat interval that aedes can multiply by four and still pass to `setInterval`. Every four heartbeats, aedes publishes
+ * the last wills of the clients of any broker that has been silent for three. It uses the wall clock for that, so with a normal interval a
+ * clock step (such as the first NTP sync on a box without an RTC) would publish the wills of our own live clients.
  */
 const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 
@@ -291,7 +291,7 @@ export class EmbeddedBroker implements Route {
           const { topic, retain, payload } = packet;
           if (retain) this.#access.noteRetained(topic, address, payload.length);
           if (this.#ownInboxes.has(topic)) this.#noteDatagram(conn, packet);
-          // Charge the publisher one packet per client, because the broker may forward a presence to all of them.
+          // A presence may be forwarded to every client, so count one packet per client against the publisher's rate limit.
           if (topic.includes("/presence/")) this.#limiter.spend(address, this.#sockets.size);
         }
         this.#publisher = address;
@@ -306,7 +306,7 @@ export class EmbeddedBroker implements Route {
     };
   }
 
-  /** Drops datagrams for a slow client. Presence must not be lost, so the client is disconnected instead, and gets it on reconnecting. */
+  /** A slow client loses datagrams. It must not lose a presence, so it is disconnected instead, and gets the presence on reconnecting. */
   #mayForward(client: AedesClient, packet: Message): boolean {
     if (!this.#access.mayReceive(client.conn, packet)) return false;
     if (!this.#hasCapacity(client)) {

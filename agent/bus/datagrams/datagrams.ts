@@ -40,12 +40,12 @@ const CONFIRM_KIND = "$confirm";
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
 
-/** Limits on buffered `EarlyDatagram`s, which are dropped oldest first. The time limit allows for one broker being slower than another. */
+/** Limits on buffered `EarlyDatagram`s. The oldest are dropped first. The time limit covers a presence that comes via a slower broker. */
 const EARLY_COUNT_MAX = 64;
 const EARLY_BYTES_MAX = 256 * 1024;
 const EARLY_MS_MAX = 1_000;
 
-/** A datagram that cannot be decrypted yet. It may have overtaken its sender's presence through another broker. */
+/** A datagram that cannot be decrypted yet, perhaps because its sender's presence is still on its way through a slower broker. */
 interface EarlyDatagram {
   readonly packet: Buffer;
   readonly tlsPeer: TlsPeer;
@@ -54,8 +54,9 @@ interface EarlyDatagram {
 
 export interface SendOptions {
   /**
-   * True for a response that ends an exchange. The receiver does not confirm it unless it takes a detour, which saves a datagram. If the
-   * response is lost, the receiver must repeat its request. Do not set this when answering the repeat, or a dead path would go unnoticed.
+   * True for a response that ends an exchange. To save a datagram, the receiver does not confirm the response's path, unless the shortest
+   * route is silent. If the response is lost, the receiver must repeat its request. Leave this false when answering a repeated request, or
+   * a dead path would go unnoticed.
    */
   readonly isLast: boolean;
 }
@@ -125,7 +126,7 @@ export class Datagrams {
     if (packet !== null) route.send(inboxTopic(cluster, to), packet);
   }
 
-  /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
+  /** Handles a packet from the inbox, and never throws on bad input. Returns false if the packet cost a decryption attempt that failed. */
   receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
     const { cipher, clock, onDecryptFailed } = this.#options;
     const result = cipher.decryptDatagram(payload, tlsPeer);
@@ -138,7 +139,7 @@ export class Datagrams {
     return true;
   }
 
-  /** Call this when a presence has arrived. Delivers that sender's early datagrams, and keeps those of other senders. */
+  /** Call this when a presence arrives. Retries the datagrams that could not be decrypted yet, and keeps those that are still too early. */
   retryEarly(): void {
     const { cipher, clock } = this.#options;
     const oldestMs = clock.nowMs() - EARLY_MS_MAX;

@@ -147,7 +147,7 @@ interface Outgoing {
 
 interface Queue {
   readonly bodies: Outgoing[];
-  /** The queue is dropped if nothing could be sent by this time, because the receiver has then given up too. */
+  /** The queue is dropped if no fragment could be sent by this time. The receiver will have discarded the incomplete body by then. */
   deadlineMs: number;
 }
 

@@ -19,7 +19,7 @@ export interface Route {
 }
 
 export interface Choice {
-  /** The routes that each get a copy of the datagram. If one is proven, it comes last. Empty if there is no route. */
+  /** The routes on which to send the datagram. A route that is known to work (`proven`) comes last. Empty if there is no route. */
   readonly routes: readonly Route[];
   /** True if the shortest route is silent. */
   readonly isDetour: boolean;
@@ -154,13 +154,13 @@ export class PathHealth {
 
 interface PathConfirmationsOptions extends Pick<Context, "scope" | "clock"> {
   readonly limits: Pick<BusLimits, "confirmDelayMs" | "sendersMax" | "linksMax">;
-  /** Sends an explicit confirmation, because no other datagram to the node has carried it in time. */
+  /** Sends a confirmation in a datagram of its own. Called if no other datagram went to the node in time to carry the confirmation. */
   readonly confirm: (nodeId: string) => void;
 }
 
 /**
- * Remembers the paths on which each node's datagrams arrived, until this node has sent it a confirmation. Confirmations are attached to
- * other datagrams. Raft responds to nearly every message, so a confirmation rarely needs a datagram of its own.
+ * Remembers the paths on which each peer's datagrams arrived, until this node has confirmed them to that peer. Confirmations are attached
+ * to other datagrams. Raft responds to nearly every message, so a confirmation rarely needs a datagram of its own.
  */
 export class PathConfirmations {
   readonly #options: PathConfirmationsOptions;

@@ -157,7 +157,7 @@ export class ClusterCipher {
     return plain === null ? "wrong-key" : { plain, from: channel.from };
   }
 
-  /** Encrypts for all holders of the cluster key, including those that connect later. A last will is only signed. */
+  /** Encrypts a presence for all holders of the cluster key, even those that connect later. A last will is signed but not encrypted. */
   encryptPresence(message: PresenceMessage): Buffer {
     if (!message.up) {
       const brief = PRESENCE.encode({ ...message, body: null });
@@ -171,7 +171,7 @@ export class ClusterCipher {
     return this.#encryptor.encrypt(key, header, Buffer.concat([proof, plain]));
   }
 
-  /** Accepts only a message that the node `nodeId` has signed. Opens the channels to that node's process. */
+  /** Decrypts a presence, and checks that the node `nodeId` signed it. Then opens the channels to that node's process. */
   decryptPresence(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     if (packet[0] === SIGNED_WILL) return this.#verifyWill(nodeId, packet);
     if (packet[0] !== ENCRYPTED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
@@ -219,7 +219,7 @@ export class ClusterCipher {
     return found;
   }
 
-  /** Rejects a will that says more than that a connection has ended, because anyone can sign a will without having the cluster key. */
+  /** Verifies a last will. It may only report that a connection has ended, because anyone can sign one without the cluster key. */
   #verifyWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     const message = this.#verify(nodeId, "last will", [], packet.subarray(1));
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;

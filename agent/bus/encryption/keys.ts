@@ -37,8 +37,8 @@ export function ringOf(secret: Uint8Array): KeyRing {
 }
 
 /**
- * The keys of an agent that has no cluster key. This key is public, so it protects nothing, and the settings confine such an agent to
- * loopback. It lets all agents use one protocol. A node with a cluster key never accepts it.
+ * The key ring of an agent that has no cluster key, so that all agents can use the same protocol. Its key is public and protects nothing,
+ * so the settings confine such an agent to loopback. A node with a cluster key never accepts this key.
  */
 export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
 

@@ -48,7 +48,7 @@ export class Announcer {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceIntervalMs);
   }
 
-  /** Like `repeat`, but at the slower rate, for triggers that never stop or that an attacker could repeat. */
+  /** Republishes at most once per `presenceCommitIntervalMs`. Use this for events that recur constantly or that an attacker can trigger. */
   repeatSlowly(): void {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceCommitIntervalMs);
   }

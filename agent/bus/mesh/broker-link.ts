@@ -69,7 +69,7 @@ export class BrokerLink implements Route {
   readonly #address: BrokerAddress | null;
   readonly #inbox: string;
   readonly #backoff: Backoff;
-  /** The timer of the current state: the reconnect delay, the handshake timeout or, while the link is up, `RELAX_MS`. */
+  /** The timer of the current state: the reconnect delay, the handshake timeout, or the wait before raised timeouts are lowered again. */
   readonly #stateTimeout: Timeout;
   /** The configured limits, or a copy with raised timeouts. */
   #limits: BusLimits;
@@ -263,8 +263,8 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * Asks which node runs the broker, and tests delivery. Presence is neither read nor published before that, so a link that turns out to be
-   * redundant leaves no trace.
+   * Asks which node runs the broker, and sends a test message. The link reads and publishes presence only after this handshake, so a link
+   * that turns out to be redundant leaves no trace.
    */
   #handshake(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
@@ -281,7 +281,7 @@ export class BrokerLink implements Route {
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
-    // Halve raised timeouts later. That requires a reconnect, because a connection's keep-alive cannot be changed [MQTT-3.1.2-23].
+    // If failures raised the timeouts, halve them later. That takes a reconnect, as a connection's keep-alive is fixed [MQTT-3.1.2-23].
     if (this.#limits !== limits)
       this.#stateTimeout.set(RELAX_MS, () => {
         this.#limits = withLinkTimeout(limits, this.#limits.connectTimeoutMs / 2);

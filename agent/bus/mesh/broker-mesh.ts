@@ -59,7 +59,7 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   start(): void {
     const { broker, cluster, nodeId, scope, receive } = this.#options;
-    // Ignore `ECHO`. It arrives here when one of this node's own links turns out to lead to this broker.
+    // Ignore `ECHO`, a link's test message. It arrives here if one of this node's links leads back to this node's own broker.
     broker?.subscribe(
       inboxTopic(cluster, nodeId),
       (_topic, payload, tlsPeer) => payload.equals(ECHO) || receive(payload, tlsPeer),
@@ -160,7 +160,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     for (const link of this.#links.values()) link.send(inbox, payload);
   }
 
-  /** Tries each broker that holds undecryptable presence. Resolves with the first response, or null if there is none. */
+  /** Sends `request` in turn to each broker with presence that this node cannot decrypt. Resolves with the first response, or null. */
   async requestUnauthenticated<Result>(request: UnauthenticatedRequest<Result>): Promise<Result | null> {
     const { logins, broker } = this.#options;
     for (const name of this.heard.brokersWithOtherKey) {
@@ -176,7 +176,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   keysChanged(members: readonly string[], revoked: readonly string[]): void {
     const { broker, peers, clock } = this.#options;
     broker?.disconnectOutdated(members);
-    // A non-member may have lost its key in the rotation, so force a new TLS handshake. Otherwise it would keep receiving presence.
+    // Reconnect to the brokers of non-members, whose key may now be invalid. Without a new TLS handshake, they would still get presence.
     for (const link of this.#links.values())
       if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
     for (const nodeId of revoked)
@@ -253,7 +253,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     const { epoch, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
     if (message === null) {
-      // Republish, or nodes that subscribe later would get no valid presence for this node.
+      // The broker holds no valid presence for this node. Republish it for the nodes that subscribe later.
       announcer.repeatSlowly();
       return;
     }
@@ -287,7 +287,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 }
 
-/** The share of links reserved for discovered brokers. Even if many peers are known, the rest of the cluster may be on such a broker. */
+/** The share of links reserved for discovered brokers. However many peers are known, the rest of the cluster may be on one of those. */
 const FOUND_SHARE = 1 / 4;
 
 /**

@@ -59,7 +59,7 @@ export class Epoch implements CurrentEpoch {
     return isNewerEpoch(this.#newest, this.#current);
   }
 
-  /** Null if no other agent has used this identity recently, or if that agent has stopped. */
+  /** The other agent that is using this node's identity. Null if none has been heard recently, or if it has stopped. */
   get duplicate(): DuplicateIdentity | null {
     const { clock, limits } = this.#options;
     if (this.#duplicate === null) return null;
@@ -71,7 +71,7 @@ export class Epoch implements CurrentEpoch {
   hear(message: PresenceMessage, isLive: boolean): void {
     const { epoch, up, body } = message;
     const isFromOther = isNewerEpoch(epoch, this.#current);
-    // The duplicate agent has stopped. Accept any newer epoch too: its last will may carry one that it never announced as up.
+    // Forget the duplicate agent once it is down. Its last will may carry a newer epoch than any that it announced while it was up.
     if (!up && (isFromOther || epoch === this.#duplicate?.epoch)) this.#duplicate = null;
     if (this.#options.scope.isClosed || !isFromOther || isNewerEpoch(this.#newest, epoch)) return;
     this.#newest = epoch;

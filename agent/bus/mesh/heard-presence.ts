@@ -18,7 +18,7 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly counters: BusCounters;
   readonly peers: PeerTable;
   readonly cipher: ClusterCipher;
-  /** Called when there may be a new retained presence to verify (see `Claim`), or a new route to probe its node on. */
+  /** Called when a `Claim` may need probing: an unconfirmed presence has arrived, or there is a new route to its node. */
   readonly onClaims: () => void;
   /** Called when a node's presence has arrived, so its datagrams can now be decrypted. */
   readonly onPresence: () => void;
@@ -29,7 +29,7 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
 
-/** A node that uses this cluster's name but another cluster key, or where only one side has a key. This is a hint that anyone can forge. */
+/** A node with this cluster's name whose cluster key differs from ours. One side may have no key. Anyone can forge a mismatch. */
 export interface KeyMismatch {
   readonly nodeId: string;
   readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
@@ -42,7 +42,7 @@ interface Undecrypted extends KeyMismatch {
   readonly payload: Buffer | null;
 }
 
-/** The limit on `Undecrypted` entries, members excepted. It is per broker, so that forged nodes on one cannot hide the nodes on another. */
+/** The most `Undecrypted` entries per broker, so that forgeries on one broker cannot crowd out the others. Members are always kept. */
 const UNDECRYPTED_MAX = 32;
 
 /** Queues and decrypts the presence messages from all brokers, and passes the valid ones to the peer table. */
@@ -127,7 +127,7 @@ export class HeardPresence {
     const isSiteBroker = owner === null;
     if (payload.length === 0) {
       if (isSelf) onOwnPresence(null, isLive);
-      // Anyone can clear a retained message on a site broker, so that says nothing about the node.
+      // Ignore a cleared presence on a site broker, because anyone can clear a retained message there.
       else if (!isSiteBroker) peers.forgetStatement(broker, subject, clock.nowMs());
       return;
     }
@@ -137,7 +137,7 @@ export class HeardPresence {
       if (isSelf) onOwnPresence(null, isLive);
     } else if (isSelf) onOwnPresence(message, isLive);
     else {
-      // An agent's broker never retains a presence beyond its connection. On any other broker, a retained presence may be stale.
+      // An agent's broker drops a retained presence when its node disconnects. On any other broker, a retained presence may be stale.
       const mayBeStale = !isLive && (owner ?? null) === null;
       // On a site broker, a new presence may be a replay from a node that is gone, so the node must confirm it.
       const isClaim = mayBeStale || (isSiteBroker && !peers.isPresent(subject, broker));
@@ -188,8 +188,8 @@ const BURST_MS = 2_000;
 const STRANGERS_MAX = 64;
 
 /**
- * Rate-limits the presence messages from one broker. Checking a signature costs as much as many datagrams, and anyone who can publish on
- * the broker can flood it. So each broker gets a fixed share of the time, regardless of the machine's speed or load.
+ * Rate-limits the presence messages from one broker. Each one needs an expensive signature check, and anyone who can publish on the
+ * broker can send a flood of them. So each broker gets a fixed share of the thread's time, regardless of the machine's speed or load.
  *
  * The queue keeps only the newest message per node, and serves known nodes first. News of a node's death is therefore delayed by only
  * milliseconds, however many nodes an attacker invents.
@@ -207,7 +207,7 @@ export class PresenceQueue {
     this.#pause = options.scope.timeout();
   }
 
-  /** Processes the message now if the broker is within its share, and queues it otherwise. */
+  /** Processes the message now, or queues it if the broker has used up its share of the thread's time. */
   add(raw: RawPresence): void {
     if (!this.#pause.isSet) {
       this.#process(raw);

@@ -26,7 +26,7 @@ export interface Peer {
   /** The newest announced presence, which is kept while the node is down. Null if only its last will was seen. */
   readonly presence: PresenceBody | null;
   readonly up: boolean;
-  /** True if the node is still up, but both direct connections to it have ended and it has not announced itself since. */
+  /** True if the node may be dead: it still counts as up, but both direct connections have ended and it has sent no presence since. */
   readonly suspect: boolean;
 }
 
@@ -99,7 +99,7 @@ export class PeerTable {
     return statement !== undefined && isPresence(statement);
   }
 
-  /** True if `broker` is the node's own broker, where it publishes without a connection. */
+  /** True if `broker` is the embedded broker of the node `nodeId`. A node publishes on its own broker without a connection. */
   isHome(nodeId: string, broker: string): boolean {
     return this.#records.get(nodeId)?.statements.get(broker)?.connection === OWN_CONNECTION;
   }
@@ -252,7 +252,7 @@ function isPresence({ connection, isClaim }: Statement): boolean {
   return connection !== null && !isClaim;
 }
 
-/** Records an `up` message. This clears `suspect`, unless the message is a claim, which may be older than the lost connections. */
+/** Records an `up` message and clears `suspect`. A claim does not clear it, because a claim may predate the loss of the connections. */
 function takePresence(record: PeerRecord, broker: string, connection: number, isClaim: boolean): void {
   const known = record.statements.get(broker);
   // A broker may deliver a message live and then again as retained. That must not turn a confirmed presence back into a claim.

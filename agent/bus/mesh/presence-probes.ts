@@ -32,7 +32,7 @@ export class PresenceProbes {
     this.#nextRound = options.scope.timeout();
   }
 
-  /** Call this when there may be a new claim or a new route. Calls in the same turn of the event loop cause only one round of probes. */
+  /** Starts probing. Call this when there may be a new presence to verify or a new route. Calls in one event loop turn share one round. */
   begin(): void {
     this.#backoff.reset();
     if (this.#isDue) return;

@@ -10,7 +10,7 @@ export type Send = (to: string, kind: string, body: Uint8Array) => SendResult;
 
 /** Identifies a request and the process that sent it, so that a restarted node does not accept responses meant for its previous process. */
 interface RequestKey {
-  /** A random number that identifies the requesting process. Its epoch cannot do that, because an epoch may change. */
+  /** A random number that identifies the requesting process. The epoch would not do, because it can change while the process runs. */
   readonly requester: number;
   /** Unique within that process. */
   readonly id: number;
@@ -20,7 +20,7 @@ export interface RequestMessage extends RequestKey {
   readonly method: string;
   /** The time left until the sender's deadline, when it sends the request. */
   readonly remainingMs: number;
-  /** The sender considers the request lost after this long without any reply. 0: the sender wants no `working` replies. */
+  /** How long the sender waits for any reply before it considers the request lost. If 0, the receiver sends no `working` replies. */
   readonly silenceMs: number;
   readonly body: Uint8Array;
 }

@@ -9,7 +9,7 @@ import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
 
-/** Short enough that the command finishes within a second, even if the first of several agents hangs. */
+/** How long to wait for each agent. It is short, so that the command finishes within a second even if the first of several agents hangs. */
 const RESPONSE_TIMEOUT_MS = 800;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });

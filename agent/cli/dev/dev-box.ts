@@ -62,7 +62,7 @@ done
 exec unshare --cgroup sh -ec "$@"
 `;
 
-/** Moves into a child cgroup, since a v2 cgroup with processes cannot delegate controllers (cgroups(7)). Then creates more namespaces. */
+/** Moves the shell to a child cgroup, as only an empty v2 cgroup can delegate controllers. Then creates the box's remaining namespaces. */
 const DELEGATE = `
 cgroup=$1; shift
 for root in $(findmnt -nl -t cgroup2 -o TARGET); do

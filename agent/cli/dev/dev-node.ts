@@ -111,7 +111,7 @@ export class DevNode {
     this.#polling.wake();
   }
 
-  /** Call this once the scope is closing. Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. */
+  /** Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. Call this once the scope is closing. */
   async stop(deadlineMs: number): Promise<void> {
     const child = this.#child;
     if (child) {

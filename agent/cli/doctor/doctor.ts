@@ -51,8 +51,8 @@ export const doctorCommand: Command = {
 };
 
 /**
- * Two measures keep secrets out of a report. First, it never uses key files, the environment, the text of the settings file,
- * fleet documents or the databases. Second, every string passes through `redact`, because an error may quote its input.
+ * Two measures keep secrets out of a report. First, the report includes nothing from key files, the environment, the text of the settings
+ * file, fleet documents or the databases. Second, every string passes through `redact`, because an error may quote its input.
  */
 
 const LOG_LINES = 1_000;

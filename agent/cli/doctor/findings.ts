@@ -63,10 +63,10 @@ export function diagnoseDisk(
   );
 }
 
-/** Every write waits for a sync, so a slower disk gives a client fewer than ten writes a second. */
+/** The highest acceptable sync latency. Every write waits for a sync, so above this a client gets fewer than ten writes a second. */
 const SYNC_MS_MAX = 100;
 
-/** The first figure of the disk's score is its sync latency in milliseconds. */
+/** Checks the disk's sync latency in milliseconds, which is the first figure in the `disk` dimension of the score. */
 export function diagnoseSyncLatency(score: AgentScore | null): Finding {
   const [figure] = score?.dimensions.find(({ name }) => name === "disk")?.figures ?? [];
   if (figure?.value == null) return skipped("Disk sync latency has not been measured yet.");
@@ -139,7 +139,7 @@ export function diagnoseMulticast(expected: readonly string[], heard: ReadonlySe
   );
 }
 
-/** Explains why a link is down although its port accepts connections, which the kernel does even for a frozen process. */
+/** Explains why a link is down although its port accepts connections. The kernel accepts connections even if the broker is frozen. */
 export function diagnoseDownLink({
   url,
   code,

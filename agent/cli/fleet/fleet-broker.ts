@@ -18,7 +18,7 @@ const TOPICS_AT_ONCE = 400;
 const ECHO_MS = 30_000;
 /** An extra wait after subscribing, because a clustered broker may deliver retained messages slightly late. */
 const RETAINED_MS = 200;
-/** Sites stagger their responses to a poll to stay at this rate. The poll waits at least `RESPONSE_MS` beyond that, for slow links. */
+/** Sites spread their responses to a poll at this rate. After the last is due, the poll waits at least `RESPONSE_MS` for slow links. */
 const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
 
@@ -206,7 +206,7 @@ export class FleetBroker {
     await delay(RETAINED_MS);
   }
 
-  /** Sends this client a message through the broker and waits for it. By then all earlier messages have arrived, however slow the link. */
+  /** Publishes a message and waits for the broker to send it back. All earlier messages have then arrived too, however slow the link. */
   async #echo(): Promise<void> {
     const { echo } = fleetTopics({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();

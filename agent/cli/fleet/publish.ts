@@ -203,8 +203,8 @@ function parseDocument(path: string, text: string): FleetDocument {
 }
 
 /**
- * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them.
- * Like a site, it first tests them with a connection. Resolves with a message for the operator, or "".
+ * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them. Tests the
+ * certificates first by connecting to the broker, as a site does. Resolves with a message for the operator, or "".
  */
 async function followAuthorities(document: FleetDocument, args: ParsedArguments): Promise<string> {
   const fleet = knownFleet();

@@ -26,7 +26,7 @@ const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
 /** The longest that a poll waits for responses. It is generous, so that a site on a slow link does not count as silent. */
 const RESPONSE_MS_MAX = 30_000;
-/** A step's soak time starts once this fraction of the online sites that are new in the step has applied it. */
+/** A step's soak time starts once this share of its new sites has applied it. New sites are the online ones in no earlier step. */
 const SOAK_SHARE = 0.8;
 const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
@@ -41,7 +41,7 @@ interface RunOptions {
   readonly stopAt: number;
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
-  /** The file for the state that a restarted run cannot recover from the broker. */
+  /** The path of the file that stores which sites are participating and healthy. A restarted run cannot learn that from the broker. */
   readonly statePath: string;
 }
 
@@ -62,7 +62,7 @@ class RolloutRun {
   readonly #options: RunOptions;
   /** The steps, followed by the undo. */
   readonly #all: readonly RolloutStep[];
-  /** The sites that responded to the last poll that evaluated progress, or to any poll since. */
+  /** The sites that have responded recently. A poll that evaluates progress replaces the set, and any other poll adds to it. */
   readonly #responded: Set<string>;
   /** The sites that were `ok` before they got the change. */
   readonly #healthy: Set<string>;
@@ -70,7 +70,7 @@ class RolloutRun {
   #newestSeen = 0;
   /** For each site that is `silent` or `applying`, the time when the wait for it began. */
   readonly #waitingSinceMs = new Map<string, number>();
-  /** The version of the furthest step seen on the broker or a site, or 0. It is remembered because the broker may lose that step. */
+  /** The version of the latest step that the broker or a site has had, or 0. It is kept here because the broker may lose its document. */
   #reached = 0;
 
   constructor(options: RunOptions) {
@@ -106,7 +106,7 @@ class RolloutRun {
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs } = this.#options;
-    // Even if the broker has none of the steps, a site may have received one, so ask the sites. Polling is slow, so skip it otherwise.
+    // Polling is slow, so poll only if the broker has none of the steps. A site may have received a step that the broker then lost.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
@@ -224,7 +224,7 @@ class RolloutRun {
     return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
   }
 
-  /** Returns the furthest step reached, or null before the first. Republishes that step if the broker has lost it or has an older one. */
+  /** Returns the latest step that was published, or null if none was. Republishes it if the broker has lost it or has an older step. */
   async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
     // Compare the bytes, because an unrelated document may have the same version as a step.
     const bytes = await broker.retained("");

@@ -65,7 +65,7 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
     return { ...group, version: version + nth, document };
   };
   const steps = groups.map((group, nth) => {
-    // The step's rules come first, so that the existing rules override them, just as they will override the final document.
+    // Put the step's rules first, so that the existing rules override the new values, as they will after the last step.
     const rules: readonly Rule[] = [
       ...group.for.map((each) => ({ for: each, set })),
       ...(before.rules ?? []),

@@ -58,7 +58,7 @@ export async function showSites(args: ParsedArguments): Promise<number> {
   });
 }
 
-/** `published` holds the broker's document versions for this site. `keys` holds the ids of the keys in fleet.json. */
+/** `published` has the versions of the fleet and site documents on the broker. `keys` has the IDs of the keys in fleet.json. */
 function summarizeSite(
   site: string,
   polled: PolledSite,

@@ -8,7 +8,7 @@ import { type Fleet, keyIdsOf } from "./fleet-file.ts";
 import { describeSites } from "./site-progress.ts";
 import { operatorKey, read } from "./with-broker.ts";
 
-/** A version is roughly a Unix time in seconds. No real clock reaches this value, but an attacker with a stolen key might use it. */
+/** Document versions are roughly Unix times in seconds. No real clock exceeds this limit, but an attacker with a stolen key might. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;
 
 export interface Signers {
@@ -53,8 +53,9 @@ export function isImplausible(version: number): boolean {
 }
 
 /**
- * Returns the current time in seconds, raised if necessary to exceed both `inFile` and `published`. `published` is the highest
- * version signed with the current key. Throws `conflict` if no higher version exists.
+ * Returns the version for a new document: the time in seconds, raised if necessary to exceed `inFile` and `published` (the highest version
+ * signed with the current key). Ignores an implausible `inFile`, and in a key rotation an implausible `published`. Throws `conflict` if no
+ * higher version exists.
  */
 export function nextVersion(inFile: number, published: number, isRotation: boolean): number {
   const highest = Math.max(
@@ -85,7 +86,7 @@ export function assertAcceptable(
       "conflict",
       `Nothing was published, because ${describeSites(sites.map(([id]) => id))} would reject ${why}. To ignore these sites, use --skip.`,
     );
-  // Only the fleet-wide document needs this check, because a site learns new keys from it before it reads its per-site document.
+  // Find the sites that trust neither key. Skip this for a per-site document: a site first learns new keys from the fleet-wide one.
   const unaware = reports.filter(
     ([, { trusts }]) =>
       name === "fleet" && trusts.length > 0 && !trusts.includes(old) && !trusts.includes(current),
@@ -95,7 +96,7 @@ export function assertAcceptable(
       unaware,
       "a document signed with this key.\nAlso sign with the old key: --key OLD --new-key CURRENT",
     );
-  // Find the sites that already have this version or a higher one. A site ignores its stored version once that document's key is revoked.
+  // Find the sites that already have this version or a higher one. A version does not count if the key that signed it has been revoked.
   const ahead = reports.filter(
     ([, { seen, trusts, notes }]) =>
       Number(seen[name]) >= version &&

@@ -23,8 +23,8 @@ export function sentDocument(name: "fleet" | "site", version: number, bytes: Uin
 }
 
 /**
- * Derives a site's progress with a document from its report. A site that has not responded is `offline`. A degraded site counts
- * as `applying` if it was healthy before, because the document may be the cause.
+ * Works out from a site's report how far the site has got with the document `sent`. A site that has not responded is `offline`. A degraded
+ * site counts as `applying` if it was healthy before, because the document may be the cause.
  */
 export function progressOf(
   site: string,

@@ -106,7 +106,7 @@ export class ScriptDatabase {
   }
 }
 
-/** The error for a statement that does more than create or fill tables. It could need foreign key actions, which do not run locally. */
+/** The error for a statement that does more than create or fill tables. It might rely on foreign keys, which are off in the local file. */
 function needsKeys(sql: string): TrivetError {
   return new TrivetError(
     "too-large",

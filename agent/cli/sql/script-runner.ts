@@ -23,7 +23,7 @@ export class ScriptRunner {
   #rows: { readonly request: SqlRequest; readonly line: number }[] = [];
   /** True once any write has been applied. */
   #hasWritten = false;
-  /** The local database for the current transaction, if that is too large for one request. */
+  /** A local database in which the current transaction runs if it is too large for one request. Null otherwise. */
   #database: ScriptDatabase | null = null;
 
   constructor(shell: SqlShell) {

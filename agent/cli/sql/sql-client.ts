@@ -121,7 +121,7 @@ function statementError(
   const nth = statements.slice(0, at + 1).filter(isCounted).length;
   const count = statements.filter(isCounted).length;
   let which = isJoined ? "A statement" : `Statement ${nth} of ${count}`;
-  // A foreign key error on the last statement may really come from the commit's deferred check. Only that check names the offending row.
+  // The commit's deferred foreign key check is reported as an error of the last statement. Only that check's message names the row.
   if (nth === count && error.startsWith(BROKEN_KEY))
     which = error === BROKEN_KEY ? `${which} (or the commit)` : "The commit";
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);

@@ -22,7 +22,7 @@ const COMPLETION_TIMEOUT_MS = 2_000;
 const IS_USERS =
   "tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND tbl_name NOT LIKE '\\_trivet\\_%' ESCAPE '\\'";
 const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND ${IS_USERS}`;
-/** Excludes the columns of views, because a view of a dropped table would fail the whole query. */
+/** Selects the column names of tables. It skips views, because a view that refers to a dropped table would fail the whole query. */
 const COLUMNS = `SELECT c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' AND ${IS_USERS}`;
 
 /** The sqlite3 shell's dot commands that make sense here. */

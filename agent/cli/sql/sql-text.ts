@@ -35,7 +35,7 @@ export class StatementSplitter {
     return this.#text;
   }
 
-  /** Returns the statements that `lines` completes, without their semicolons. Only the final chunk may end in the middle of a line. */
+  /** Adds a chunk of text, and returns the statements it completes, without semicolons. Only the last chunk may end in mid-line. */
   take(lines: string): readonly string[] {
     const statements: string[] = [];
     let start = 0;
@@ -79,7 +79,7 @@ function isTriggerEnd(tokens: readonly string[]): boolean {
   return tokens.at(-1) === "END" && tokens.at(-2) === ";";
 }
 
-/** `open.closing` carries state between calls: the delimiter that will close the current string or comment, or "" outside of one. */
+/** Yields the tokens in `lines`. Between calls, `open.closing` holds the delimiter that ends an unfinished string or comment, or "". */
 function* tokenize(lines: string, open: { closing: string }): Generator<Token, void> {
   const pattern = /--|\/\*|[\p{L}_][\p{L}\p{N}_$]*|\S/gu;
   for (;;) {

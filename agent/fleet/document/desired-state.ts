@@ -64,8 +64,8 @@ export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null
 }
 
 /**
- * True if the rule applies to this place. The keys of `for` are site labels, `site`, `node` or `share`, and a list matches any of its
- * values. `share` selects a percentage of the sites. Raising it never deselects a site.
+ * True if the rule applies to this site or node. Each key of `for` is a site label, `site`, `node` or `share`, and a list matches any of
+ * its values. `share` selects a percentage of the sites, and raising that percentage never deselects a site.
  */
 export function ruleMatches(
   { for: condition }: Rule,

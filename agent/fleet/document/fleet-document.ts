@@ -36,7 +36,7 @@ export interface FleetDocument extends DesiredConfig {
   readonly rules?: readonly Rule[];
   /** The operator's new public keys in PEM. Allowed only in the fleet-wide document, which must be signed with an old and a new key. */
   readonly keys?: readonly string[];
-  /** The broker that the site should move to. The site switches once that broker has delivered a document. */
+  /** The broker that the site should move to. The site switches only after it has received a document from the new broker. */
   readonly broker?: NextBroker;
 }
 

@@ -126,7 +126,7 @@ export interface HookOptions extends Pick<Context, "clock" | "logger"> {
   readonly hookTimeoutMs: number;
 }
 
-/** Runs the hooks of the transaction's current phase, stopping at the first that does not succeed. Rejects as `checkHooks` does. */
+/** Runs the hooks of the current phase, and stops at a failure unless `mayFail` allows it in this phase. Rejects as `checkHooks` does. */
 export async function runPhase(
   transaction: Transaction & { readonly step: Phase },
   options: HookOptions,

@@ -75,9 +75,9 @@ export class Installer {
   }
 
   /**
-   * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed, and
-   * continues in the background. Rejects without changing anything with `installation-running`, `hook-unusable`, `no-install-hook` or
-   * `no-space`.
+   * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed. The
+   * remaining steps run in the background. If it rejects with `installation-running`, `hook-unusable`, `no-install-hook` or `no-space`,
+   * nothing has changed.
    */
   async install(artifact: OpenArtifact, id: string): Promise<Transaction> {
     const { directory, logger } = this.#options;

@@ -16,12 +16,12 @@ const RESERVE = Buffer.alloc(64 * 1024, 1);
 /** Returns the current installation, or else the last one, or null. */
 export async function readTransaction(directory: Directory, logger: Logger): Promise<Transaction | null> {
   const open = await readRecord(directory, OPEN_FILE, logger);
-  // A finished transaction is still in the open file if the power failed before the rename. Rename it now.
+  // Finish the rename of `OPEN_FILE` to `LAST_FILE` if a power cut interrupted it after the last step.
   if (open?.step === "end") await closeRecord(directory);
   return open ?? (await readRecord(directory, LAST_FILE, logger));
 }
 
-/** The transaction is durable when the promise resolves. */
+/** Durably records an installation's progress. On a full disk, it deletes the reserve file to make room. */
 export async function writeTransaction(directory: Directory, transaction: Transaction): Promise<void> {
   const bytes = Buffer.from(`${JSON.stringify({ format: FORMAT, ...transaction })}\n`);
   try {

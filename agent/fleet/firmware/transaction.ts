@@ -106,7 +106,7 @@ export function begin(transaction: Transaction): Transaction {
 /** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
   const { step, attempt } = transaction;
-  // A failed rollback is always retried, since a box stuck between two versions is useless.
+  // Retry a rollback whatever the reason for its failure, since a box stuck between two versions is useless.
   const isRepeated = outcome.kind === "later" || (outcome.kind !== "done" && step === "rollback");
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
   if (outcome.kind !== "done") return fail(transaction, outcome.reason, outcome.kind === "rejected");

@@ -42,8 +42,8 @@ export interface StoredFleet {
 }
 
 /**
- * Parses the stored enrolment and documents. A document that is missing from `stored` is taken from `before`, and one for another fleet or
- * site is ignored. An unusable document only sets `fault`, so that a newer one can replace it. Throws `enrolment-unusable`.
+ * Parses the stored enrolment and documents, taking any missing document from `before`. Ignores documents for another fleet or site. Throws
+ * `enrolment-unusable` for a bad enrolment. A bad document only sets `fault`, so that a newer document can replace it.
  */
 export function parseStoredFleet(
   enrolmentText: string,
@@ -61,7 +61,7 @@ export function parseStoredFleet(
       const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
       if (!isFor(found.content, name, enrolment)) continue;
       hash.update(`${name} ${found.signed.length} `).update(found.signed);
-      // Record the version first, so that older documents are still rejected if validation fails.
+      // Record the version before validating, so that even an unusable document keeps older versions from being accepted.
       const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
       if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
@@ -109,16 +109,16 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
       const opened = openDocument(body, operators);
       const { content } = opened;
       const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
-      // Compare with the stored version only if its signer is still trusted, as TUF does. Otherwise a stolen key could block all later
-      // documents by signing the highest possible version.
+      // Require a newer version only if the stored document's signer is still trusted, as in The Update Framework (TUF). Otherwise a stolen
+      // key could block all later documents by signing the highest possible version.
       const isBinding = stored !== null && signersAmong(trusted, stored).length > 0;
       if (!(isBinding && stored.signed.equals(opened.signed))) {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
         // Check that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
-        // checked together with the fleet's document, unless the current two already fail to decrypt (after a key change). It is then
-        // checked alone, so that the two documents can be fixed one at a time.
+        // normally checked together with the fleet's. But if the current pair already fails to decrypt, as after a key change, the site
+        // document is checked alone, so that the two can be fixed one at a time.
         const isPaired =
           name === "site" && canDecrypt({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);

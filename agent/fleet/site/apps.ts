@@ -106,7 +106,7 @@ export const APP_HEALTH_OBJECTS = {
   }),
 };
 
-/** Returns a note for each of `apps` whose report is unhealthy or outdated. Reports of other, possibly uninstalled apps are ignored. */
+/** Returns a note for each of `apps` whose health report is negative or outdated. Other apps are ignored, as they may be uninstalled. */
 export function appHealthNotes(
   health: AppHealth | null,
   apps: () => JsonObject,
@@ -119,7 +119,7 @@ export function appHealthNotes(
   });
 }
 
-/** Returns the reports that are outdated once the apps of the site change from `before` to `after`. */
+/** Returns the health reports that are outdated after the site's app configurations change from `before` to `after`. */
 export function outdateHealth(
   health: AppHealth,
   before: JsonObject,

@@ -1,4 +1,4 @@
-/** `fleet//enrolment`, and the documents `fleet//fleet` and `fleet//site`, which are stored as the operator signed them. */
+/** The objects of this kind are `fleet//enrolment` and two documents, `fleet//fleet` and `fleet//site`, stored exactly as signed. */
 export const FLEET_OBJECTS = { kind: "fleet", limit: 10 } as const;
 
 export const ENROLMENT = "enrolment";

@@ -24,7 +24,7 @@ export interface FleetNote {
     | "overridden"
     | "not confirmed";
   readonly why: string;
-  /** For a refusal, the document's `hashDocument` (absent if the site could not read it). For a failure, the `etag` of the documents. */
+  /** What the note refers to: the `hashDocument` of a refused document (absent if unreadable), or the `etag` of documents that failed. */
   readonly digest?: string;
 }
 
@@ -110,9 +110,7 @@ function areNotes(notes: unknown): boolean {
   return Array.isArray(notes) && notes.every((note) => isFlat(note) && typeof note["why"] === "string");
 }
 
-/**
- * True if all values are scalars, which are always printable. A nested `{"toString": 0}` would crash the operator's listing of all sites.
- */
+/** True for an object that holds only scalars. A nested `{"toString": 0}` cannot be printed, and would crash the operator's site list. */
 function isFlat(found: unknown): found is JsonObject {
   return (
     isJsonObject(found) && Object.values(found).every((value) => typeof value !== "object" || value === null)
@@ -193,7 +191,7 @@ export interface SiteView {
   /** This node's active problems. */
   readonly conditions: readonly Condition[];
   readonly peers: ReturnType<Bus["peers"]>;
-  /** The node names by id (see `Membership.names`). A dead box is still listed after it has lost its vote. */
+  /** The node names by id (see `Membership.names`). It includes dead boxes that have lost their vote, so they are still reported. */
   readonly names: () => ReadonlyMap<string, string>;
   /** See `Service.problems`. */
   readonly serviceProblems: () => readonly string[];
@@ -226,7 +224,7 @@ export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): S
   };
 }
 
-/** Returns null while the site accepts writes. The messages contain no durations, since every change of text triggers a new report. */
+/** Returns why the site cannot accept writes, or null if it can. The text has no durations, since each change to it triggers a report. */
 function findOutage({ cluster, raft, unready }: AgentStatus) {
   const reachable = `${cluster.votersReachable} of ${cluster.voters} voters are reachable`;
   if (cluster.failuresTolerated < 0) return { health: "no quorum", problem: reachable } as const;

@@ -64,7 +64,7 @@ export class FleetService implements Service {
     this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
   }
 
-  /** Throws `busy` until this node has read the enrolment, and as `decryptApp` does. */
+  /** Decrypts an app object, or returns null if nothing is sealed. Throws `busy` until the enrolment is read, and as `decryptApp` does. */
   decrypt(kind: string, body: Uint8Array): string | null {
     const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;

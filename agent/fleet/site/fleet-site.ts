@@ -39,7 +39,7 @@ import {
 } from "./fleet-report.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 
-/** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */
+/** The name of the object that lists the apps whose health reports predate their configuration. It is written with the documents. */
 const OUTDATED = "outdated-health";
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
@@ -202,7 +202,7 @@ export class FleetSite {
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // Mark the enrolment as coming from a file. It can then be discarded if this node moves to another cluster (see `isAutomaticWrite`).
+      // Mark the enrolment as coming from a file, so that it does not keep a blank cluster from merging (see `isAutomaticWrite`).
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
       // Another node has already enrolled the site.
@@ -263,7 +263,7 @@ export class FleetSite {
     return (parseJsonObject(this.#mirror.all?.get(OUTDATED)?.body ?? "") ?? {}) as OutdatedHealth;
   }
 
-  /** Returns the updated `OUTDATED` object to write together with `documents`, or no object if it would not change. */
+  /** Returns the write that marks health reports as outdated for the apps that `documents` reconfigure. Empty if nothing would change. */
   #outdateHealth(known: StoredFleet, documents: Documents): Readonly<Record<string, Uint8Array>> {
     if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
     const next = parseStoredFleet(known.enrolmentText, documents, known);

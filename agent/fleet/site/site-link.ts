@@ -45,7 +45,7 @@ interface Site {
   readonly report: FleetReport | null;
   /** Returns the stored enrolment and documents, or null if the site is not enrolled. */
   readStore(): StoredFleet | null;
-  /** Rejects with `conflict` if an object has changed since `readStore`, and as `ObjectsService.write` does. */
+  /** Stores `changes`. Rejects like `ObjectsService.write`, with `conflict` if an object has changed since `known` was read. */
   store(known: StoredFleet, changes: Omit<Admission, "faults">): Promise<void>;
 }
 
@@ -63,7 +63,7 @@ export class SiteLink {
   /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
   #outageUplink: Uplink | null = null;
-  /** When to report the current outage. It is null while there is a leader, and infinite once the report has been delivered. */
+  /** When to report that the site has no leader. Null while it has one, and infinity once the report has been delivered. */
   #outageDueMs: number | null = null;
   /** The documents that have arrived and are not stored yet. */
   #offered: Documents = {};
@@ -100,7 +100,7 @@ export class SiteLink {
   reconcile(health: SiteHealth, known: StoredFleet | null): void {
     this.#isOnlyNode = health.statuses.size === 1;
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
-    // Without a leader, no other node takes over the uplink, so the site must be marked as offline.
+    // Close this node's uplinks. If there is no leader, also mark the site as offline, because no other node will take over.
     else void this.drop(health.leader === null);
     if (known !== null) this.#reportOutage(health, known);
     this.#publishReport();
@@ -215,7 +215,7 @@ export class SiteLink {
     }
   }
 
-  /** Stores the documents from the broker, and returns the delay until the next run. A failure is retried as long as the uplink lasts. */
+  /** Stores the documents from the broker, and returns the delay until the next run. Failures are retried until the uplink closes. */
   async #storeOffered(): Promise<number> {
     const offered = this.#offered;
     if (Object.keys(offered).length === 0 || this.#uplink === null) return IDLE_MS;
@@ -279,9 +279,7 @@ export function findNextBroker(known: StoredFleet): BrokerPlace | null {
  */
 const TRIED_MS = 60_000;
 
-/**
- * Selects the node that holds the site's uplink. The leader tries the nodes in turn, since perhaps only one of them has internet access.
- */
+/** Selects the node that holds the site's uplink. The leader tries the nodes in turn, since perhaps only one has internet access. */
 export class LinkHolder {
   readonly #context: Pick<Context, "clock" | "random">;
   #nodeId: string | null = null;
@@ -298,7 +296,7 @@ export class LinkHolder {
     return this.#nodeId;
   }
 
-  /** `reaching` says for each available node whether it can reach the broker. `own` is the leader's id, which is tried first. */
+  /** Keeps the holder, or picks the next after a timeout. `reaching` says which nodes reach the broker. `own`, the leader, goes first. */
   choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
     const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
     if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);

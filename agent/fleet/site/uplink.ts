@@ -24,7 +24,7 @@ const CONTESTED =
 /** The retry interval after the broker's ACL has denied access. */
 const DENIED_MS = 600_000;
 
-/** Returns a site's topics. To fit the limits of cloud brokers, they have at most 6 slashes and sites subscribe without wildcards. */
+/** Returns a site's topics. To suit cloud brokers, no topic has more than 6 slashes, and sites subscribe without wildcards. */
 export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
   const root = `trivet/1/fleet/${fleet}`;
   return {
@@ -125,7 +125,7 @@ export class Uplink {
         client.stream.destroy();
         resolve();
       });
-      // Force the end if the login is still pending, since a graceful end would leave that connection open.
+      // Close by force if the login is still pending, because a graceful close would then leave the connection open.
       client.end(!client.connected, () => {
         timer.cancel();
         resolve();
@@ -248,7 +248,7 @@ export class Uplink {
   #onMessage(topic: string, payload: Buffer): void {
     const { fleet, site, online, poll, pollSite } = this.#topics;
     if (topic === fleet || topic === site) {
-      // Ignore an empty message. Brokers can lose data, so it must not erase the configuration.
+      // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
       if (payload.length === 0) return;
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
       if (!this.#settling.isSet) this.#deliverDocuments();

@@ -153,7 +153,7 @@ async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<
   return { hasSystemd: supervisor === SYSTEMD, cniDirectory, datastoreFiles };
 }
 
-/** Only kills the tasks, and lets containerd delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
+/** Kills all containerd tasks, and lets containerd delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
 async function killContainers(): Promise<void> {
   let failure: unknown = "still running";
   for (let round = 0; round < KILL_ROUNDS_MAX; round++) {
@@ -183,7 +183,7 @@ function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): strin
   return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
 }
 
-/** Rejects with `kubernetes-host` if the memory cgroup is off, as a Raspberry Pi's firmware leaves it. The kubelet needs it to start. */
+/** Rejects with `kubernetes-host` if the memory cgroup, which the kubelet needs, is off. A Raspberry Pi's firmware turns it off. */
 export async function requireMemoryCgroup(): Promise<void> {
   const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
   if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;
@@ -214,7 +214,7 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "import-images": withLock(images, importImages),
     "try-image": withLock(images, tryImage),
     "keep-images": withLock(images, keepImages),
-    // An export takes no lock, since two boxes that fetch from each other would deadlock.
+    // Export without a lock. With one, two boxes that fetch images from each other would deadlock.
     "export-image": async (request, response) =>
       pipeline(exportImage(await readArgument(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),

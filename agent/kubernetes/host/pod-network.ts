@@ -47,8 +47,8 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
 }
 
 /**
- * Docker and ufw make iptables drop forwarded packets, and a rule in another table cannot override the drop. So these rules go into
- * iptables too. They are appended last, so that an operator's own rules take precedence.
+ * Adds or removes iptables rules that allow forwarding on `link`. Docker and ufw make iptables drop forwarded packets, and a rule in our
+ * nftables table cannot override that. The rules are appended last, so that an operator's own rules take precedence.
  */
 export async function setForwarding(link: string, isAllowed: boolean): Promise<void> {
   const present = await runTool("iptables", ["--wait", "--list-rules", "FORWARD"]);

@@ -14,7 +14,7 @@ import {
 import { STATE_DIRECTORY } from "../installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 
-/** A file for a program. Keys and certificates are only described here: generating them would make the `Program` differ every time. */
+/** A program's file. Keys and certificates are described rather than generated, so the same input always gives an equal `Program`. */
 export type ProgramFile =
   | string
   /** A certificate, followed by its chain and its key. */
@@ -175,7 +175,8 @@ function controllerManager({ certificates }: BoxSpec): Program {
       "flex-volume-plugin-dir": directoryOf("kube-controller-manager"),
       // This allows for several missed renewals: with our settings, a kubelet renews its lease only every 40 s.
       "node-monitor-grace-period": "200s",
-      // Keep evicting pods when a large share of the nodes is down, which in a small cluster is one box. The defaults would slow or stop.
+      // Keep evicting pods when a large share of the nodes is down. By default eviction then slows or stops, and in a small cluster one box
+      // is already a large share.
       "node-eviction-rate": 10,
       "unhealthy-zone-threshold": 1,
       // Keep few terminated pods. With the default of 12,500, they would fill the datastore over the years.
@@ -241,7 +242,7 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "hostname-override": name,
       "bind-address": address,
       "proxy-mode": "nftables",
-      // With a site address, accept NodePort traffic on any local address. kube-proxy would not notice the site address being added.
+      // With a site address, accept NodePort traffic on all local addresses, because kube-proxy does not notice when one is added later.
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,

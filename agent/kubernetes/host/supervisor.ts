@@ -38,7 +38,7 @@ const STOP_MS = 10_000;
 const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
 const ENVIRONMENT = { GOGC: "50" };
 
-/** For a box without systemd, such as those of `trivet dev`: the programs are children of this process, and log to `/var/log/NAME.log`. */
+/** Runs the programs as child processes that log to `/var/log/NAME.log`. Used on boxes without systemd, such as those of `trivet dev`. */
 export class Children implements Supervisor {
   readonly #logger: Logger;
   /** Each program's process, or a timer while it waits to be restarted. */

@@ -40,7 +40,7 @@ export class HostNetwork {
     this.#lastArchives = stamps;
   }
 
-  /** False if the route to that box's pods is missing. The kernel drops our routes when an interface goes down, however briefly. */
+  /** True if there is a route to the given box's pods. The kernel drops our routes when an interface goes down, however briefly. */
   hasRouteTo({ subnet }: BoxPlace): boolean {
     return this.#destinations.includes(podNetworkOf(subnet).replace("/24", ""));
   }
@@ -81,15 +81,15 @@ interface AddressFacts {
   readonly nowMs: number;
 }
 
-/** The delay before a box switches networks. It outlasts the few seconds in which an unplugged box still believes it has a leader. */
+/** The delay before a box switches networks. It must exceed the few seconds that an unplugged box takes to notice it has no leader. */
 const STRAY_MS = 15_000;
 
 /**
- * Chooses the box's address for Kubernetes. It should be on the network of the other boxes, even if the default route goes through
- * a modem. A change restarts Kubernetes' programs, so unless the box is alone, it keeps its address while its cable is unplugged.
+ * Chooses the box's address for Kubernetes, preferring the other boxes' network even if the default route goes through a modem. A new
+ * address restarts Kubernetes' programs, so a box keeps its address while its cable is unplugged, unless it is the only box.
  */
 export class AddressChoice {
-  /** Since when the box has had a leader but no address on the same network as the other boxes. */
+  /** When the box first had a leader but no address on the other boxes' network. Null while that is not the case. */
   #strayedMs: number | null = null;
 
   /** Returns null if the box has no network and no earlier address to keep. */

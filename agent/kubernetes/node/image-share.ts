@@ -30,7 +30,7 @@ const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
 /** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
 const IDLE_MS = 120_000;
-/** How long an image is still offered after its last pod has ended. A daily job will need it again. */
+/** How long an image is still offered after its last pod has ended. This is over a day, so that the image of a daily job stays on offer. */
 const LINGER_MS = 25 * 3_600_000;
 /** Disk usage as a multiple of an image's size, since it is stored both compressed and unpacked. */
 const UNPACKED = 4;
@@ -38,8 +38,8 @@ const UNPACKED = 4;
 const FREE_SHARE_MIN = 0.1;
 
 /**
- * Returns the images that a box should fetch. An image from an archive replaces a local image of the same name, unless the local one is
- * also from an archive. A pulled image is fetched only if the box has none of that name. So a box never alternates between two versions.
+ * Returns the images that a box should fetch. An image from an archive replaces a local image of the same name, unless that is also from an
+ * archive. An image from a registry is fetched only if the box has none of that name. So a box never alternates between two versions.
  */
 export function missingImages(held: readonly Image[], offered: readonly Image[]): readonly Image[] {
   const names = new Set(offered.map(({ name }) => name));
@@ -108,7 +108,7 @@ export class ImageShare {
     });
   }
 
-  /** One message for each image name for which this box's archive and another box's archive hold different images. */
+  /** Returns one message for each image whose archived version on this box differs from the one on another box. */
   get problems(): readonly string[] {
     const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
     return this.#held
@@ -122,7 +122,10 @@ export class ImageShare {
       );
   }
 
-  /** `archives` is `HostNetwork.archives`. `boxes` has the node ids of all boxes in the roster, and `reachable` only the reachable ones. */
+  /**
+   * Imports, offers and fetches images. `archives` identifies this box's archive files, and is null while they are changing. `boxes` has
+   * the node ids of all boxes in the roster, and `reachable` only the reachable ones.
+   */
   reconcile(
     archives: readonly string[] | null,
     { pods }: LocalNode,

@@ -155,7 +155,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     retry({ clock, signal: client.signal }, RETRY_MS, () => this.#run()).catch(() => undefined);
   }
 
-  /** Empty at first. While the API server is unavailable, this is the last known state. */
+  /** The mirrored objects, or none before the first list has loaded. While the API server is unavailable, this is the last known state. */
   get all(): readonly Kept[] {
     return [...this.#kept.values()];
   }

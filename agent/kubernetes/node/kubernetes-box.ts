@@ -69,10 +69,10 @@ const STEADY_MS = 5_000;
 const BUSY_MS = 1_000;
 /** How often to read the network and the image archives. It is slightly less than `STEADY_MS`, so that no round skips the read. */
 const READ_MS = STEADY_MS - BUSY_MS;
-/** How soon to apply the spec again if a route to another box is missing. By then, routes that were just set have been read back. */
+/** The delay before the spec is reapplied if a route to another box is missing. It leaves time for a network read to see new routes. */
 const REROUTE_MS = 2 * STEADY_MS;
 const MEMBERS_MAX = 1_000;
-/** Problems are announced in the presence, whose size is limited. */
+/** Limits on the problems that a box announces, because its presence message has a maximum size. */
 const PROBLEMS_MAX = 5;
 const PROBLEM_LENGTH_MAX = 400;
 
@@ -199,7 +199,7 @@ export class KubernetesBox implements Service {
     const states = new Map([[self, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
-      // Also check for a failover mark, which reveals a dead box several seconds before its connections time out.
+      // Also check if failover has marked the box as silent. That reveals a dead box several seconds before its connections time out.
       const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
       if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
         states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
@@ -238,7 +238,7 @@ export class KubernetesBox implements Service {
     return isSteady ? STEADY_MS : BUSY_MS;
   }
 
-  /** Keeps this box's roster entry up to date. Returns the configuration for its programs, or null until that is settled. */
+  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has the CA key. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
     const { nodeId, settings, objects, reconciler, clock } = this.#options;
     const known = roster.boxes[nodeId];
@@ -322,7 +322,7 @@ export class KubernetesBox implements Service {
     const local = this.#local;
     if (local === null || this.#leave === "leaving") return false;
     if (!shouldRunControllers(nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
-    // With an external datastore, the controllers keep running on a box whose agent is cut off, so their leases must not be released.
+    // Do not release the controllers' leases if the datastore is external: the old controllers keep running even if their agent is cut off.
     if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
     return (
       reconciler.ensure("release the controllers' leases", null, () => releaseLeases(local.client)) === "done"

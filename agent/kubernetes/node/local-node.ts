@@ -143,7 +143,7 @@ export class LocalNode {
     return isHung ? "the kubelet is not working" : null;
   }
 
-  /** Waits until the API server's cache is current. A new kubelet lists its pods from that cache, however stale (kubernetes#59848). */
+  /** Waits until the API server's cache is current. A new kubelet lists its pods from that cache even if it is stale (kubernetes#59848). */
   async catchUp(): Promise<void> {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
@@ -165,8 +165,8 @@ export class LocalNode {
   }
 
   /**
-   * Checks the programs and the disk, and reconciles this box's volumes and taints. If `lease` is `lapsed`, the kubelet is not expected to
-   * run. If it is `withheld`, this box has marked itself as out.
+   * Checks the programs and the disk, and reconciles this box's volumes and taints. `lease` is the state of the box's failover lease:
+   * `lapsed` means that the kubelet is not expected to run, and `withheld` that this box has marked itself as out of service.
    */
   reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
     const { reconciler, clock } = this.#options;

@@ -6,8 +6,8 @@ import type { LoopContext } from "./reconciler.ts";
 export const STORAGE_CLASS = "local-path";
 export const PROVISIONER = "trivet.local/local-path";
 /**
- * The label on each Node and volume that holds Trivet's id of the box. Volumes are tied to this id instead of the name, so that a new box
- * with an old name does not present an empty directory as the volume.
+ * The label that holds Trivet's id of the box, set on each Node and volume. Volumes are tied to this id and not to the box's name.
+ * Otherwise a new box that reuses an old name would present an empty directory as the volume.
  */
 export const BOX_LABEL = "trivet.local/box";
 

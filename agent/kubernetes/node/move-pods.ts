@@ -94,7 +94,7 @@ export function setTaints(
   });
 }
 
-/** The move of one box's pods. Its steps reject as `KubeClient` and `Takeovers` do. */
+/** The context for moving the pods off one box. Functions that take it pass on the errors of `KubeClient` and `Takeovers`. */
 interface Move extends Context {
   readonly nodeId: string;
   /** The name of the box's Node. */
@@ -133,14 +133,15 @@ export async function beginMove(move: Move): Promise<void> {
 /** Performs the steps that follow the wait for the fence. */
 export async function finishMove(move: Move): Promise<void> {
   const { nodeId, name, takeovers, client } = move;
-  // Read the Node before the takeover. If the box comes back meanwhile, it updates its Node, so the taint below fails with a conflict.
+  // Read the Node first. If the box comes back after this read, it updates its Node, and `setTaints` below then fails with a conflict.
   const node = await client.get<TaintedNode>(`/api/v1/nodes/${name}`);
   const listMovable = async () => (await listPods(client, name)).filter(isMovable).map(idOf);
   const taken = await takeovers.take(nodeId, listMovable);
   if (taken === null) return;
   await deletePods(client, taken);
   await reportMove(move, taken, []);
-  // Set `OUT_OF_SERVICE` only to release volumes. It evicts new pods at once, so a pod pinned to this Node would be recreated endlessly.
+  // Add `OUT_OF_SERVICE` only if there are volumes to release. The taint evicts new pods at once, so a pod that is pinned to this Node
+  // would be recreated endlessly.
   if (node?.status.volumesAttached?.length) await setTaints(client, node, [OUT, OUT_OF_SERVICE]);
 }
 
@@ -235,8 +236,9 @@ async function listPods(client: KubeClient, node: string): Promise<readonly Pod[
 }
 
 /**
- * Evicts a Node's pods within their disruption budgets, like `kubectl drain --ignore-daemonsets --force --delete-emptydir-data`. Starts
- * once the Node is cordoned and resolves once the pods have ended. Rejects with `not-drained` after five minutes, and as `KubeClient` does.
+ * Evicts a Node's pods within their disruption budgets, like `kubectl drain --ignore-daemonsets --force --delete-emptydir-data`. Waits for
+ * the Node to be cordoned first, and resolves once the pods have ended. Rejects with `not-drained` after five minutes, or with an error
+ * from `KubeClient`.
  */
 export async function drain(client: KubeClient, node: string, clock: Clock): Promise<void> {
   const endMs = clock.nowMs() + DRAIN_MS;

@@ -18,7 +18,7 @@ import { beginMove, finishMove } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
-/** The input for cluster-wide tasks, which the box with the controllers runs. They are idempotent, as two boxes may briefly overlap. */
+/** The input for cluster-wide tasks. They run on the controllers' box, and must be idempotent since two boxes may briefly both run them. */
 
 interface Cluster extends LoopContext {
   readonly local: LocalNode;
@@ -81,14 +81,14 @@ export async function releaseLeases(client: KubeClient): Promise<void> {
   for (const name of CONTROLLERS) await client.patch(`${leases}/${name}`, { spec: { holderIdentity: "" } });
 }
 
-/** Removes a box from Kubernetes. Its Node is deleted first, before another box can take its name. Kubernetes then deletes its pods. */
+/** Removes a box from Kubernetes. Deletes its Node before freeing its name for other boxes. Kubernetes then deletes the box's pods. */
 async function removeBox(
   { local, objects, logger }: Cluster,
   nodeId: string,
   name: string,
   isRetired: boolean,
 ): Promise<void> {
-  // Check the node records too: a new box may appear in the roster before this node knows that it is a member.
+  // Keep a box that has a node record. A new box may appear in the roster before this node learns that the box is a member.
   if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
   await local.client.delete(`/api/v1/nodes/${name}`);
   await writeRecords(objects, [{ nodeId, revision: null, record: null }]);

@@ -13,7 +13,7 @@ interface RetireBoxOptions extends Context {
   readonly objects: ObjectsService;
 }
 
-/** Stops what still runs on a box whose Kubernetes was turned off, and then has its Node deleted. Rejects only if the scope closes first. */
+/** After Kubernetes is turned off on this box, stops its programs and then has its Node deleted. Rejects only if the scope closes first. */
 export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions): Promise<void> {
   // If the socket is missing, the package trivet-kubernetes was removed, which has already stopped all programs.
   let hasStopped = !existsSync(HOST_SOCKET);

@@ -25,9 +25,9 @@ export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } 
 export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null };
 
 const TIMEOUT_MS = 5_000;
-/** A pod that reads its `ca.crt` only once keeps working through this many rotations of the cluster key. */
+/** The number of cross-signed CA certificates to keep. A pod that reads its `ca.crt` only once survives this many cluster key rotations. */
 const CROSS_SIGNED_MAX = 8;
-/** Enough for the secret of the current cluster key and a few earlier ones. */
+/** The number of CA secrets to remember: the one for the current cluster key, and a few earlier ones. */
 const SECRETS_MAX = 4;
 const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
@@ -50,8 +50,8 @@ export function changeRoster(objects: ObjectsService, change: (roster: Roster) =
 }
 
 /**
- * Returns the roster with this box at this address, or the same object if nothing changes. A box keeps its first name and subnet, since a
- * Node cannot be renamed. `address` is null if the box has no network. Throws `too-many-boxes`.
+ * Returns the roster with the box `wanted` added or updated, or the same object if nothing changes. A box keeps its first name and subnet,
+ * since a Node cannot be renamed. `address` is null if the box has no network. Throws `too-many-boxes`.
  */
 export function withBox(
   roster: Roster,
@@ -70,7 +70,7 @@ export function withBox(
   return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
 }
 
-/** Kubernetes rejects a loopback address for a Node, so a box without a network uses the address of its bridge. */
+/** Returns `address`, or the pod bridge's address if the box has no network. Loopback is no option: Kubernetes rejects it for a Node. */
 export function addressOr(address: string | null, subnet: number): string {
   return address ?? bridgeAddressOf(subnet);
 }
@@ -129,7 +129,7 @@ export class KnownSecrets {
     return this.#known.map(({ secret }) => secret);
   }
 
-  /** Returns the secret to use. Returns null while the cluster key is being replaced, so that the programs restart only once. */
+  /** Returns the current CA secret, or null during a cluster key rotation, so that the Kubernetes programs restart only once for it. */
   settled(): string | null {
     const [secret = this.#own, next] = this.#keys?.ring.keys.map((key) => this.#learn(key.secret)) ?? [];
     return next === undefined ? secret : null;

@@ -62,17 +62,17 @@ export class ClusterNodes {
     return object === null ? null : nodeOf(object);
   }
 
-  /** Records new nodes atomically. Rejects with `conflict` if one is already recorded, and like `ObjectsService.write`. */
+  /** Records new nodes atomically. Rejects with `conflict` if one is already recorded, and can also reject like `ObjectsService.write`. */
   async add(nodes: readonly Pick<ClusterNode, "nodeId" | "name" | "seenDay">[]): Promise<void> {
     await this.#write(nodes.map((node) => putOf({ ...node, isLeaving: false, revision: 0 })));
   }
 
-  /** Rejects with `conflict` if the record was changed since `node` was read, and as `ObjectsService.write` does. */
+  /** Updates a record. Rejects with `conflict` if it has changed since `node` was read, and can also reject like `ObjectsService.write`. */
   async change(node: ClusterNode, change: Partial<NodeBody>): Promise<void> {
     await this.#write([putOf({ ...node, ...change })]);
   }
 
-  /** Rejects like `change`. The node can rejoin by itself as long as the cluster uses a key that the node knows. */
+  /** Deletes the node's record. The node can rejoin by itself as long as it knows a key that the cluster uses. Rejects like `change`. */
   async remove({ nodeId, revision }: ClusterNode): Promise<void> {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }]);
   }
@@ -115,14 +115,14 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** How often to read the node list. It rarely changes, and only the search for lost nodes depends on it. */
+/** How often to read the node list. It rarely changes, and only the discovery of missing nodes depends on it being current. */
 const READ_MS = 60_000;
 /** The shorter interval that applies until this node has joined a cluster and has read the node list. */
 const RETRY_MS = 5_000;
 
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodes: Pick<ClusterNodes, "list">;
-  /** The members with a replica. With manual placement the cluster keeps no node records, so only these nodes are reported. */
+  /** Returns the members with a replica. With manual placement the cluster keeps no node records, so these are the only nodes reported. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
 }
 
@@ -165,7 +165,7 @@ export interface RecordsInput {
   /** True once this leader has waited long enough for nodes to return from a site-wide outage. Until then, offline standbys are kept. */
   readonly isSettled: boolean;
   readonly isHere: (nodeId: string) => boolean;
-  /** True if the node's presence shows it as up. `isHere` can still be true for a node that has just died. */
+  /** True if the node's presence shows it as up. This reveals a death sooner than `isHere`, which relies on responses to replication. */
   readonly isPresent: (nodeId: string) => boolean;
   /** Returns the node's announced name, or an empty string if it is unknown. */
   readonly nameOf: (nodeId: string) => string;

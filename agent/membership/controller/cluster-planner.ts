@@ -33,7 +33,7 @@ export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
   /** When each node was last known to be alive. */
   readonly #heardMs = new Map<string, number>();
-  /** Every node tracks presence, because any node may become the leader. */
+  /** Tracks which nodes are online. Followers do this too, because any node may become the leader. */
   readonly #history = new PresenceHistory();
   #memory: PlannerMemory | null = null;
   #decision: readonly string[] = [];
@@ -65,7 +65,7 @@ export class ClusterPlanner {
       this.#history.note(nodeId, up && presence?.clusterId === clusterId, clock.nowMs());
   }
 
-  /** Drops the planning state when this node is not the leader, because that state would be stale in its next term. */
+  /** Drops the planning state. Call this when this node is not the leader, because the state would be stale by the time it leads again. */
   forget(): void {
     this.#heardMs.clear();
     this.#leadsSinceMs = null;
@@ -78,7 +78,7 @@ export class ClusterPlanner {
     // The node list is stale until this leader has applied all entries that were committed before its term.
     if (!this.#options.replica.hasIntactReplica) return null;
     const nodes = await this.#list();
-    // Do not plan after writing a record, because `nodes` is then stale. A failed write, such as on a full disk, must not block planning.
+    // Skip planning if a record was written, because `nodes` is then stale. If the write fails, such as on a full disk, plan anyway.
     const onError = logFailure(this.#options.logger, "Failed to write a node record.");
     return (await this.#updateRecords(nodes).catch(onError)) ? null : this.#plan(nodes);
   }
@@ -136,7 +136,7 @@ export class ClusterPlanner {
     return false;
   }
 
-  /** Caches the list by applied index, so that an idle cluster does not run a query every second. */
+  /** Lists the cluster's nodes. The result is cached until an entry is applied, or an idle cluster would run a query every second. */
   async #list(): Promise<readonly ClusterNode[]> {
     const { appliedIndex } = this.#options.replica.status();
     if (this.#listed?.appliedIndex !== appliedIndex)
@@ -184,7 +184,7 @@ export class ClusterPlanner {
     const nowMs = clock.nowMs();
     const seen = { nodes, clusterId, replica: status, reports: reports(), peers: bus.peers(), nowMs };
     for (const { nodeId } of nodes) {
-      // A node that was already down at the election still gets its grace period: it may not have found the new leader yet.
+      // Start the grace period now for a node that was already down at the election, because it may not have found the new leader yet.
       const counts = isAlive(nodeId, seen) && !isForked(nodeId, status);
       if (counts || !this.#heardMs.has(nodeId)) this.#heardMs.set(nodeId, nowMs);
     }
@@ -240,7 +240,7 @@ function lastNode(): TrivetError {
   );
 }
 
-/** Builds the error for a voter that cannot leave because no other node may vote. `barred` gives the reason for each online node. */
+/** Builds the error for a voter that cannot leave because no other node may vote. `barred` says why, for each of the other online nodes. */
 function lastVoter(barred: readonly string[]): TrivetError {
   const [first = "", ...more] = barred;
   const others = more.length === 0 ? first : `${first}, and ${more.length} more cannot vote either`;

@@ -33,7 +33,7 @@ export interface ClusterEndOptions {
   readonly clock: Clock;
 }
 
-/** Dissolves this leader's cluster of `size` nodes if it is blank and another cluster outranks it. Rejects if the write fails. */
+/** Dissolves this leader's cluster if no client or operator has written to it and another cluster outranks it. `size` counts its nodes. */
 export async function maybeEndCluster(options: ClusterEndOptions, size: number): Promise<void> {
   const { replica, writes, clusterId, bus, clock } = options;
   const { lastIndex, term } = replica.raft;

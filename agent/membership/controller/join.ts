@@ -98,7 +98,7 @@ function stillActive(): TrivetError {
 const CHECK_MS = 1_000;
 /** A member without a leader for this long asks whether it still belongs to the cluster. This is longer than any election. */
 const LEADERLESS_MS = 3_000;
-/** The interval at which a spare confirms that it still belongs to the cluster. */
+/** How often a member without a leader, such as a spare, checks that it still belongs to the cluster. */
 const RECHECK_MS = 30_000;
 
 interface MembershipCheckOptions extends Omit<Requester, "signal">, Omit<Context, "random"> {
@@ -109,7 +109,7 @@ interface MembershipCheckOptions extends Omit<Requester, "signal">, Omit<Context
   readonly isLeaving: () => boolean;
   /** True if a leader is replicating to this member. */
   readonly hasLeader: () => boolean;
-  /** Called when the node has joined and there is no earlier incarnation to replace. */
+  /** Called when the node has joined the cluster, unless it is replacing an earlier incarnation of itself. */
   readonly onJoined: () => Promise<void>;
   /** Called once if this incarnation was removed from the cluster permanently. */
   readonly onRetired: () => void;

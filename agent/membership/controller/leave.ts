@@ -98,7 +98,7 @@ export async function removeNode(
   const isOwn = node.nodeId === ownNodeId;
   const isThere = isOwn || peers.get(node.nodeId)?.up === true;
   if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
-  // Retry on conflict: silencing the node starts a key rotation, which writes the same records, as does the planner.
+  // Retry on conflict. The planner writes node records too, and so does the key rotation that `silence` starts.
   await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
   return node;
 }

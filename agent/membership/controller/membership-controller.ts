@@ -20,7 +20,7 @@ const TICK_MS = 1_000;
 const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
-/** Shorter than the joining node's own timeout, so that it receives the reason for a failure. */
+/** The leader's timeout for a join. It is shorter than the joining node's timeout, so that the node still learns why the join failed. */
 const JOIN_TIMEOUT_MS = 8_000;
 
 interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | "clusterId"> {
@@ -107,8 +107,8 @@ async function updateKeys({ replica, planner, keys }: ControllerOptions): Promis
 type RepairInput = PresentMembers & LeaderView;
 
 /**
- * Returns the next step towards one member per node, or null. A node that rejoins is first a learner next to its old voter. Once the
- * learner has caught up, it replaces that voter in a single step, so the cluster never loses a vote.
+ * Returns the next step in replacing a rejoined node's old member, or null. The node's new member starts as a learner, while its old member
+ * is still a voter. Once the learner has caught up, it replaces that voter in a single step, so the cluster never loses a vote.
  *
  * The result depends only on the current state, so any leader can continue where its predecessor stopped.
  */

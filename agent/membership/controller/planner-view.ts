@@ -21,14 +21,14 @@ export interface PlannerViewInput {
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
   readonly history: Pick<PresenceHistory, "of">;
   readonly peers: ReadonlyMap<string, Peer>;
-  /** When a node was last known to be alive and not forked, on the clock of `nowMs`. */
+  /** For each node ID, when that node was last known to be alive and not forked. Uses the same clock as `nowMs`. */
   readonly heardMs: ReadonlyMap<string, number>;
   readonly nowMs: number;
   /** See `Store.format`. */
   readonly format: number;
 }
 
-/** True if the node responds to the leader's replication. A node that does not receive the log is alive if its presence shows it as up. */
+/** True if the node is alive: a member must be responding to the leader, and any other node must be up according to its presence. */
 export function isAlive(
   nodeId: string,
   { replica, peers, clusterId }: Pick<PlannerViewInput, "replica" | "peers" | "clusterId">,
@@ -58,7 +58,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const announced = isOurs ? peer.presence?.memberId : undefined;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
-    // Hide the member ID of a node whose release is too old for the data. Being ineligible is not enough: it could still get a replica.
+    // If a node's release is too old for the data, hide its member ID so that it cannot be added. An ineligible node could still be added.
     const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
@@ -88,8 +88,8 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
 }
 
 /**
- * Returns the member ID that a node is running as. `configured` lists its member IDs in the configuration, newest last. The planner removes
- * all but the returned ID for good. Presence can be stale, so the `announced` ID is trusted only if the cluster has never had that member.
+ * Returns the member ID that a node is running as. The planner permanently removes the node's other IDs in `configured` (newest last). The
+ * `announced` ID comes from presence, which can be stale, so it is trusted only if the cluster has never had that member.
  */
 function currentMember(
   configured: readonly string[],

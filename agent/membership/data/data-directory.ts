@@ -39,7 +39,7 @@ import {
 export interface Renewal {
   /** The node also leaves its cluster, and starts like a new node. */
   readonly leavesCluster?: boolean;
-  /** The cluster to join next. The node waits for it before founding a new cluster, because it may be only briefly unreachable. */
+  /** The cluster to join next. It may be unreachable only briefly, so the node waits for it before founding a new cluster. */
   readonly follows?: string | null;
   /** Delete the old data, because it will never be needed. If a crash interrupts this, the data stays in quarantine. */
   readonly isWorthless?: boolean;
@@ -48,7 +48,7 @@ export interface Renewal {
 }
 
 /**
- * All of a node's persistent state, under one lock:
+ * The directory that holds a node's persistent state, protected by one lock. Its main entries are:
  * - `identity.key`: the node's identity, duplicated in `identity.key.copy`
  * - `node.json`: the node's member ID and cluster, also duplicated
  * - `keys.json`: the cluster keys, also duplicated
@@ -118,7 +118,7 @@ export class DataDirectory {
     return this.#lostLog;
   }
 
-  /** Set if the databases were found to be corrupt while in use, so they need no further check. */
+  /** Set if the databases were found to be corrupt while in use. They then count as corrupt without being checked again. */
   get damagedDatabases(): TrivetError | null {
     return this.#damagedDatabases;
   }
@@ -140,7 +140,7 @@ export class DataDirectory {
     return this.#record.epoch;
   }
 
-  /** Stores a newer epoch. The bus takes one when another agent with this node's identity has used the current epoch or a later one. */
+  /** Stores a newer epoch. The bus switches to one if another agent with this node's identity has used the current epoch or a later one. */
   takeEpoch(epoch: number): Promise<void> {
     return this.#write({ epoch });
   }
@@ -202,7 +202,7 @@ export class DataDirectory {
     const slot = await this.#newSlot();
     const rejoin = { slot, stage: "emptying", isKept } as const;
     const left = leavesCluster && { clusterId: null, hasOtherMembers: false, isRecovering: false, follows };
-    // Clear the founding promise: it was given for the old member, and no founder knows the new member yet.
+    // Clear the promise to join a founder's cluster. The old member made that promise, and no founder knows the new member yet.
     await this.#write({ ...left, incarnation: newIncarnation(random), promisedTo: null, rejoin });
     // mark: data directory: a damaged log goes to quarantine
     const path = await emptyInto(this.path, rejoin);
@@ -266,12 +266,12 @@ export class DataDirectory {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
   }
 
-  /** Records for the next start that the log has lost its tail. Only a comparison with the leader's log reveals that. */
+  /** Records on disk that the log has lost its last entries. The next start could not tell, since only the leader's log shows the loss. */
   async recordLostLog(reason: string): Promise<void> {
     this.#lostLog = await writeDamageNote(this.#directory, LOG_LOST, reason);
   }
 
-  /** Call this once the node has a complete, trusted replica. Prunes the quarantine, at most once per new slot. */
+  /** Prunes the quarantine, unless nothing was added since the last call. Call this only once the node has a complete, trusted replica. */
   async pruneQuarantine(): Promise<void> {
     if (this.#isQuarantinePruned) return;
     await pruneQuarantine(this.path);

@@ -14,9 +14,9 @@ export interface Identity {
 }
 
 /**
- * Reads the node's key, or generates one. `owner` is the node ID in the existing data, if any. A corrupt key file can still parse as a
- * different key, so `owner` decides whether the file or its copy is used. Rejects with `identity-unreadable` if neither holds a key, and
- * with `identity-mismatch` if neither holds the key of `owner`.
+ * Reads the node's key, or generates one. `owner` is the node ID recorded in the existing data, if any. A corrupt key file can still parse
+ * as another key, so the backup copy is used if the key does not match `owner`. Rejects with `identity-unreadable` if neither file holds a
+ * key, and with `identity-mismatch` if neither holds the key of `owner`.
  */
 export async function openIdentity(directory: Directory, owner: string | null = null): Promise<Identity> {
   const found = await readWithBackup(directory, IDENTITY_FILE, (pem) => {

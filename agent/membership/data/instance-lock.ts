@@ -87,7 +87,7 @@ async function listen(path: string): Promise<Server | null> {
     if (systemErrorCode(error) === "EADDRINUSE") return null;
     throw error;
   }
-  // A failure to accept a probe, such as EMFILE, does not affect the lock. The lock must not keep the process alive.
+  // Ignore errors in accepting a connection, such as EMFILE: the lock still holds. `unref` lets the process exit while it has the lock.
   return server.on("error", () => undefined).unref();
 }
 

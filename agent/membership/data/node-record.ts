@@ -25,13 +25,13 @@ export interface NodeRecord {
   readonly clusterName: string | null;
   /** The cluster that this node is trying to join after leaving its previous one. Null if there is none, or once the node is admitted. */
   readonly follows: string | null;
-  /** The node ID of the last founder that this node allowed to include it in a new cluster; see `foundOrJoin`. */
+  /** The node ID of the founder whose new cluster this node last promised to join; see `foundOrJoin`. */
   readonly promisedTo: string | null;
   /** Advances with each start, so that peers recognize messages of earlier processes; see `CurrentEpoch`. */
   readonly epoch: number;
   /** True if this node knows of other members. If it loses its data, they may still have a copy. */
   readonly hasOtherMembers: boolean;
-  /** True while a recovery has made this node the only member, but the log does not record that yet; see `recoverCluster`. */
+  /** True from when a recovery makes this node the only member until the log records that change; see `recoverCluster`. */
   readonly isRecovering: boolean;
   /** Set while this incarnation is replacing one whose log was damaged. */
   readonly rejoin: RejoinRecord | null;
@@ -98,7 +98,7 @@ interface DamageNote {
   readonly code: ErrorCode;
 }
 
-/** Marks the databases as corrupt. Startup could miss that, because it fully checks only small databases, and only after a crash. */
+/** Marks the databases as corrupt. Startup could miss the damage, because it runs a full check only on small databases after a crash. */
 export const DATABASES_DAMAGED: DamageNote = { file: "databases-damaged.txt", code: "store-damaged" };
 
 /** Marks the log as truncated. Startup cannot detect that, because a log that has lost its tail looks like a valid shorter log. */

@@ -25,7 +25,7 @@ export interface StoreOwner {
 
 /** Opens and closes the node's log and databases. */
 export interface MemberStorage {
-  /** Checks that the log and the databases match (`assertOneHistory`). A failed call does not change the log, and may be retried. */
+  /** Opens the log and the databases, and checks that they match. A failed call leaves the log unchanged, and may be retried. */
   open(owner: StoreOwner): Promise<Storage>;
   /** The storage may be opened again afterwards. */
   close(): Promise<void>;
@@ -97,7 +97,7 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "s
  */
 export async function openOrRepairStorage(options: OpenOptions): Promise<Storage> {
   const { open, data, random, logger, onDamage } = options;
-  // Each error code gets one attempt: if it comes back after its remedy, repeating the remedy would not help.
+  // Try each remedy only once. If the same error comes back afterwards, repeating the remedy would not help.
   for (const untried = new Map(REMEDIES); ; ) {
     try {
       return await open();

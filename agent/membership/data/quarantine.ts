@@ -42,9 +42,9 @@ export async function freeSlot(dataPath: string, slot: number): Promise<number> 
 }
 
 /**
- * Durably moves the existing files among `names` to the quarantine, and resolves with the slot's path. Later slots have larger numbers.
- * Calling again with the same slot finishes a move that a crash interrupted. `isKept` exempts the slot from pruning, for data that the
- * cluster's current state does not replace.
+ * Durably moves the existing files among `names` to a numbered quarantine directory (a slot), and resolves with its path. Later slots have
+ * larger numbers. Calling again with the same slot finishes a move that a crash interrupted. Set `isKept` if the cluster has no other copy
+ * of the data: the slot is then never pruned.
  */
 export async function moveToQuarantine(
   dataPath: string,
@@ -66,7 +66,7 @@ export async function moveToQuarantine(
   return path;
 }
 
-/** Renames `from`. If `to` already has files, an earlier call moved them, and `from` is an empty leftover of an interrupted start. */
+/** Renames `from` to `to`. If an interrupted start already moved this directory, `from` is an empty leftover and is removed instead. */
 async function move(from: string, to: string): Promise<void> {
   try {
     await rename(from, to);

@@ -7,7 +7,7 @@ import type { Transport } from "../../replica/ports.ts";
 const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
 const TICK_MS = 5_000;
-/** Polling can be rare: a node notices when its own clock jumps, and its requests then carry the new time to the others. */
+/** The interval between polls of another node's clock. It can be long, because a node whose clock jumps tells the others by itself. */
 const POLL_MS = 300_000;
 const JUMP_MS_MIN = 1_000;
 /** Clocks disagree if they are at least this far apart. Synchronized clocks are much closer. */

@@ -32,7 +32,7 @@ export function upgradeFormatWhenAgreed(options: ClusterFormatOptions): void {
   tick(null);
 }
 
-/** An unreachable member blocks the upgrade, because it may be mid-downgrade. Spares must agree too, because they may become members. */
+/** True if all nodes announce `FORMAT`, even spares, which may become members. False if a member is unreachable: it may be downgrading. */
 function doAllAgree({ bus, replica, clusterId, memberId }: ClusterFormatOptions): boolean {
   const present = peersIn(bus.peers(), clusterId);
   const reachable = new Set([nodeIdOf(memberId), ...present.map(({ nodeId }) => nodeId)]);

@@ -23,7 +23,7 @@ const INVITATION = struct({
 /** A founder sends this to a newcomer for permission to make it a voter of a new cluster. The body is the newcomer's member ID. */
 const MAY_NAME = "cluster/may-name";
 
-/** The reason given for a newcomer that has no handler yet. That is normal: it announces its presence before it has opened its storage. */
+/** Reported if a newcomer does not handle `MAY_NAME` yet. That is normal: a node announces its presence before it opens its storage. */
 const NOT_READY = "The node is not ready yet.";
 
 /** Newcomers retry at this interval, and whenever a peer changes. */
@@ -152,7 +152,7 @@ class Founding {
     return { kind: "founder", voters, endMs: others.length > 0 ? endMs : null };
   }
 
-  /** Resolves with null if the newcomer gives its promise, and otherwise with the reason. */
+  /** Asks a newcomer to promise that it will join no other founder. Resolves with null if it does, or else with the reason why not. */
   async #requestPromise({ nodeId, memberId }: Newcomer): Promise<string | null> {
     try {
       await this.#request(nodeId, MAY_NAME, memberId);
@@ -163,7 +163,7 @@ class Founding {
     }
   }
 
-  /** Gives the promise to `founder`, or renews it. Resolves with false if another founder holds it. */
+  /** Promises `founder` to join no other cluster, or renews that promise. Resolves with false if another founder holds the promise. */
   async #givePromise(founder: string): Promise<boolean> {
     const { promises, clock } = this.#options;
     const holder = clock.nowMs() < this.#promise.endMs ? this.#promise.founder : null;
@@ -204,8 +204,8 @@ class Founding {
   }
 
   /**
-   * Resolves with null if no cluster admits this node, and appends the refusals to `reasons`. A cluster also recognizes a former member
-   * that has lost everything but its identity key.
+   * Asks each cluster that has a leader to admit this node. Resolves with null if all refuse, and appends their refusals to `reasons`. A
+   * cluster also recognizes a former member that has lost everything but its identity key.
    */
   async #join(reasons: string[]): Promise<Founded | null> {
     const { bus, nodeId, memberId, scope } = this.#options;

@@ -35,7 +35,7 @@ const TICK_MS = 1_000;
 /** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
 const DISCOVERY_MS = 10_000;
 
-/** How long a forced removal waits for this node to start ignoring the removed node. That is immediate unless the disk is slow. */
+/** How long a forced removal waits until this node ignores the removed node's messages. There is no wait unless the disk is slow. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
 
@@ -186,10 +186,11 @@ export class Membership {
 
   /**
    * Recovers from a lost quorum: the cluster continues with this node's data and no other member. Returning nodes join as new members. The
-   * data is backed up first. Rejects with `not-lost` while a majority of the voters is online, with `no-cluster` or `damaged`, and like
-   * `Recovery.run`.
+   * data is backed up first. Rejects with `not-lost` while a majority of the voters is online. May also reject with `no-cluster`, `damaged`
+   * or an error from `Recovery.run`.
    *
-   * If this node's log conflicts with the leader's, `kept` selects the history to keep. Rejects with `two-histories` if it is null.
+   * If this node's log conflicts with the leader's, `kept` selects the history to keep. Rejects with `two-histories` if `kept` is then
+   * null.
    */
   async recover(kept: History | null): Promise<Recovered> {
     const { clusterId } = this.#options.data;
@@ -244,7 +245,7 @@ export class Membership {
     logger.log("warn", message, { cluster: host, left, quarantine });
   }
 
-  /** Moves this node to another cluster with the same name if a recovery has superseded its own cluster, or if `isOrphan` is true. */
+  /** Moves this node to another cluster with the same name if a recovery has replaced its own, or if it is stranded without any data. */
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
     if (data.clusterId === null || this.#isCheckingSuccessor) return;

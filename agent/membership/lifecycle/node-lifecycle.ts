@@ -95,7 +95,7 @@ export class NodeLifecycle {
   #isLeaving = false;
   /** When this node stops waiting for a specific cluster; see `LONG_DISCOVERY_MS`. */
   #waitEndMs = Number.POSITIVE_INFINITY;
-  /** This node's old member ID and its old cluster's members. Set while the node tries to find that cluster again after leaving it. */
+  /** The member IDs of the cluster that this node has left, and which of them was its own. Set while it looks for that cluster again. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
 
   constructor(options: NodeLifecycleOptions, onChange: () => void) {
@@ -376,7 +376,7 @@ export class NodeLifecycle {
     const absent = isGone ? null : clusterId;
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
     this.#left = follows !== null && follows === clusterId ? this.#memberIds : null;
-    // Unless this member's own log proves that the cluster was empty, its data is quarantined.
+    // Discard the data only if this member's own log proves that the cluster was empty. Otherwise quarantine it.
     const isWorthless = this.member?.isBlank === true;
     const why = "Leaving an empty cluster to join another cluster with the same name.";
     const renewal = { leavesCluster: true, follows, isWorthless, isKept: !isWorthless };
@@ -398,7 +398,7 @@ export class NodeLifecycle {
   /** True for damage that a restart would detect and repair without an operator. */
   #isRepairable({ code }: TrivetError, member: Member): boolean {
     if (code === "log-lost") return true;
-    // Repair the databases only if another member or the log can replace them. Otherwise the next start serves whatever is still readable.
+    // Repair the databases only if another member or the log can restore them. If not, the next start serves whatever is still readable.
     const isLogWhole = member.replica.status().firstIndex === 1;
     return code === "store-damaged" && (this.#options.data.hasOtherMembers || isLogWhole);
   }

@@ -24,8 +24,8 @@ const REQUEST_TIMEOUT_MS = 3_000;
 /** An unforced recovery is refused this long after startup. The network may come up late, and the nodes need time to elect a leader. */
 const STARTUP_MS = 30_000;
 /**
- * How long a node that has agreed to another node's recovery refuses to start its own. This is longer than the other node needs to announce
- * its new cluster, because two independently recovered clusters would never merge.
+ * After agreeing to another node's recovery, a node refuses to start its own for this long. The other node needs less time than this to
+ * announce its new cluster. Two clusters that were recovered independently would never merge.
  */
 const PROMISE_MS = 60_000;
 

@@ -12,16 +12,16 @@ import type { Service } from "../view/service.ts";
 
 /** The delay after a failed backup. */
 const RETRY_MS = 5 * 60_000;
-/** The delay if the directory is not writable. It is shorter because such an attempt is cheap. */
+/** The retry delay if the backup directory is not writable. It is shorter than `RETRY_MS`, because these attempts fail at little cost. */
 const REFUSED_RETRY_MS = 60_000;
-/** The delay while this node has no replica or no cluster. It is short because that may change at any time. */
+/** The retry delay while this node has no replica or no cluster. It is short because the node may get one at any time. */
 const NO_DATA_RETRY_MS = 10_000;
 /** The time allowed for this node to catch up with the cluster. */
 const CATCH_UP_MS = 60_000;
-/** Limits each sleep because the clock may be corrected: a box without a clock battery boots with the wrong time. */
+/** The longest sleep between checks of the schedule. The clock may jump, since a box without a clock battery boots with the wrong time. */
 const SLEEP_MS_MAX = 3_600_000;
 
-/** Patterns for the part of a file name after the prefix. `PARTIAL` matches an interrupted backup and SQLite's leftover lock for it. */
+/** These match a file name after its prefix. `WHOLE` is a finished backup. `PARTIAL` is an interrupted one, or its leftover SQLite lock. */
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
@@ -36,7 +36,7 @@ interface BackupReport {
 
 interface ScheduledBackupsOptions extends Omit<Context, "random"> {
   readonly database: Pick<DatabaseService, "backUp">;
-  /** Other nodes and clusters may share the directory, because each manages only its own files. */
+  /** The backup directory. Other nodes and clusters may share it, because each manages only its own files. */
   readonly directory: string;
   /** The prefix of this node's file names. */
   readonly prefix: string;

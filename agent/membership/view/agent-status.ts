@@ -29,7 +29,7 @@ export interface AgentStatus {
     readonly health: string;
     /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
     readonly problems: readonly string[];
-    /** During a membership change, `voters` and `votersReachable` count the less healthy of the two voter sets. */
+    /** During a membership change there are two voter sets. This count and the next describe the less healthy set. */
     readonly voters: number;
     readonly votersReachable: number;
     /** How many more voters can fail without stopping writes; -1 without a quorum. */
@@ -52,7 +52,7 @@ export interface AgentStatus {
     readonly appliedIndex: number;
     /** True if the database has been stuck on the entries after `appliedIndex` for so long that this node is unusable. */
     readonly isStuck: boolean;
-    /** The heartbeat interval in use. It and the election timeout may be longer than configured if the links or disks are slow. */
+    /** The heartbeat interval in use. Slow links or disks can raise it, and the election timeout, above the configured values. */
     readonly heartbeatMs: number;
     readonly electionTimeoutMs: number;
     /** The snapshot that this node is downloading, if any. */
@@ -62,7 +62,7 @@ export interface AgentStatus {
      * that the leader lacks, and stays out of service until an operator chooses which history to keep.
      */
     readonly replicaFault: "empty" | "diverged" | "damaged" | "doubtful" | "forked" | null;
-    /** Describes corruption in a replica that is still served until another node can send a snapshot; null if there is none. */
+    /** Describes known corruption in this node's replica, or null. The replica stays in service until another node can send a snapshot. */
     readonly replicaDamage: string | null;
   };
   /** The key space of etcd's clients. */
@@ -79,11 +79,11 @@ export interface AgentStatus {
   readonly links: readonly LinkStatus[];
 }
 
-/** The reasons why this node could not serve a default read or a write right now. A field is null if there is no obstacle. */
+/** The reasons why this node cannot serve a write, or a read at the default consistency level. A field is null if there is no obstacle. */
 export interface Unready {
   /** Why the leader is unreachable or cannot accept writes. */
   readonly leader: string | null;
-  /** Why the local replica cannot serve reads. Null if another node serves them instead. */
+  /** Why the local replica cannot serve reads. Null if it can, or if another node serves them instead. */
   readonly store: string | null;
 }
 

@@ -37,8 +37,8 @@ export interface Condition {
 }
 
 /**
- * Conditions that do not keep a node from covering for a failed node. Any other condition may do so. For example, a node with a
- * corrupt page votes and serves but sends no snapshots, so one more failure could leave no intact replica.
+ * A node with only these conditions can still take over from a failed node. Any other condition may prevent that. For example, a node with
+ * a corrupt page votes and serves but sends no snapshots, so one more failure could leave no intact replica.
  */
 const TOLERABLE: readonly ConditionCode[] = [
   "disk-low",

@@ -15,7 +15,7 @@ interface HealthInput {
   /** The number of impaired voters whose log conflicts with the leader's. They do not count towards a quorum. */
   readonly forked: number;
   readonly unreachable: readonly string[];
-  /** The shortest absence among the unreachable voters. */
+  /** How long ago the most recently lost voter became unreachable. */
   readonly unreachableMs: number;
   readonly hasLeader: boolean;
   /** True if the leader is low on disk space. It hands over leadership if another voter has more. */
@@ -82,7 +82,7 @@ export const NO_CLUSTER_KEY =
 const GET_TOKEN =
   "To get a join token, run `trivet token create` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
 
-/** Advice for a node whose cluster may have removed it; null if no other node has a different key. */
+/** Returns advice for a node that may have been removed from its cluster, or null if no other node uses a different cluster key. */
 export function describeRemoved(nodes: readonly KeyMismatch[]): readonly string[] | null {
   if (!nodes.some(({ fault }) => fault === "wrong-key")) return null;
   return [
@@ -97,13 +97,13 @@ export const HOW_TO_JOIN = [
   GET_TOKEN,
 ];
 
-/** Advice for a node whose cluster has no quorum. It must recover first: a token cannot move a node whose cluster has other members. */
+/** Advice on moving a node out of a cluster without a quorum. A token alone cannot move it while the cluster has other members. */
 export const HOW_TO_MOVE = [
   "If the rest of this node's cluster is permanently lost, you can move this node to the other cluster: run `trivet recover` here, then give it a join token.",
   GET_TOKEN,
 ];
 
-/** One sentence for each kind of key mismatch, with the nodes whose messages are dropped because of it. */
+/** Returns one sentence for each kind of key mismatch. Each sentence names the nodes whose messages are ignored for that reason. */
 export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly string[] {
   const faults = [...new Set(nodes.map(({ fault }) => fault))];
   return faults.map((fault) => {
@@ -115,8 +115,8 @@ export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly s
 }
 
 /**
- * Advice for a node that has no broker of its own and reaches no other; null otherwise. A node with its own broker gets no advice, because
- * the others can still connect to it. Its links may be down only because the other nodes are down.
+ * Returns advice if this node runs no broker and cannot reach any, or else null. A node that runs a broker gets no advice: the other nodes
+ * can still connect to it, and its links may be down only because those nodes are down.
  */
 export function describeCutOff(
   broker: string | null,

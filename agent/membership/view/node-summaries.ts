@@ -35,7 +35,7 @@ type Known = Pick<AgentStatus, "version" | "node" | "cluster" | "raft" | "member
 
 /**
  * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` is the cluster's node list, or
- * null if unknown. A node that is down and not in that list is omitted, because a removed node's presence lingers for a while. Pure.
+ * null if unknown. A node that is down and not in `recorded` is omitted, because a removed node's presence lingers for a while.
  */
 export function nodeSummaries(
   { version, node, cluster, raft, members, links }: Known,

@@ -107,7 +107,7 @@ function roleOf(role: MemberStatus["role"] | undefined): string {
   return role === "learner" ? "standby" : "voter";
 }
 
-/** For a node without a replica, the presence of its peers is the only source of information about its cluster. */
+/** The other nodes, by node ID. A node without a replica knows its cluster only from their presence. */
 type Peers = ReadonlyMap<string, Peer>;
 type AnnouncedPeer = Peer & { readonly presence: PresenceBody };
 
@@ -159,7 +159,7 @@ function membersAnnouncedBy(peer: Peer | undefined): PresentMembers | null {
   return members && { outgoing: [], ...members };
 }
 
-/** Returns the other nodes that have a replica. The order starts after `nodeId`, so each node prefers a different holder. */
+/** Returns the other nodes that have a replica. They are sorted by ID, starting after `nodeId`, so that nodes spread their requests. */
 export function replicaHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
   const holders = peersIn(peers, clusterId).filter(({ presence }) =>
     ["voter", "standby"].includes(presence.role),
@@ -178,8 +178,8 @@ function isUpIn(peer: Peer | undefined, clusterId: string): peer is AnnouncedPee
 }
 
 /**
- * True if the member is in the configuration. A member without a leader also checks the announced configuration. Its own log may be stale,
- * because a member that was removed while offline is never notified.
+ * True if the member is in its own configuration. Without a leader, it must also be in the configuration that other nodes announce, if any.
+ * That second check is needed because a member that was removed while offline is never notified.
  */
 export function isMember(
   replica: PresentMembers & { readonly memberId: string; readonly leader: string | null },
@@ -191,7 +191,7 @@ export function isMember(
   return announced === null || isAmong(memberId, announced);
 }
 
-/** Decides where this node's reads are served. A faulty member with no sound replica to forward to gets "here", and rejects the reads. */
+/** Decides where this node's reads go. If its replica is faulty and no other is sound, the result is "here", and the reads then fail. */
 export function routeReads(state: {
   readonly isMember: boolean;
   readonly replicaFault: ReplicaFault | null;

@@ -24,7 +24,7 @@ export interface Service {
   onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
   /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
-  /** The API reads these once, so a service that has routes must be added before the API starts. */
+  /** The service's HTTP routes. The API reads them only once, so a service with routes must be added before the API starts. */
   readonly routes?: readonly ServiceRoute[];
   /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets of this service. */
   decrypt?(kind: string, body: Uint8Array): string | null;
@@ -86,7 +86,7 @@ export class Services {
     for (const service of this.#all) service.onStatus?.(status, conditions);
   }
 
-  /** Wraps `leave` in each service's `leaveWith`. The service added last is the outermost: it prepares first, and cleans up last. */
+  /** Calls `leave` inside every service's `leaveWith`. The service added last is outermost: it prepares first and cleans up last. */
   leaveWith(leave: () => Promise<void>): Promise<void> {
     const wrap = (inner: typeof leave, service: Service) => () => service.leaveWith?.(inner) ?? inner();
     return this.#all.reduce(wrap, leave)();

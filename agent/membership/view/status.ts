@@ -222,7 +222,7 @@ function absenceMs({ peers, awayMs, uptimeMs }: StatusInput, nodeId: string): nu
   return awayMs(nodeId) ?? (peers.has(nodeId) ? 0 : uptimeMs);
 }
 
-/** False while a new member has not reached the entry that added it. Until then it only knows an outdated configuration. */
+/** True once this member's log has reached the entry that added the member. Until then, its configuration is outdated. */
 function knowsMembers(replica: ReplicaStatus): boolean {
   const members = allMembers(replica);
   const { memberId, leader } = replica;
@@ -242,7 +242,7 @@ function nameOf({ name, nodeId }: MemberStatus): string {
   return name || nodeId.slice(0, 8);
 }
 
-/** True if the member has stopped responding to the leader. The leader announces this, since heartbeats show it long before bus pings. */
+/** True if the member no longer responds to the leader. The leader announces such members, since it notices long before the bus does. */
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);
@@ -263,7 +263,7 @@ function membersStatus(input: StatusInput): readonly MemberStatus[] {
     const peer = peers.get(nodeId);
     const { name = names.get(nodeId) ?? "", api = null, extra } = peer?.presence ?? {};
     const { https, etcd } = extra ?? {};
-    // The node may be up as a different member (so this member's log and vote are lost), or in another cluster.
+    // A node that is up may no longer be this member: it may have lost its log and rejoined with a new ID, or joined another cluster.
     const isSame = peer?.presence?.memberId === memberId && peer.presence.clusterId === clusterId;
     const reachable = peer?.up === true && isSame && !isSilentAtLeader(replica, peers, memberId);
     return {

@@ -51,7 +51,7 @@ export class SyncTimes {
     return this.#running.size > 0 ? 0 : this.#clock.nowMs() - this.#busyMs;
   }
 
-  /** Starts timing a write and its sync. Call the result with the bytes written, or with null if they failed or there was no sync. */
+  /** Starts timing a write and its sync. The returned function ends it: pass the byte count, or null if the write was not synced. */
   begin(): (bytes: number | null) => void {
     const sinceMs = this.#clock.nowMs();
     const running = { sinceMs };
@@ -86,7 +86,7 @@ export function timedDirectory(directory: Directory, times: SyncTimes): Director
 class TimedFile implements DiskFile {
   readonly #file: DiskFile;
   readonly #times: SyncTimes;
-  /** Ends the current measurement. It is set from a write until the sync that follows. */
+  /** Ends the measurement that a write has started. Null if nothing has been written since the last sync. */
   #end: ((bytes: number | null) => void) | null = null;
   #bytes = 0;
 
@@ -136,11 +136,11 @@ function endAfter(end: (bytes: number | null) => void, synced: Promise<void>, by
   return synced;
 }
 
-/** A sample above the estimate adds this to the estimate's logarithm. Once settled, one such step changes a score by 3 % at most. */
+/** A sample above the estimate raises the estimate's logarithm by this much. After warm-up, one step changes a score by 3 % at most. */
 const STEP_UP = 0.285;
 /** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
-/** The downward step doubles after this many consecutive low samples. If the estimate is right, such a run has a probability of 1 in 5. */
+/** The downward step doubles after this many low samples in a row. With a correct estimate, that happens by chance 1 time in 5. */
 const LOW_RUN = 30;
 
 /** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
@@ -201,7 +201,7 @@ const FILE = "probe";
 const BLOCK_BYTES = 4096;
 /** The probe interval while the log is idle. It amounts to 240 KiB of writes an hour. */
 const EVERY_MS = 60_000;
-/** The shorter interval used during warm-up, and after an unusually slow write to find out quickly whether it was an outlier. */
+/** The probe interval during warm-up. It also applies after an unusually slow probe, to learn quickly whether that was an outlier. */
 const AGAIN_MS = 5_000;
 const AGAIN_MAX = 5;
 const SUSPICIOUS = 2;
@@ -211,7 +211,7 @@ const BUSY_MS = 1_000;
 const FIRST_MS = 2_000;
 
 interface DiskProbeOptions extends Pick<Context, "scope" | "clock"> {
-  /** Opens a separate directory on the data disk. It is retried until it succeeds. */
+  /** Opens the probe's own directory on the data disk. After a failure, the next probe calls this again. */
   readonly directory: () => Promise<Directory>;
   readonly times: SyncTimes;
 }

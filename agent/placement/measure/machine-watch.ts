@@ -6,7 +6,7 @@ import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
 const SPEED_MS = 600_000;
-/** The weight of the newest sample in the moving averages. At one sample a minute, the last three make up half of the average. */
+/** The newest sample's weight in a moving average. The last three samples, or three minutes, then make up half of the average. */
 const SHARE = 0.2;
 const SPEED_SHARE = 0.5;
 /** How many consecutive samples must show battery power. This filters out brief drops of the mains. */
@@ -209,7 +209,7 @@ export function findMount(path: string, mountinfo: string): Mount | null {
     const point = escaped.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8)));
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
-    // After an error the kernel makes the file system read-only, not the mount. mountinfo lists the file system's options after the " - ".
+    // After an error, the kernel sets "ro" on the file system rather than on the mount. The file system's options follow the " - ".
     const isFsReadOnly = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
     found = {
       device,

@@ -10,7 +10,7 @@ export interface Measures {
   readonly fileSystem: FileSystemState | null;
   /** The remaining life of the eMMC that holds the data, as reported by the device. */
   readonly lifeLeftPercent: number | null;
-  /** The agent's total running time, counting only the last 30 days of operation. */
+  /** How long the agent has run in total. Only its most recent 30 days of operation count. */
   readonly runningMs: number | null;
   /** The number of crashes, kills and power cuts during `runningMs`. */
   readonly uncleanRestarts: number | null;

@@ -42,7 +42,7 @@ interface MeterOptions extends MachineWatchOptions, Context {
   readonly neighbours: Neighbours;
   /** The sync latencies that the log records. */
   readonly syncTimes: SyncTimes;
-  /** True if the agent is stopping because of an error, which lowers the box's score. A failed start, such as on a busy port, does not. */
+  /** True if the agent is stopping because of an error. A crash lowers the box's score. A failed start (e.g. a busy port) is no crash. */
   readonly hasCrashed: () => boolean;
 }
 
@@ -159,8 +159,8 @@ const TOGETHER_MS = 30_000;
 const OTHERS_MIN = 2;
 
 /**
- * Detects that this node was cut off, as opposed to the other nodes being down. It was cut off if it lost all other nodes, several of them
- * at once, and one of those returns without having restarted. After a site-wide power cut, all of them would have restarted.
+ * Tells a lost link on this node from an outage of the other nodes. This node was cut off if it lost all other nodes, several of them at
+ * once, and one of those then returns without having restarted. After a site-wide power cut, all of them would have restarted.
  */
 export class LostLinks {
   #up: readonly Neighbour[] = [];

@@ -8,8 +8,8 @@ const FILE = "service.json";
 const WRITE_MS = 4 * 3_600_000;
 
 /**
- * Stores the agent's uptime history on disk, at startup, at shutdown and a few times a day. An unreadable history is reset and an
- * unwritable one is kept in memory, because scoring must never stop the agent.
+ * Saves the agent's uptime history at startup, at shutdown and a few times a day. Scoring must never stop the agent, so the history starts
+ * afresh if the file cannot be read, and stays in memory if the file cannot be written.
  */
 export class UptimeRecord {
   readonly #directory: () => Promise<Directory>;

@@ -90,8 +90,8 @@ function isClearlyBetter(
 }
 
 /**
- * An improvement is due once two conditions have held for `swapAfterMs`: some node was better than `present`, and `next` was better than
- * some node. They are tracked separately because scores are noisy, so the best pair may vary during that time.
+ * An improvement is due once two conditions have held for `swapAfterMs`: `present` could be replaced by some better node, and `next` could
+ * replace some worse node. The conditions are tracked separately, because noisy scores may change the best pair during that time.
  */
 interface DueImprovement {
   readonly improvement: Improvement;

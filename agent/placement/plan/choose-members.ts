@@ -37,7 +37,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const delayMs = shrinkDelayMs(voters, policy);
   const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
 
-  // A voter that is unreachable or about to lose its vote stays a voter for now, but is not counted when deciding to add voters.
+  // Count only reachable, eligible nodes when deciding to add voters. An unreachable or ineligible voter still keeps its seat for now.
   const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
   const most = votersMax(policy);
   const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
@@ -77,7 +77,7 @@ function keepBest(present: readonly Candidate[], count: number, leader: string):
   return kept;
 }
 
-/** Caps the standbys when nodes keep joining and failing. This is far more than needed, but the configuration still fits in a datagram. */
+/** Caps the number of standbys when nodes keep joining and failing. The cap is generous, yet the configuration still fits in a datagram. */
 const STANDBYS_MAX = 16;
 
 interface StandbyChoice {
@@ -130,14 +130,14 @@ function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementP
   return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
 }
 
-/** Picks a spare for the second replica when no spare qualifies. Even an ineligible or flapping node is better than a single replica. */
+/** Picks a spare to hold the second replica if none meets the usual criteria. An ineligible or flapping node beats having one replica. */
 function anySpare({ spares }: Roster): readonly Candidate[] {
   const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
   const eligible = there.filter(({ ineligible }) => ineligible === null);
   return pickSpread(eligible.length > 0 ? eligible : there, 1, []);
 }
 
-/** Sorts forked nodes first, since they may hold unique data, and unfit nodes last. Otherwise the shorter absence comes first. */
+/** Sorts the standbys most worth keeping first: forked ones (they may hold unique data), then by shortest absence, with unfit ones last. */
 function compareLoss(one: Candidate, other: Candidate): number {
   if (one.isForked !== other.isForked) return one.isForked ? -1 : 1;
   if (one.isUnfit !== other.isUnfit) return one.isUnfit ? 1 : -1;
@@ -185,8 +185,9 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
 }
 
 /**
- * Rates a swap that moves a vote out of a failure domain that holds a majority of the voters. Returns how many more voters that domain has
- * than the domain of `next`, minus one. Returns 0 if the domain of `present` has no majority, or if the swap would only move the majority.
+ * Rates how much replacing the voter `present` with `next` relieves a failure domain that holds a majority of the voters. The rating is the
+ * difference between the two domains' voter counts, minus one. It is 0 if the domain of `present` has no majority, or if the swap would
+ * only move the majority to the other domain.
  */
 export function swapRelief(
   counts: DomainCounts,

@@ -6,7 +6,8 @@ import type { Candidate, Roster } from "./roster.ts";
 export function explainVoters(before: readonly Candidate[], after: readonly Candidate[]): string {
   const left = before.filter((each) => !after.includes(each));
   const joined = after.filter((each) => !before.includes(each));
-  // Pair the new voters with faulty ones first. A healthy voter is only demoted to keep the number odd.
+  // Sort faulty voters first, so that the new voters are shown as replacing them. A healthy voter that is left over was demoted to keep the
+  // number of voters odd.
   left.sort((one, other) => Number(describeFault(one) === null) - Number(describeFault(other) === null));
   const parts = left.flatMap((voter, nth) => {
     const next = joined[nth];

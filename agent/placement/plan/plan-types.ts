@@ -10,13 +10,13 @@
 export interface PlannedNode {
   readonly nodeId: string;
   readonly name: string;
-  /** The node's current member id, or null if it has none that may be added to the configuration. A removed id is never reused. */
+  /** The node's current member id. Null if it has no id that may be added to the configuration, since a removed id is never reused. */
   readonly memberId: string | null;
   /** An earlier incarnation that is still in the configuration. Its data is lost. */
   readonly formerMemberId: string | null;
   /** How long the node has been unreachable or forked (see `isForked`). 0 if it is neither. */
   readonly lostMs: number;
-  /** The node has committed entries that the leader lacks. No other node may have them, so it keeps its data until an operator decides. */
+  /** The node has committed entries that the leader lacks. It may hold the only copy, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
   /** The time since the node started or last reconnected. Every node tracks this for the others, so a new leader knows it. */
   readonly presentMs: number;
@@ -53,7 +53,7 @@ export interface PlacementPolicy {
   readonly shrinkMs: number;
   /** A node replaces another only if its score is higher by this percentage. */
   readonly swapMarginPercent: number;
-  /** How long a node must stay ahead by `swapMarginPercent` before a swap. This is also the minimum interval between two swaps. */
+  /** How long a node must outscore another by `swapMarginPercent` before it takes over that role. Also the minimum time between swaps. */
   readonly swapAfterMs: number;
 }
 
@@ -81,7 +81,7 @@ export interface PlannerInput {
 export interface PlannerMemory {
   /** The time of the last optional improvement, or the start of this leadership. */
   readonly calmSinceMs: number;
-  /** When each condition that the planner is timing became true, by name. An example is "there are more replicas than needed". */
+  /** For each condition that must hold for some time, such as "there are more replicas than needed", the time when it became true. */
   readonly heldSinceMs: Readonly<Record<string, number>>;
   /** The nodes that were offline within the last hour, by node id. */
   readonly absences: Readonly<Record<string, AbsenceRecord>>;

@@ -134,7 +134,7 @@ function improve(roster: Roster, { kind, present, next }: Improvement, why: stri
   }
 }
 
-/** False for a swap of voters while any other voter is unreachable or lagging. The swap is optional, so it can wait. */
+/** False if the improvement replaces a voter while another voter is unreachable or lagging. The swap is optional, so it can wait. */
 function isHarmless({ voters }: Roster, { kind, present }: Improvement): boolean {
   return kind !== "vote" || voters.every((voter) => voter === present || isHealthy(voter));
 }

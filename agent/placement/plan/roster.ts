@@ -5,7 +5,7 @@ export interface Candidate
   extends Omit<PlannedNode, "formerMemberId" | "presentMs" | "absences" | "isLeaving"> {
   /** How long the replica has been unavailable. 0 while it is available, and infinite if its node has left the cluster. */
   readonly lostMs: number;
-  /** This incarnation has ended or its node is leaving. It must be removed from the configuration permanently. */
+  /** True if the member's incarnation has ended or its node is leaving. The member must then be removed from the configuration for good. */
   readonly isOver: boolean;
   /** The node has been ineligible for long enough to lose its role. */
   readonly isUnfit: boolean;
@@ -60,7 +60,7 @@ export function buildRoster(
   };
 }
 
-/** Describes the member that a node was before it lost its data. That member has been unavailable at least since the node came back. */
+/** Describes the old member of a node that lost its data. The old member has been unavailable at least since the node came back online. */
 function formerOf(present: Candidate, memberId: string, { lostMs, presentMs }: PlannedNode): Candidate {
   return {
     ...present,
@@ -91,7 +91,7 @@ function goneMember(memberId: string): Candidate {
   };
 }
 
-/** Returns the node's failure domain. A node without one gets its own, and the prefixes keep its id from colliding with a domain label. */
+/** Returns the node's failure domain. A node without one forms a domain by itself. The prefixes keep node IDs and domain names apart. */
 function domainOf({ domain, nodeId }: PlannedNode): string {
   return domain === null ? `node ${nodeId}` : `domain ${domain}`;
 }
@@ -103,7 +103,7 @@ export function isHealthy({ lostMs, isCaughtUp }: Candidate): boolean {
 
 /** A node may become a standby this long before its probation ends (see `STAY_MS`). */
 const REPLICATE_AHEAD_MS = 30_000;
-/** A standby with more probation left loses its role. The limit exceeds `REPLICATE_AHEAD_MS`, so that it can be absent twice and stay. */
+/** A standby loses its role if it has more probation left than this. The limit exceeds `REPLICATE_AHEAD_MS` to tolerate two absences. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
 /** Whether the node may become a standby, with the aim of voting soon. */
@@ -111,7 +111,7 @@ export function mayJoin({ memberId, lostMs, ineligible, probationMs }: Candidate
   return memberId !== null && lostMs === 0 && ineligible === null && probationMs <= REPLICATE_AHEAD_MS;
 }
 
-/** Whether the node counts as a standby, even if it is catching up or briefly offline. True for every node that may join. */
+/** Whether the node counts as a standby, even if it is catching up or briefly offline. True whenever `mayJoin` is true. */
 export function isStandby(candidate: Candidate, shrinkMs: number): boolean {
   const { isOver, isUnfit, isForked, lostMs, probationMs } = candidate;
   return !isOver && !isUnfit && !isForked && lostMs < shrinkMs && probationMs <= STANDBY_PROBATION_MS_MAX;
@@ -132,7 +132,7 @@ export function hasHealthyMajority(voters: readonly Candidate[]): boolean {
  * A node without absences waits at most half the leader's uptime, so boxes that start a cluster together hardly wait at all.
  */
 const STAY_MS = 30_000;
-/** The most returns from an absence that are recorded per node. With this many, its probation is already at the maximum of one hour. */
+/** At most this many absences are recorded per node. More would change nothing, because the probation is then at its one-hour maximum. */
 const RETURNS_MAX = 8;
 
 const NEVER_AWAY: AbsenceRecord = { isAway: false, returnsMs: [] };
@@ -156,7 +156,7 @@ export function recordAbsences(
   return records;
 }
 
-/** Returns the remaining probation. Absences are counted both from presence and by the leader (`seen`), and the higher count applies. */
+/** Returns the node's remaining probation. The node's presence and the leader's record (`seen`) both count absences; the higher wins. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,

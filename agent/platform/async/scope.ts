@@ -83,7 +83,7 @@ export class Scope {
     else this.#cleanups.push(cleanup);
   }
 
-  /** Runs `work` in the background. Its error goes to `onFailed`, but is ignored once the scope has closed: closing is the usual cause. */
+  /** Runs `work` in the background. An error goes to `onFailed`, unless the scope has closed, since closing probably caused the error. */
   spawn(work: Promise<unknown>): void {
     work.catch((error: unknown) => this.#fail(error));
   }

@@ -56,8 +56,8 @@ export class NodeDirectory implements Directory {
 }
 
 /**
- * Creates one level at a time, because Node's recursive mkdir loops forever if the kernel returns ENOENT inside an existing
- * directory, as in /proc. Several agents may create the same directory concurrently.
+ * Creates a directory and its parents, one level at a time. Node's recursive mkdir loops forever if the kernel returns ENOENT inside an
+ * existing directory, as in /proc. Several agents may create the same directory concurrently.
  */
 async function makeDurably(path: string): Promise<void> {
   if (await isDirectory(path)) return;
@@ -106,7 +106,7 @@ class NodeFile implements DiskFile {
     return writeAll(this.#handle, offset, bytes);
   }
 
-  /** Uses O_DSYNC to save a thread pool call. Only Linux can skip the sync (open(2)): on macOS, O_DSYNC does not flush the disk's cache. */
+  /** Writes with O_DSYNC, which saves a separate sync call on Linux (open(2)). macOS still needs the sync to flush the disk's cache. */
   async writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
     this.#syncing ??= open(this.#path, constants.O_WRONLY | constants.O_DSYNC);
     await writeAll(await this.#syncing, offset, bytes);

@@ -45,9 +45,9 @@ interface Interval {
 }
 
 interface Watcher extends Interval {
-  /** If a snapshot or a restore made the feed skip revisions while this watcher slept, this is the first skipped revision. */
+  /** The first revision that the feed skipped, because of a snapshot or a restore, while this watcher slept. Null if it skipped none. */
   missedFrom: number | null;
-  /** Wakes the watcher, which can resume at revision `next`: the feed saw no earlier change to the watched keys. */
+  /** Wakes the watcher. It can resume at revision `next`, because the feed saw no change to its keys before that revision. */
   readonly wake: (next: number) => void;
 }
 
@@ -221,7 +221,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** Returns true if a revision after `before`, up to `after`, has no change. That happens only when a restore skips revisions. */
+/** True if `changes` lacks any revision from `before + 1` to `after`. That happens only when a restore skips revisions. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

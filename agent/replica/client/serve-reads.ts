@@ -66,9 +66,9 @@ export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
   return checked(`a response to "${kind}"`, (response) => Object(response).kind === kind);
 }
 
-/** This node times out this much earlier than the requester, so that the requester receives the actual error. */
+/** The serving node gives up this long before the requester's deadline, so that the requester still receives the actual error. */
 const NOTICE_MS = 250;
-/** The limit on waiting watches. Each occupies one of the slots for requests from other nodes, and most of those must stay free. */
+/** The maximum number of waiting watches. Each takes a slot for requests from other nodes, and most slots must stay free for other work. */
 const WAITING_MAX = 256;
 /** The size limit of a page of changes. It must stay below the bus's message limit of 16 MiB. */
 const PAGE_BYTES_MAX = 12 * 1024 * 1024;

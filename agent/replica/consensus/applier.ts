@@ -10,7 +10,7 @@ import { MEMBERSHIP_RECORD, type MembershipRecord, nextRecord } from "./membersh
 
 /** The size limit of a batch: large enough to amortize the store's overhead, small enough to return results soon. */
 const BATCH_BYTES_MAX = 256 * 1024;
-/** The target duration of a batch. Results arrive only at the end, and a long batch makes the database appear stuck. */
+/** The target duration of a batch. The store returns results only when a batch ends, so a long batch makes the database appear stuck. */
 const BATCH_MS = 500;
 /** The first batch is small, because the time per entry is still unknown. */
 const FIRST_BATCH_ENTRIES = 16;
@@ -100,7 +100,7 @@ export class Applier {
     if (index > this.#target) this.advance(this.#applicable);
   }
 
-  /** Pauses until the same holder calls `release`. Resolves when the running batch has finished. Idempotent. */
+  /** Stops applying entries until `release` is called with the same `holder`. Resolves when the running batch has finished. Idempotent. */
   async hold(holder: Holder): Promise<void> {
     this.#holders.add(holder);
     await this.#running;

@@ -25,7 +25,7 @@ import { decodeMessage, encodeMessage } from "./message-codec.ts";
 /** Large enough that two members are unlikely to pick the same random term. */
 const TERM_LEAP_MAX = 1_000_000;
 
-/** A timer is kept, rather than reset, if it would fire early by less than this share of an election timeout. See `#setTimer`. */
+/** `#setTimer` leaves the running timer alone if it would fire before Raft's deadline by less than this share of an election timeout. */
 const EARLY_SHARE_MAX = 0.75;
 
 /** The changes that one consensus step made. */
@@ -74,7 +74,7 @@ export class Consensus {
   readonly #time: RaftTime;
   readonly #writes: LogWrites;
   readonly #nodeId: string;
-  /** Includes the cluster ID. Two clusters that were founded separately may both claim this node, and their messages must not mix. */
+  /** The datagram kind for Raft messages. It includes the cluster ID, because two separately founded clusters may both claim this node. */
   readonly #datagramKind: string;
   /** Closing this scope stops all input and output. It closes early if the disk fails or an invariant breaks. */
   readonly #scope: Scope;
@@ -261,15 +261,15 @@ export class Consensus {
   }
 
   #send(message: Message): void {
-    // A response that accepts a heartbeat pause needs no confirmation from the bus. If it is lost, the leader just sends another heartbeat.
+    // The bus need not confirm delivery of a response that agrees to pause heartbeats. If it is lost, the leader sends another heartbeat.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
     const { transport } = this.#options;
     transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), { isLast });
   }
 
   /**
-   * Sets the timer for Raft's next deadline, unless it would already fire only a little early. Under load the deadline moves in small
-   * steps, and waking up early is cheaper than resetting the timer each time. When idle it moves in large steps, and resetting is cheaper.
+   * Sets the timer for Raft's next deadline, unless the timer is already set to fire slightly earlier. Under load the deadline moves often
+   * and by little, so an early wake-up is cheaper than many resets. On an idle member the deadline moves far, so a reset is cheaper.
    */
   #setTimer(nowMs: number): void {
     const { deadlineMs, timing } = this.#raft;

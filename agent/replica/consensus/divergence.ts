@@ -21,8 +21,8 @@ const KEPT = 256;
 const REPORTED = 16;
 
 /**
- * Keeps two kinds of digests: those at multiples of `DIGEST_STRIDE`, and those of the latest batches. Busy members can be compared only at
- * the multiples, because their other batches end at different entries. An idle cluster needs the latest: a multiple may be days away.
+ * Keeps two kinds of digests. Those at multiples of `DIGEST_STRIDE` serve a busy cluster, whose members otherwise end their batches at
+ * different entries. Those of the latest batches serve an idle cluster, which may take days to reach the next multiple.
  */
 export class DigestRing {
   #recent: Digest[] = [];
@@ -102,9 +102,9 @@ export type Divergence =
   | { readonly kind: "undecided"; readonly members: readonly MemberId[] };
 
 /**
- * Decides which members need a snapshot. The state of a majority of the voters counts as correct. Without a majority (two voters, or three
- * that all differ), the leader's state does, because clients got their results from it. Unresponsive voters are not waited for. If the
- * leader has a corrupt page, its state counts only if another member agrees with it.
+ * Decides which members need a snapshot. The correct state is the one that a majority of the voters shares. If there is no such majority,
+ * the leader's state is correct, because clients got their results from it. A leader with a corrupt page also needs another member to agree
+ * with it. The decision does not wait for unresponsive voters.
  */
 export function findDivergence(input: DivergenceInput): Divergence {
   const { leader, configuration, digests, responsive, isLeaderDamaged } = input;
@@ -114,7 +114,7 @@ export function findDivergence(input: DivergenceInput): Divergence {
   const digestsOf = (member: MemberId): readonly Digest[] => digests.get(member) ?? [];
   const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
     allCommon(digestsOf(one), digestsOf(other));
-  // Use the oldest index at which a member differs from the leader. The newest one keeps moving, so other voters might never reach it.
+  // Returns the oldest index at which `member` differs from the leader. Other voters might never catch up with the newest such index.
   const divergedAt = (member: MemberId): number | null =>
     commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
   // Agreement before `index` proves nothing, because the two may have diverged since.

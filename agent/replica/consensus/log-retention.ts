@@ -41,7 +41,7 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
   readonly endSnapshot: () => void;
   /** Followers that are catching up need the entries after this index. Infinity if there are none. */
   readonly neededFrom: () => number;
-  /** Drops the entries up to `base`: from memory at once, and from the disk when it has space to record that. */
+  /** Drops the entries up to `base`. They leave memory at once, and leave the disk as soon as there is space to write the new base. */
   readonly compact: (base: LogPosition) => Promise<void>;
 }
 
@@ -55,7 +55,7 @@ export class LogRetention {
   #isRunning = false;
   /** The next compaction starts when the log is larger than this. */
   #thresholdBytes: number;
-  /** If not null, compaction is also retried once the entry at this index has been applied. */
+  /** Compaction is retried once the entry at this index has been applied, even if the log has not grown. Null if no retry is planned. */
   #retryIndex: number | null = null;
 
   constructor(options: LogRetentionOptions) {
@@ -64,7 +64,7 @@ export class LogRetention {
     this.#boundBytes = logBoundBytes(options.retainBytes);
   }
 
-  /** Call this when the log may have grown or more entries were applied. Runs never overlap. */
+  /** Starts a compaction if one is due and none is running. Call this when the log may have grown or more entries were applied. */
   maybeRun(): void {
     if (this.#isRunning || this.#options.scope.isClosed || !this.#options.mayDrop() || !this.#isDue()) return;
     this.#isRunning = true;
@@ -86,7 +86,7 @@ export class LogRetention {
   #isDue(): boolean {
     const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
     if (log.logBytes > this.#thresholdBytes) return true;
-    // During a snapshot transfer, a full log may be blocking writes, so it would never grow to the threshold.
+    // Compact a full log during a snapshot transfer, even below the threshold. It may be blocking writes, and would then never grow.
     if (this.isFull && heldIndex() !== null) return true;
     return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log.logBytes > retainBytes;
   }
@@ -121,7 +121,7 @@ export class LogRetention {
     endSnapshot();
   }
 
-  /** Returns the index after which followers need entries. If those entries do not fit, returns infinity: the followers get a snapshot. */
+  /** Returns the index after which followers need entries. If those would overfill the log, returns infinity: followers get a snapshot. */
   #neededByFollowers(log: RetainedLog): number {
     const needed = this.#options.neededFrom();
     const surplus = chooseBase(log, this.#boundBytes, log.lastIndex);

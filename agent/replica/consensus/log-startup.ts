@@ -27,8 +27,8 @@ export async function foundCluster(log: ReplicaLog, voters: readonly MemberId[])
 }
 
 /**
- * Durably initializes an invited member's log before it joins. The log has no entries, but records term 1, in which no election is held. So
- * if a later start finds a log without a term, the log is known to have been lost.
+ * Durably initializes an invited member's log before it joins. The log gets no entries, only term 1, which is safe because that term has no
+ * election. If a later start finds a log without a term, it therefore knows that the log was lost.
  */
 export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
   const hardState = { term: 1, vote: null, commit: 0 };
@@ -61,7 +61,7 @@ export async function recoverCluster(
   return { base, entries: [...entries, entry, ...raising], hardState: next };
 }
 
-/** Returns the commands that raise the etcd revision. Returns none if no key was ever written, so the key space stays unused. */
+/** Returns the commands that raise the etcd revision after a recovery. Returns none if no key was ever written, so etcd stays unused. */
 function commandsToRaise(
   entries: readonly Entry[],
   store: Pick<Store, "kv" | "lastTimeMs">,

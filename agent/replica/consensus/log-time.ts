@@ -9,7 +9,7 @@ type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 export const SLOWED_MS_MAX = 5_000;
 /** The smallest wall clock jump that counts. Smaller jumps do not matter, because leases last whole seconds. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader treats a shorter gap since the last command as idle time, and a longer one as a clock jump. It cannot tell them apart. */
+/** A new leader cannot tell idle time from a clock jump, so it assumes a jump only if the last command is at least this far off. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
 const STEP_REPORTED_MS = 3_600_000;
@@ -27,7 +27,7 @@ export class LogTime {
   #last = { timeMs: 0, wallMs: 0, nowMs: 0 };
   /** The values that become `#last` when the next command enters the log. */
   #next = this.#last;
-  /** The last command belongs to this term, so `#last` comes from this node's clocks. */
+  /** True if this node timestamped the last command in the current term, so that `#last` holds readings of this node's own clocks. */
   #isLastOwn = false;
   #stepped = { ms: 0, nowMs: 0 };
 
@@ -50,7 +50,7 @@ export class LogTime {
     this.#follow(log, appliedMs);
     const { timeMs, wallMs, nowMs } = this.#last;
     const leapMs = Math.round(this.#clock.wallMs() - wallMs - (this.#clock.nowMs() - nowMs));
-    // Use the same threshold in both directions. Otherwise leases would get shorter each time a node with a fast clock became leader.
+    // Treat forward and backward jumps alike. Otherwise leases would get shorter each time a node with a fast clock became leader.
     const hasLeapt = Math.abs(leapMs) >= (this.#isLastOwn ? LEAP_MS_MIN : GAP_MS_MAX);
     return timeMs !== 0 && hasLeapt ? leapMs : 0;
   }

@@ -46,11 +46,11 @@ export interface EntryWait {
 /**
  * Writes Raft's output to the durable log, in order.
  *
- * Running out of space (`log-full`, `log-busy`, `entryRefusal`) is not fatal. The rejected write and all later writes are retried, oldest
- * first, until there is space.
+ * Running out of space (`log-full`, `log-busy`, `entryRefusal`) is not fatal. The rejected write and all later writes wait in a queue, and
+ * are retried, oldest first, until there is space.
  *
- * A new base (from compaction or a snapshot) and the latest term and vote skip this queue, because they need no extra space. A new base
- * frees space, and a leader may need the vote. Elections on a full disk therefore do not grow the queue.
+ * Two kinds of write need no extra space and skip the queue: a new log base (from compaction or a snapshot), which frees space, and the
+ * latest term and vote, which an election may depend on. Elections on a full disk therefore do not grow the queue.
  */
 export class LogWrites {
   readonly #options: LogWritesOptions;
@@ -69,10 +69,10 @@ export class LogWrites {
   #baseIndex = 0;
   /** A compaction to retry. The log rejected it because it was grouped with entries that did not fit. */
   #waitingBase: LogPosition | null = null;
-  /** The last hard state that was written ahead of the entries that wait for space. Older writes in the queue must not revert it. */
+  /** The last hard state that skipped the queue while entries waited for space. The older writes in the queue must not revert it. */
   #ahead: HardState | null = null;
   #goingAhead: Promise<boolean> | null = null;
-  /** The log's durable commit index. A hard state that skips the queue must carry exactly this value. */
+  /** The log's durable commit index. A write that skips the queue uses it, because a newer index may cover queued entries. */
   #commit: number;
 
   constructor(options: LogWritesOptions) {
@@ -177,7 +177,7 @@ export class LogWrites {
     this.#wait();
   }
 
-  /** Once no write is in flight, writes the parts that need no space and schedules a retry of the rest. */
+  /** Writes any new base, term and vote ahead of the queue, and schedules a retry of the rest. Does nothing while a write is in flight. */
   #wait(): void {
     if (this.#scope.isClosed || this.#queue.some(({ state }) => state === "out")) return;
     void this.#goAhead();
@@ -187,7 +187,7 @@ export class LogWrites {
   }
 
   async #tryAgain(): Promise<void> {
-    // The log rejects a group of writes as a whole, so first finish the writes that need no space.
+    // First finish the writes that need no space. If they shared a batch with entries that do not fit, the log would reject them too.
     const hasGone = await this.#goAhead();
     this.#isRetrying = false;
     if (this.#scope.isClosed) return;
@@ -258,7 +258,7 @@ export class LogWrites {
     };
   }
 
-  /** Returns the newer of `hardState` and the state that was written ahead. Terms only increase, and each has one vote (Raft 5.2). */
+  /** Returns the newer of `hardState` and `#ahead`. The higher term is newer, and within a term a vote never changes (Raft 5.2). */
   #newest(hardState: HardState): HardState {
     const ahead = this.#ahead;
     if (ahead === null || hardState.term > ahead.term) return hardState;

@@ -18,10 +18,11 @@ const HAND_OVER_MS = 2_000;
 /** After a failed leadership transfer, a leader with a wrong clock keeps serving for this long before it tries again. */
 const HAND_OVER_RETRY_MS = 60_000;
 
-/** While the disk has enough space, the databases keep free pages for reuse: this many bytes or this share of their size, if larger. */
+/** While the disk has enough space, the databases keep at least this many bytes of free pages for reuse. */
 const KEPT_FREE_BYTES = 8 * 1024 * 1024;
+/** Large databases keep more free pages: this share of their size. */
 const KEPT_FREE_SHARE = 1 / 4;
-/** A vacuum step writes the pages that it moves, and the pages that point to them. */
+/** The free disk space that a vacuum step needs. It writes the pages that it moves, and the pages that point to them. */
 const VACUUM_NEEDS_BYTES = 2 * VACUUM_STEP_PAGES * PAGE_BYTES;
 
 interface DiskPressureOptions extends Pick<Context, "scope" | "clock"> {
@@ -55,7 +56,7 @@ export class DiskPressure {
   readonly #options: DiskPressureOptions;
   #fileBytesAtPoll: number;
   #isVacuuming = false;
-  /** True if the voters with enough space are not a majority. More writes would then fill the other disks until even a DELETE fails. */
+  /** True if at least half of the voters are short of space. More writes would fill their disks until even a DELETE fails. */
   #areVotersShort = false;
   #isHandingOver = false;
   #isPaused = false;
@@ -119,13 +120,13 @@ export class DiskPressure {
       .catch((error: unknown) => onFailed(error))
       .finally(() => {
         this.#isHandingOver = false;
-        // If the transfer failed, it may keep failing. Lead with the wrong clock for a while: wrong timestamps are better than no writes.
+        // A failed transfer may keep failing, so ignore a wrong clock for a while. Wrong timestamps are better than no writes.
         this.#leadsUntilMs = clock.nowMs() + HAND_OVER_RETRY_MS;
         this.#checkClock();
       });
   }
 
-  /** Picks a voter with free space and a correct clock as the next leader. If this disk is low, falls back to one with a wrong clock. */
+  /** Picks the next leader: a voter with free space and a correct clock. If our own disk is low, a wrong clock is the second choice. */
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();
@@ -176,13 +177,13 @@ export class DiskPressure {
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
       case "load": {
-        // The node that received the upload has checked that it fits. The first chunk is empty, so it does not count. The final entry (no
-        // chunk) needs new space only if it adds tables.
+        // The node that received the upload has already checked that it fits. Subtract 1, because a load's first chunk is empty. The final
+        // entry has no chunk, and needs new space only if it adds tables.
         const fits = (proposal.session.sequence - 1) * LOAD_CHUNK_BYTES_MAX <= this.#limit(true).bytesMax;
         return proposal.chunk === null ? !proposal.adds : fits;
       }
       default:
-        // Accept the remaining commands, such as `open-session`: a client needs a session to delete data, and their number is bounded.
+        // Accept all other commands, such as `open-session`. A client needs a session to delete data, and sessions are limited in number.
         return true;
     }
   }
@@ -203,7 +204,7 @@ export class DiskPressure {
       });
   }
 
-  /** The last polled free space minus the databases' growth since then. A fast writer can use more than the watermark between polls. */
+  /** The free space at the last poll, minus what the databases have grown since. Growth between polls can exceed the whole watermark. */
   get #freeBytes(): number {
     const { disk, store } = this.#options;
     return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtPoll - store.size.fileBytes;

@@ -34,7 +34,7 @@ const REPORT_TIMEOUT_MS = 2_000;
  */
 const UNDECIDED_MS = 10_000;
 
-/** The limit on digests in a received report. It is higher than the number that a member sends (`DigestRing.reported`). */
+/** The maximum number of digests accepted in a report. Members send fewer than this (see `DigestRing.reported`). */
 const DIGESTS_MAX = 64;
 /** Enough for a SHA-256 hash. */
 const HASH_BYTES_MAX = 64;
@@ -100,8 +100,8 @@ interface MemberReportsOptions extends Context {
  * Reports changes in a member's health to the leader: its result hashes, its disk state, and whether its database is stuck or lagging.
  *
  * The leader uses the hashes to detect divergence (see `findDivergence`). A diverged follower learns this from the response to its report.
- * A diverged leader transfers leadership to a member of the majority. Snapshots come from the leader, so a diverged successor would send
- * back the same bad state.
+ * A diverged leader transfers leadership to a member whose results match the majority's. It then gets a snapshot from that successor, so a
+ * successor that had also diverged would send back the same bad state.
  */
 export class MemberReports {
   readonly #options: MemberReportsOptions;
@@ -110,12 +110,12 @@ export class MemberReports {
   readonly #reports = new Map<MemberId, MemberReport>();
   /** The reports of replicas that were found to have diverged, by member. Later reports on the same replica get the same verdict. */
   readonly #divergedReports = new Map<MemberId, MemberReport>();
-  /** When the current undecided divergence was first seen, or null if there is none. */
+  /** When this leader first saw differing results without a majority to decide which are correct. Null if there is no such dispute. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
   /** When the current replica was opened or installed. Used to ignore a verdict that was meant for an earlier replica. */
   #replicaSinceMs: number;
-  /** Summarizes the last report that got the verdict `same`. Any other report is resent, because the replica may still be in use. */
+  /** A summary of the last report that the leader answered with `same`. A report is sent at every tick until it matches this summary. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
@@ -251,7 +251,7 @@ export class MemberReports {
     }
   }
 
-  /** Waits for reports from all responsive members. After `UNDECIDED_MS`, decides from the available reports. */
+  /** Decides which replicas have diverged. A dispute waits for reports from all responsive members, but for at most `UNDECIDED_MS`. */
   #decide(): Divergence {
     const { clock, logger, replica } = this.#options;
     const { peers } = replica.status();
@@ -322,7 +322,7 @@ function isSameReplica(one: MemberReport, other: MemberReport): boolean {
   return one.epoch === other.epoch && one.replicaSinceMs === other.replicaSinceMs;
 }
 
-/** False if the member has no trusted replica. As the leader, it could not serve requests and would only pass leadership on. */
+/** True if the member has a trusted replica. A member without one cannot serve requests, so it would give up leadership at once. */
 export function hasReplica({ digests }: MemberReport): boolean {
   return digests.length > 0;
 }

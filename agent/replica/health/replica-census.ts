@@ -32,14 +32,14 @@ interface CensusRequest {
   readonly configuration: Configuration;
   /** The entry up to which the voters must have all data. It is committed, unless `isDoubtful` is set. */
   readonly position: LogPosition;
-  /** True if the entry may be uncommitted or from another history. Members that have compacted it cannot verify it, and do not count. */
+  /** True if `position` may be uncommitted or from another history. A voter then counts only if its log still contains that entry. */
   readonly isDoubtful?: boolean;
-  /** The ID of a node whose members count as having no data. */
+  /** The ID of a node to leave out: its members are not asked, and are assumed to have no data. */
   readonly withoutNode?: string;
   readonly timeoutMs: number;
 }
 
-/** Resolves with true if a quorum confirms that it has all data up to the entry. Returns as soon as the outcome is certain. */
+/** Resolves with true if a quorum confirms that it has all data up to `request.position`. Resolves as soon as the outcome is certain. */
 export type ReplicaCensus = (request: CensusRequest) => Promise<boolean>;
 
 /**

@@ -14,7 +14,7 @@ import { notLeader } from "../sql-errors.ts";
 import { type MemberReport, successorAmong } from "./member-reports.ts";
 
 const TICK_MS = 1_000;
-/** The leader accepts its corrupt replica once no member has had an intact one for this long, which allows several reports from each. */
+/** Before accepting its own corrupt replica, the leader waits this long (several report intervals) for news of an intact one. */
 const ACCEPT_DAMAGE_MS = 10_000;
 /** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
@@ -33,12 +33,12 @@ interface StoreWatchdogOptions extends Context {
  * Reacts when the leader's own database is stuck, far behind or corrupt.
  *
  * A leader whose database is stuck or far behind sends heartbeats but completes no writes, so it transfers leadership.
- * A slow entry is slow on every member, so a new leader would not help. The successor must therefore have caught up and have reported a
- * result for the batch that this member is applying. A statement that hangs or is slow everywhere causes no transfer.
+ * A transfer would not help if the cause is a statement that is slow on every member. So the leader hands over only to a member that has
+ * caught up and has already applied the batch that the leader is still working on.
  */
 export class StoreWatchdog {
   readonly #options: StoreWatchdogOptions;
-  /** True if the database seemed stuck on the previous tick. One tick proves nothing: a long query's result may be waiting to be read. */
+  /** True if the database seemed stuck on the previous tick. One tick proves nothing: a long query may have just finished unnoticed. */
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
@@ -134,7 +134,8 @@ function noOtherIsIntact(status: ReplicaStatus, reports: ReadonlyMap<MemberId, M
     // A replica that the log can no longer bring up to date is useless too.
     return !report.isIntact || peer.state === "snapshot";
   };
-  // Compare by node: a node that has rejoined is listed under its old member ID too until it has a replica, but only the new ID reports.
+  // Compare node IDs, not member IDs. A rejoined node is listed under both its old and its new member ID until it has a replica, but it
+  // reports only under the new one.
   const lacking = others.filter(lacksReplica).map(nodeIdOf);
   return others.length > 0 && others.every((member) => lacking.includes(nodeIdOf(member)));
 }

@@ -25,8 +25,8 @@ export class ClientWrites {
   #searchedIndex = 0;
   #hasFound = false;
   /**
-   * True if the agents run Kubernetes. Its default keys then do not count as client data, because the agents restart the API server after
-   * two clusters merge.
+   * True if the agents run Kubernetes. The keys that Kubernetes creates by default then do not count as client data. They are safe to lose
+   * when two clusters merge, because the agents then restart the API server.
    */
   #hasKubernetes = false;
 
@@ -59,7 +59,7 @@ export class ClientWrites {
   #isClientWrite(entry: Entry): boolean {
     if (entry.kind !== "command") return false;
     const command = COMMAND.decode(entry.command);
-    // Reads append barriers, which are SQL commands without statements and do not count.
+    // A barrier, which a read may append, is an SQL command with no statements. It therefore does not count as a client write.
     if (command.kind === "sql") return command.statements.some(({ sql }) => !needsTable(sql));
     if (command.kind === "kv") return !this.#hasKubernetes || addsToDefaults(command);
     if (command.kind !== "objects") return command.kind === "load";
@@ -91,7 +91,7 @@ const DEFAULTS = [
 ];
 const DEFAULT_KEY = new RegExp(`^(?:compact_rev_key|/registry/(?:${DEFAULTS.join("|")}))$`);
 
-/** Returns true if a command may write a key that is not a default key. An API server puts keys only in transactions. */
+/** True if a command may write a key outside `DEFAULT_KEY`. A plain `put` always counts, because an API server only uses transactions. */
 export function addsToDefaults({ method, request }: KvCommand): boolean {
   return method === "put" || (method === "txn" && putsOtherKey(TXN_REQUEST.decode(request)));
 }

@@ -7,7 +7,7 @@ import type { SqlProposal } from "../proposal.ts";
 
 /** The timeout of a dry run. A write that passes may take longer on a slower node, but is known to terminate. */
 export const DRY_RUN_MS = 5_000;
-/** The timeout for an indivisible write, such as an index on a large table. Other writes wait that long, too. */
+/** The dry run timeout for a schema change that cannot be split, such as indexing a large table. Other writes are blocked meanwhile. */
 export const INDIVISIBLE_DRY_RUN_MS = 60_000;
 
 /** A new row changes one page of each B-tree, and a page split may add a second. */
@@ -21,8 +21,8 @@ export function isIndivisible(proposal: SqlProposal): boolean {
 }
 
 /**
- * The most bytes that a write can put on disk, if it only inserts constants into plain tables. Such a write needs no dry run, because its
- * time and memory are in proportion to its size. Infinite for any other write.
+ * Returns an upper bound on the bytes that a write puts on disk, or infinity unless it only inserts constants into plain tables. Such an
+ * insert needs no dry run, because its time and memory are proportional to its size.
  */
 export function insertedBytesMax(
   { statements, traits }: SqlProposal,
@@ -46,7 +46,7 @@ export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, sch
   return next > raft.lastIndex || (next > schemaIndex && raft.termAt(next) === raft.term);
 }
 
-/** An indivisible write may rewrite the whole database. That is allowed, because every node needs as much free space for a snapshot. */
+/** Returns a write's byte limit. An indivisible write may rewrite the whole database, as every node needs that much room for a snapshot. */
 export function writtenBytesMax(proposal: SqlProposal, { dataBytes }: Pick<Store, "dataBytes">): number {
   return Math.max(WRITTEN_BYTES_MAX, isIndivisible(proposal) ? dataBytes : 0);
 }

@@ -25,7 +25,7 @@ interface IndexReadsOptions {
   readonly scope: Scope;
 }
 
-/** Implements read indexes (Raft thesis 6.4). The leader determines the index, and the node that serves the read waits to apply it. */
+/** Implements read indexes (Raft thesis 6.4). The leader picks the index, and the reading node waits until it has applied that index. */
 export class IndexReads {
   readonly #options: IndexReadsOptions;
   readonly #waiting = new Map<number, { resolve(index: number): void; reject(error: TrivetError): void }>();
@@ -121,7 +121,7 @@ export class IndexReads {
   #isReplayed(): boolean {
     if (this.#replayTo === 0) return true;
     const { consensus, appliedIndex, replay } = this.#options;
-    // Once an entry from a later term is applied, any remaining old entries have been replaced.
+    // Stop waiting once an entry from a later term is applied: a new leader has then replaced the rest of the log found at startup.
     const isSettled = (consensus.raft.termAt(appliedIndex()) ?? 0) > replay.last.term;
     if (appliedIndex() >= this.#replayTo || isSettled) {
       this.#replayTo = 0;

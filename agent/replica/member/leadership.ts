@@ -29,7 +29,7 @@ interface LeadershipOptions extends Context {
   readonly waiters: Waiters;
 }
 
-/** A leader in a specific term. A request sent to it must not be executed in another term. */
+/** A leader and its term. A request addressed to this leader must not be executed in any other term. */
 export interface Leader {
   readonly member: MemberId;
   readonly term: number;
@@ -62,7 +62,7 @@ export class Leadership {
     return this.leader === this.#options.consensus.raft.id;
   }
 
-  /** True if the Raft role is leader, even while `isLeader` is false. `onChange` does not fire when `isLeader` turns true again. */
+  /** True if Raft's role is leader. Unlike `isLeader`, it ignores transfers and faults, which can end without `onChange` firing. */
   get isElected(): boolean {
     return this.#options.consensus.raft.role === "leader";
   }
@@ -97,7 +97,7 @@ export class Leadership {
     return () => this.#listeners.delete(listener);
   }
 
-  /** Handles a lost connection to a node. For the leader, this is the earliest hint of a failure, but not proof. See `Raft.leaderLost`. */
+  /** Handles a lost connection. If the node was the leader, this is an early hint that it failed, but not proof. See `Raft.leaderLost`. */
   nodeLost(nodeId: string): void {
     const { consensus, random } = this.#options;
     const { leader, configuration, id, timing } = consensus.raft;
@@ -164,15 +164,15 @@ export class Leadership {
     const { role, isTransferring } = consensus.raft;
     if (state.fault === null || role !== "leader" || isTransferring) return;
     const successor = this.#drawSuccessor();
-    // Do not request a transfer without a successor. Every request causes another step, which would call this method in a loop.
+    // Do not request a transfer without a successor. Each request runs another Raft step, which would call this method again, endlessly.
     if (successor === null) return;
     // mark: replica: a leader without a usable replica hands over
     consensus.transferLeadership(successor);
   }
 
   /**
-   * Returns a random successor, or null. Early in a term, the leader does not know which members have a replica. With a deterministic
-   * choice, two members without one could pass leadership back and forth forever (simulator seed 2502).
+   * Returns a random successor, or null. The choice is random because early in a term the leader does not know which members have a
+   * replica. Two members without one could otherwise pass leadership back and forth forever (simulator seed 2502).
    */
   #drawSuccessor(): MemberId | null {
     const successors = this.#successors();

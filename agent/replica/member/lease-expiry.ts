@@ -32,7 +32,7 @@ interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly proposer: Pick<Proposer, "propose">;
 }
 
-/** The time since the last change of leader or clock adjustment. The leader renews leases once at the start of each period. */
+/** A period starts with each change of leader or clock adjustment. The leader renews leases once at the start of each period. */
 interface Period {
   readonly sinceMs: number;
   /** The wall clock minus the monotonic clock. */
@@ -46,8 +46,8 @@ interface Period {
  * writes. No timer runs while there is no such work.
  *
  * Leases expire by the leader's wall clock. Holders cannot renew during an election, and a new leader's clock may be ahead. So after an
- * election or a clock adjustment, the leader first renews every lease that was ever kept alive. Other leases keep their expiry time.
- * Otherwise Kubernetes events would never expire in a cluster that changes leaders often.
+ * election or a clock adjustment, the leader first renews every lease that has ever had a keep-alive. It leaves the other leases
+ * alone, because Kubernetes events use them and would never expire in a cluster that changes leaders often.
  */
 export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;
@@ -119,7 +119,7 @@ export class LeaseExpiry {
     this.#plan(pauseMs);
   }
 
-  /** Renews the leases, resuming after a failed call. If it started over, a busy leader might never finish, and no lease would expire. */
+  /** Renews the leases. A retry skips those already renewed: otherwise a busy leader might never finish, and no lease would expire. */
   async #renew(): Promise<void> {
     const period = this.#period;
     period.toRenew ??= new Set(await this.#findRenewable());

@@ -88,7 +88,7 @@ export class MemberChanges {
     const { leadership, consensus, applier } = this.#options;
     if (!leadership.isLeader) throw notLeader();
     const applied = applier.membership;
-    // The list of retired members is current only after the last change has been applied.
+    // Refuse while an earlier change has not been applied, because the list of retired members may be out of date until then.
     if ((applied?.index ?? 0) < consensus.raft.configurationIndex) throw changePending();
     const retired = [...target.voters, ...target.learners].find((id) => applied?.retired.includes(id));
     if (retired !== undefined) {
@@ -140,7 +140,7 @@ function isTarget(applied: AppliedMembership | null, target: ConfigurationTarget
   return isSameSet(voters, target.voters) && isSameSet(learners, target.learners);
 }
 
-/** The new voters need replicas, or there might be no source for a snapshot once the old voters have left. */
+/** The error for too few new voters with a replica. Once the old voters had left, no node might be able to send a snapshot. */
 function noReplica(): TrivetError {
   return new TrivetError(
     "no-replica",

@@ -26,7 +26,7 @@ interface Pending {
  * figure 8).
  */
 export class Proposals {
-  /** Ordered by log position, because a leader only appends and terms only increase. */
+  /** The pending proposals. Insertion order is also log order, because a leader only appends and terms only increase. */
   readonly #waiting = new Map<string, Pending>();
   #appliedTerm = 0;
 

@@ -17,7 +17,7 @@ export interface ReplicaStatus {
   readonly logBytes: number;
   readonly commitIndex: number;
   readonly appliedIndex: number;
-  /** How long the store has been overdue with a batch or another call. 0 if nothing is pending. */
+  /** How long the store has been applying the current batch, or `Store.silentMs` if that is longer. 0 if nothing is pending. */
   readonly stalledMs: number;
   /** See `Store.hungMs`. */
   readonly hungMs: number;
@@ -43,8 +43,8 @@ export interface ReplicaStatus {
 }
 
 /**
- * Twice `DRY_RUN_MS`. Even on slow hardware, this is longer than a normal batch of writes or a worker restart. Building an index on a large
- * table may take longer, but then it does so on every node.
+ * The database counts as stuck after this long, which is twice `DRY_RUN_MS`. A normal batch of writes or a worker restart takes less, even
+ * on slow hardware. Building an index on a large table may take longer, but it delays every node alike.
  */
 const STUCK_MS = 10_000;
 
@@ -53,7 +53,7 @@ export function isStuck({ stalledMs }: Pick<ReplicaStatus, "stalledMs">): boolea
   return stalledMs > STUCK_MS;
 }
 
-/** True if the database hangs and is not merely slow. Only then can a restart help, because a long entry would just start again. */
+/** True if the database hangs and is not merely slow. A restart helps only with a hang, because a slow entry would just run again. */
 export function isHung({ hungMs }: Pick<ReplicaStatus, "hungMs">): boolean {
   return hungMs > STUCK_MS;
 }

@@ -36,7 +36,7 @@ export interface ReplicaOptions
   readonly store: Store;
   /** The disk that holds the log and the databases. */
   readonly disk: SnapshotManagerOptions["disk"];
-  /** Above this size, about half of the log is dropped. A member that needs the dropped entries gets a snapshot. */
+  /** When the log exceeds this size, its older half is dropped. A member that needs the dropped entries gets a snapshot. */
   readonly logRetainBytes: number;
   /** Called when the disk or the database fails, or an invariant breaks. The agent must restart. */
   readonly onFailed: (error: unknown) => void;
@@ -134,7 +134,7 @@ export class Replica {
       retainBytes: options.logRetainBytes,
       log: raft,
       appliedIndex,
-      // Keep the log if the store has no membership yet, or if the replica is out of service. The log is then the only record.
+      // Keep the log while the store has no Raft configuration yet, or the replica is out of service. The log then has the only copy.
       mayDrop: () => state.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
@@ -256,7 +256,7 @@ export class Replica {
     const { raft } = this;
     this.snapshots.setForked(raft.isForked);
     if (role) this.leadership.roleChanged();
-    // A leader without a usable replica looks for a successor on every step, because any response may show that a voter is reachable.
+    // A leader without a usable replica tries to hand over after every Raft step, because any response may reveal a reachable voter.
     if (role || this.state.fault !== null) {
       this.leadership.yieldIfFaulty();
       this.proposer.progressed();
@@ -277,7 +277,7 @@ export class Replica {
       // mark: replica: entries wait for a snapshot
       return "The replica is out of service and the Raft log is full. New entries are blocked until a snapshot arrives.";
     }
-    // The leader never refuses entries for lag, because `#backpressure` already limits its proposals.
+    // A leader never refuses entries because its database lags: `#backpressure` already limits its proposals.
     if (this.leadership.isLeader || this.#applier.appliedIndex >= this.raft.applicableIndex) return null;
     // mark: replica: entries wait for a slow database
     return "The database lags behind the Raft log. New entries are blocked until it catches up.";
@@ -296,7 +296,7 @@ export class Replica {
       return "database";
     }
     if (!this.#waitsForReceiver) return null;
-    // Raise the log's limit from half its bound to the full bound as the snapshot is sent, so that writes slow down instead of stopping.
+    // Let the log grow from half its bound to the full bound in step with the snapshot transfer, so that writes slow down but do not stop.
     if (this.raft.logBytes <= (boundBytes * (1 + this.snapshots.server.sentShare)) / 2) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";

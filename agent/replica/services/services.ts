@@ -55,8 +55,8 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
         return plan.complete(result);
-      // This is a retry, and it got the first attempt's results. That attempt dropped tables, so it was planned for a different schema and
-      // had a different number of statements. Rebuild its plan to match the results to the client's statements.
+      // The counts differ, so this is a retry that got the first attempt's results. That attempt dropped tables, so it was planned for
+      // another schema, with another number of statements. Rebuild that plan to match the results to the client's statements.
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, {
         wantsTransaction,
@@ -110,7 +110,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
       const deadline = within(timeoutMs);
       const applied = await datastore.read(REVISION, { level: "applied", deadline });
       if (from === undefined || from <= applied.revision) return from ?? applied.revision;
-      // A linearizable read sees every earlier commit, so no client can have received a later revision from this cluster.
+      // This replica may just be lagging, so check with a linearizable read. If `from` is still ahead, it did not come from this cluster.
       const { revision } = await datastore.read(REVISION, { level: "linearizable", deadline });
       if (from > revision) throw revisionUnknown(from, revision);
       return from;

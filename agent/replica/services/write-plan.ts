@@ -78,7 +78,7 @@ export function planWrite(
   /** The result that is known in advance for each statement, or null if the statement must run. */
   const presets = checks.map((check, nth) => {
     if (isSkipped(check, nth)) return NOTHING_CHANGED;
-    // Reject a scoped PRAGMA that no write follows, except in a script with BEGIN and COMMIT, such as the dump of an empty database.
+    // A scoped PRAGMA is useless without a later write, so reject it. Allow it in a script with BEGIN and COMMIT, such as an empty dump.
     if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
     return statementRefusal(check) ?? (check.ok ? check.result : null);
   });
@@ -101,7 +101,7 @@ export function planWrite(
         const found = preset ?? (end < 0 ? next.next().value : NOTHING_CHANGED);
         const needsHint = added.includes(nth) && found?.kind === "error";
         const result = needsHint ? { ...found, message: `${found.message}${hint}` } : found;
-        // The client expects no result for a statement that the planner added. If one fails, blame the previous statement, which caused it.
+        // The client expects no result for a PRAGMA that we added. If that PRAGMA fails, report its error for the statement before it.
         if (added.includes(nth) && result?.kind === "error") all.pop();
         if (result !== undefined && (!added.includes(nth) || result.kind === "error")) all.push(result);
         if (result === undefined || (transaction && result.kind === "error") || mayEnd(preset)) break;
@@ -116,7 +116,7 @@ function needsNoRewrite(check: SqlCheck, statement: SqlStatement | undefined): b
   return check.ok && check.result === null && !check.isNodeSpecific && check.sql === statement?.sql;
 }
 
-/** True for DELETE FROM sqlite_sequence. A dump has this statement if its database ever had an AUTOINCREMENT table, even a dropped one. */
+/** True for DELETE FROM sqlite_sequence. A dump contains this statement if the database has ever had an AUTOINCREMENT table. */
 function clearsSequences(check: SqlCheck): boolean {
   return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
@@ -138,10 +138,10 @@ const HINT_AT_DROP =
   " Delete the referencing rows first. To rebuild the table, send DROP TABLE and ALTER TABLE ... RENAME TO in one request (in a script, between BEGIN and COMMIT).";
 
 /**
- * Wraps statements in PRAGMA foreign_keys=OFF and ON if they implicitly rely on SQLite's default, which has foreign keys off:
+ * Turns foreign keys off around statements that assume they are off, as they are by default in SQLite. There are two cases:
  *
- * - Dropping a table must keep the rows that reference it, but SQLite would run their foreign key actions. The drop fails if such rows
- *   exist and no other table takes over the name. This protects a client that rebuilds a table in separate requests.
+ * - DROP TABLE would run foreign key actions, such as CASCADE, on the rows that reference the table. With foreign keys off, those rows
+ *   stay, and the drop fails unless another table takes over the name. This protects a client that rebuilds a table in separate requests.
  * - A transaction that creates and fills tables, like a dump, may insert rows before the rows that they reference.
  *
  * Once the client has sent PRAGMA foreign_keys=ON itself, statements are wrapped only if they replace a dropped table. drizzle-kit needs
@@ -195,7 +195,7 @@ function findRelaxed(
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
-  /** The new names of tables that this request renames and that foreign keys reference. The foreign keys follow the new name. */
+  /** When this request renames a table that foreign keys reference, its new name is added here, because the keys follow the rename. */
   const renamed = new Set<string>();
   const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
@@ -238,7 +238,7 @@ function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]
   return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isDumpStatement);
 }
 
-/** True if a statement neither deletes nor updates rows. Foreign keys can then be checked once, at the end. */
+/** True unless the statement deletes or updates user rows (DROP is allowed). Foreign keys can then be checked once, at the end. */
 export function isDumpStatement(check: SqlCheck): boolean {
   if (!check.ok) return true;
   const { verb, mayRemove, table } = check.traits;
@@ -248,7 +248,7 @@ export function isDumpStatement(check: SqlCheck): boolean {
 /** Enough tokens for a whole DROP TABLE or ALTER TABLE ... RENAME TO statement. */
 const DROP_OR_RENAME_TOKENS = 16;
 
-/** After a failure, marks all other statements as `undone`, because a client that did not ask for a transaction checks each result. */
+/** If a statement failed, marks all others as `undone`. The client did not ask for a transaction, so it would assume they applied. */
 function markUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];

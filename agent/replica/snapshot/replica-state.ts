@@ -21,7 +21,7 @@ export interface ReplicaStateOptions extends Context {
   readonly store: Store;
   readonly raft: Consensus["raft"];
   readonly applier: Applier;
-  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, after which `logRestored` is called. */
+  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten. `logRestored` is called once it has been. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
@@ -51,7 +51,7 @@ export class ReplicaState {
     this.#options = options;
   }
 
-  /** Null while the replica is in service. Otherwise nothing may be applied to it, read from it or sent to others. */
+  /** Why the replica is out of service, or null. While it is out of service, it must not be written, read or sent to other members. */
   get fault(): ReplicaFault | null {
     return this.#state.kind === "faulty" ? this.#state.fault : null;
   }
@@ -95,7 +95,7 @@ export class ReplicaState {
 
   /** Resumes with the same replica. The store must have finished its batch. */
   returnToService(): void {
-    // A replica becomes `doubtful` only when no installation is pending. Any other fault may have interrupted one, which must be finished.
+    // The fault may have interrupted a snapshot installation, so finish that. The exception is `doubtful`, which never arises during one.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
     this.#options.applier.release("snapshot");
     this.#maybeFinishInstall();
@@ -118,7 +118,7 @@ export class ReplicaState {
           "snapshot-unfit",
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
-      // Check the snapshot's index again, because the last batch may have gone beyond it. Entries that arrive later are harmless.
+      // Check again that the snapshot is new enough, because the last applied batch may have overtaken it. Later entries are harmless.
       const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(

@@ -34,13 +34,13 @@ const WINDOW_CHUNKS = 4;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
 
-/** Very long, because the source checksums both databases to open a snapshot. The receiver gives up sooner if the source goes silent. */
+/** The timeout for opening a snapshot. It is long because the source checksums both databases first. A silent source fails sooner. */
 const OPEN_TIMEOUT_MS = 3_600_000;
 /** The source may be silent for this many request timeouts while it opens a snapshot. */
 const OPEN_SILENT_TIMEOUTS = 1.5;
 
 const NOTICE_TIMEOUT_MS = 1_000;
-/** The interval of `SNAPSHOT_INSTALLING`. Several may be lost before the source considers the receiver stalled. */
+/** How often the receiver tells the source that it is still installing. The source tolerates several lost notices. */
 const INSTALLING_MS = 1_000;
 
 export interface SnapshotProgress {
@@ -63,7 +63,7 @@ interface Chunk {
   readonly length: number;
 }
 
-/** The client of one `SnapshotServer`, for one attempt: `open`, `receive`, `whileInstalling`, and always `close`. */
+/** One attempt to download a snapshot from one node. Call `open`, `receive` and `whileInstalling` in order, and always call `close`. */
 export class SnapshotDownload {
   readonly source: string;
   readonly #options: SnapshotDownloadOptions;

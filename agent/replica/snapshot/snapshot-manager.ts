@@ -29,9 +29,9 @@ const RETRY_MIN_MS = 100;
 const RETRY_MAX_MS = 3_000;
 /** How long to retry a chunk when giving up is cheap: a better source exists, or the old replica can go back into service. */
 const SHORT_RETRY_MS = 3_000;
-/** After a change of leader, a source that is silent for this long is abandoned. It may be cut off with the old leader. */
+/** After a change of leader, a download is aborted if its source is silent for this long. It may be cut off, like the old leader. */
 const SILENT_MS = 1_000;
-/** When replacing a corrupt replica, failed downloads beyond this count go to the debug log. It may take days until a source is intact. */
+/** After this many failures to replace a corrupt replica, the rest go to the debug log. It may take days to find an intact source. */
 const LOGGED_FAILURES = 8;
 
 export interface SnapshotManagerOptions
@@ -87,7 +87,7 @@ export class SnapshotManager {
     return this.#lackBytes;
   }
 
-  /** Call this when the leader reports that its log starts after this member's last entry. It repeats that with every heartbeat. */
+  /** Call this when the leader reports that its log starts after this member's last entry. Every heartbeat repeats the report. */
   needed(leader: MemberId): void {
     if (this.state.fault !== null) return;
     this.#setRequest({ reason: "behind", leader, commitIndex: this.#options.raft.commitIndex });
@@ -108,7 +108,7 @@ export class SnapshotManager {
     this.#replace(fault === "empty" ? { reason: fault } : { reason: fault, reference });
   }
 
-  /** While this member's history conflicts with the leader's, its replica is out of service and is not replaced: an operator must choose. */
+  /** Keeps the replica out of service while its history conflicts with the leader's. An operator must decide which history to keep. */
   setForked(isForked: boolean): void {
     this.#isForked = isForked;
     if (isForked === (this.state.fault === "forked") || this.#options.scope.isClosed) return;
@@ -124,7 +124,7 @@ export class SnapshotManager {
     void this.#leaveService("forked");
   }
 
-  /** Discards a partial download, which may be what filled the disk. A complete download is still installed, which frees space. */
+  /** Pauses fetching and discards a partial download, which may have filled the disk. A complete one is still installed, to free space. */
   pauseFetching(): void {
     this.#isPaused = true;
     this.#attempt?.download.abort(
@@ -185,7 +185,7 @@ export class SnapshotManager {
     try {
       let opened = await this.#open(attempt);
       if (request.reason === "doubtful") await this.#suspendCorrupt();
-      // Ask for a newer snapshot if this member has since applied entries beyond this one, because clients may have read their effects.
+      // Ask for a newer snapshot if this member has meanwhile applied entries that the opened one lacks. Clients may have read them.
       if (opened.manifest.position.index < minSnapshotIndex(request, this.#member())) {
         await download.close();
         opened = await this.#open(attempt);
@@ -228,8 +228,8 @@ export class SnapshotManager {
   }
 
   /**
-   * Returns true if a snapshot of `bytes` fits, or if the disk does not respond. Updates `lackBytes`. The download must leave the watermark
-   * free, or the reserve plus space for a full log if that is more. The space that the log already uses counts towards this.
+   * Returns true if a snapshot of `bytes` fits, or if the disk does not respond. Updates `lackBytes`. After the download, the free space
+   * plus the log's current size must cover both the disk's watermark and the sum of `reserveBytes` and `logBytesMax`.
    */
   async #fits(bytes: number): Promise<boolean> {
     const { disk, raft, logBytesMax } = this.#options;
@@ -277,7 +277,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** Returns this member's diverged replica to service when the other replica turns out to be corrupt. This one may be the correct one. */
+  /** Returns this member's diverged replica to service. Called when the snapshot source is corrupt, so the local data may be correct. */
   async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.

@@ -121,8 +121,8 @@ interface Transfer {
   /** The index of the snapshot's last entry (only a lower bound in `opening`). In `following`, the last index that the receiver has. */
   index: number;
   /**
-   * The commit index when the `following` phase began, or 0 before that. Fetching entries beyond this index does not count as progress,
-   * because a slow receiver could then throttle writes forever.
+   * The commit index when the `following` phase began, or 0 before that. The receiver's progress counts only up to this index. Otherwise a
+   * slow receiver could throttle writes forever.
    */
   catchUpIndex: number;
   /** The open snapshot. Null except in the `sending` phase. */
@@ -136,9 +136,9 @@ interface Transfer {
 /**
  * Sends snapshots to other members, one receiver at a time. Other receivers get `busy`, and retry or use another source.
  *
- * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log nears its bound, the leader's
- * writes wait for the receiver (`isActive`). Both apply only while the receiver makes progress. A stalled transfer ends when the log fills
- * up or another receiver arrives. Otherwise the receiver has `IDLE_MS` to resume.
+ * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log nears its size limit, the leader
+ * delays writes for the receiver, but only while the receiver makes progress (`isActive`). A stalled transfer ends when the log fills up,
+ * when another receiver arrives, or after `IDLE_MS`.
  */
 export class SnapshotServer {
   readonly #options: SnapshotServerOptions;
@@ -184,7 +184,7 @@ export class SnapshotServer {
     return snapshot === null ? 1 : sentBytes / snapshotBytes(snapshot);
   }
 
-  /** The receiver needs the log entries after this index. Null if there is no receiver. */
+  /** The log must keep the entries after this index for the receiver. Null without a receiver, or once it has stopped catching up. */
   get heldIndex(): number | null {
     const transfer = this.#transfer;
     if (transfer === null || (transfer.phase === "following" && !this.isActive)) return null;
@@ -232,7 +232,7 @@ export class SnapshotServer {
         transfer.ended.signal,
       );
       assertIntact();
-      // The receiver could not continue from a snapshot that ends before this member's log starts.
+      // The snapshot must reach the start of this member's log. Otherwise the receiver could not fetch the entries after the snapshot.
       const usefulIndex = Math.max(minIndex, raft.base.index);
       if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
       throw new TrivetError(

@@ -42,7 +42,7 @@ export interface StoredKeys {
   readonly fileDigest: string | null;
   /** The version of the newest key record that this node has read from the replicated state; null if it has read none. */
   readonly record: RecordVersion | null;
-  /** The key record version that came with the keys in a `Grant`. Reset to null once this node adopts that version or a newer one. */
+  /** The version of the key record that granted keys were taken from. Reset to null once this node reads that version or a newer one. */
   readonly granted: RecordVersion | null;
   /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
   readonly trusted: readonly string[];
@@ -239,13 +239,13 @@ export class ClusterKeys {
       trusted.join() !== trustedBefore.join() ||
       hasRingChanged ||
       known?.clusterId !== version.clusterId;
-    // Skip the write if the change affects only other nodes. The record is read again after a restart.
+    // Skip the disk write if the new record changes nothing for this node. The record is read again after a restart anyway.
     if (mustWrite || !this.#isWritten) await this.#write(stored);
     this.#stored = stored;
     return hasRingChanged;
   }
 
-  /** Adopts keys granted by a trusted node. They apply until this node reads the cluster's record. */
+  /** Adopts keys granted by a trusted node. They are used until this node reads the key record from the replicated state. */
   async accept(ring: KeyRing, granted: RecordVersion): Promise<void> {
     const stored = { ...this.#stored, ring, origin: "grant", granted } as const;
     await this.#write(stored);

@@ -66,7 +66,7 @@ const TOKEN_KIND = "token";
 const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
 const TOKENS_MAX = 100;
-/** An expiry date that is off by less than this is not corrected, since each correction costs a write. */
+/** A token's stored expiry date is corrected only if it is off by more than this, because each correction costs a write. */
 const DATE_OFF_MS_MAX = 60_000;
 /** For this long after the agent starts, the wall clock may still be wrong: many boards have no battery-backed clock. */
 const JUST_STARTED_MS = 600_000;

@@ -78,8 +78,8 @@ export class KeyManager {
   }
 
   /**
-   * Asks the leader to rotate the cluster key. Resolves with the number of the key still in use. Rejects with `busy` until the cluster has
-   * recorded its first key, and as `ObjectsService` does.
+   * Asks the leader to rotate the cluster key. Resolves before the rotation happens, with the number of the current key. Rejects with
+   * `busy` if the cluster has not recorded its first key yet, and with the errors of `ObjectsService`.
    */
   rotate(): Promise<number> {
     const { objects } = this.#options;
@@ -127,7 +127,7 @@ function notRecorded(): TrivetError {
   );
 }
 
-/** The limit for the mirror that watches the key record. It must cover all objects of the same kind. */
+/** The maximum number of objects in the key record's `ObjectMirror`. The mirror loads every object of that kind, so all must fit. */
 const OBJECTS_MAX = 16;
 /** How often the key record is applied again, to retry saving keys after a failed write. Changes to the record apply at once. */
 const REAPPLY_MS = 60_000;
@@ -158,9 +158,7 @@ async function applyKeyRecord(object: StoredObject | undefined, options: KeyFoll
   onRing();
 }
 
-/**
- * The rate limit for each member, and for all non-members combined. Anyone can send a request, and each costs up to two signature checks.
- */
+/** Limits key requests per member, and for all non-members together. Anyone can send one, and each costs up to two signature checks. */
 const REQUEST_RATE = { burst: 20, intervalMs: 50 };
 
 interface KeyGrantOptions extends Pick<KeyManagerOptions, "scope" | "clock" | "logger" | "cluster" | "keys"> {
@@ -178,7 +176,7 @@ export function grantKeys(options: KeyGrantOptions): void {
     const request = readKeyRequest(payload, { cluster, nodeId: keys.nodeId }, isWithinRate);
     if (request === null || !(await isEntitled(request, options))) return;
     const { ring, record: version, origin } = keys;
-    // Send keys only if they came from the key record. Keys that another node granted may be newer than this node's list of removed nodes.
+    // Send only keys read from the key record. If this node got its keys from a peer, its list of removed nodes may be older than the keys.
     if (version === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });

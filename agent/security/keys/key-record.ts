@@ -21,7 +21,7 @@ export interface KeyRecord {
   /** Oldest first. */
   readonly keys: readonly RecordedKey[];
   readonly inUse: number;
-  /** The public keys of the nodes that the cluster keys are wrapped for, by node id. */
+  /** Each node's public key, by node id. The cluster keys are wrapped (encrypted) for each of these nodes. */
   readonly nodes: ReadonlyMap<string, Uint8Array>;
   /** Removed nodes that still know a valid key. All nodes ignore their messages. */
   readonly revoked: readonly string[];

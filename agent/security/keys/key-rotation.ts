@@ -47,7 +47,7 @@ export class KeyRotation {
    */
   async step(nodeIds: readonly string[], appliedIndex: number): Promise<void> {
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
-    // Check the tokens if a new log entry may have added one, or if any exist that could expire.
+    // Look for expired join tokens, unless there were no tokens last time and no entry has been applied since.
     if (this.#tokensSeen.appliedIndex !== appliedIndex || this.#tokensSeen.count > 0)
       this.#tokensSeen = { appliedIndex, count: await this.#tokens.expire(clock) };
     const { record, revision } = await this.#find(appliedIndex);

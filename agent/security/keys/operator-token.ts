@@ -22,7 +22,7 @@ export function operatorToken(identity: KeyObject, request: OperatorRequest, wal
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
-/** Verifies a token. One that is older than `upMs`, the time this agent has been listening, is rejected: it was sent to another program. */
+/** Verifies a token. Rejects one from before this agent began listening, `upMs` ago, because another program must have received it. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
@@ -31,7 +31,7 @@ export function isOperatorToken(
 ): boolean {
   const [prefix, time, proof = ""] = token.split(".");
   const ageMs = wallMs - Number(time);
-  // The sender uses the same clock, but the clock may have been set back in the meantime.
+  // Accept a token that is up to `AHEAD_MS` in the future: the sender uses this same clock, but it may have been set back since.
   if (prefix !== PREFIX || !(ageMs >= -AHEAD_MS && ageMs <= Math.min(LIFE_MS, upMs))) return false;
   const signature = Buffer.from(proof, "hex");
   return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(request, Number(time)));

@@ -35,8 +35,8 @@ export class AppFile extends ReplicatedDatabase {
   }
 
   /**
-   * True if a full-text table is buffering writes until the transaction ends. Commit before the next command, which could otherwise see the
-   * buffering in changes() and the shadow tables. Nodes commit at different entries, so their results would then differ.
+   * True if a full-text table is buffering writes until the transaction ends. If so, commit before the next command, or its results could
+   * differ between nodes: buffering is visible in changes() and the shadow tables, and nodes commit at different entries.
    */
   get hasVirtualTableOpen(): boolean {
     return this.schema.hasVirtualTable && this.runner.hasVirtualTableOpen();

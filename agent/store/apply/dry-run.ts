@@ -20,9 +20,9 @@ function writesTooMuch(bytesMax: number): string {
 }
 
 /**
- * See `Store.dryRun`. If the schema changed, the caller must then commit, which reloads the planner's statistics. A rollback does not.
- * Throws a `StatementError` if a command must not enter the log. After any other error, such as `too-expensive`, SQLite's transaction has
- * ended and the databases must be reopened.
+ * See `Store.dryRun`. If the schema changed, the caller must commit afterwards, because a rollback does not reload the query planner's
+ * statistics. Throws a `StatementError` if a command must not enter the log. After any other error, such as `too-expensive`, SQLite's
+ * transaction has ended and the databases must be reopened.
  */
 export function dryRun(app: AppFile, batch: DryRun): void {
   const { file } = app;
@@ -49,7 +49,7 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
   const sessionIds = new Set<number>();
   for (const [nth, command] of commands.entries()) {
     const { session, timeMs } = command;
-    // A dry run does not advance sessions, so it cannot predict a second command from the same session.
+    // End the batch at a session's second command. A dry run does not update sessions, so it cannot tell whether that command would run.
     if (session !== null && sessionIds.has(session.id)) break;
     if (session !== null) sessionIds.add(session.id);
     Atomics.store(started, 0, nth);
@@ -58,7 +58,7 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
     if (refusal !== null) return refusal;
     // Stop after a slow or large command. The batch shares one time limit and one disk limit, so the next command might fail unfairly.
     if (performance.now() > endMs || writes.bytes > writtenBefore) break;
-    // A real apply would commit before the next entry. A dry run cannot commit, so it ends the batch here.
+    // After a schema change or the use of a virtual table, a real apply would commit. A dry run cannot commit, so end the batch here.
     if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;
   }
   return null;

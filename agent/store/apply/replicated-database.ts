@@ -39,7 +39,7 @@ export abstract class ReplicatedDatabase {
     return index <= this.file.committed.index;
   }
 
-  /** Also removes expired sessions and abandoned loads, and evicts the least recently used session if the table is full. */
+  /** Opens a session. Also removes expired sessions and abandoned loads, and evicts the least recently used session if there is no room. */
   openSession(index: number, timeMs: number): EntryOutcome {
     const { file } = this;
     file.begin();

@@ -20,12 +20,12 @@ const ROWIDS = ["rowid", "_rowid_", "oid"];
  * back. Values are copied within SQLite's memory without conversion. The statistics of ANALYZE are not copied.
  */
 export function addDatabase(target: SqliteConnection, source: SqliteConnection): number {
-  // Indexes come before the rows, because building one afterwards sorts all of its keys in memory.
+  // Create the indexes before copying the rows, because building an index afterwards would sort all of its keys in memory.
   createTables(target, source);
   const tables = source.readRows(TABLES);
   let rows = 0;
   for (const [name = "", type, isWithoutRowid] of tables) {
-    // FTS5 has already filled its shadow tables with the rows of an empty index.
+    // Clear each shadow table before copying into it, because FTS5 inserted initial rows when the index was created.
     if (type === "shadow") target.run(`DELETE FROM ${quoteName(name)}`);
     if (type !== "virtual") rows += copyRows(target, source, name, isWithoutRowid === "0");
   }

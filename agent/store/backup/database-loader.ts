@@ -17,7 +17,7 @@ export const LOAD_SCHEMA = [
 /** The file in which the chunks are assembled. */
 export const LOAD_NAME = "load.db";
 
-/** A sender gives up if it cannot deliver the next chunk within a minute, so a load that is idle for this long is dead. */
+/** A load that is idle for this long is abandoned. Its sender gives up much sooner, after a minute without delivering a chunk. */
 const ABANDONED_AFTER_MS = 10 * 60_000;
 
 const SUPERSEDED = errorResult("load-superseded", "Another load started before this one finished.");
@@ -52,16 +52,16 @@ export class DatabaseLoader {
   }
 
   /**
-   * Runs in the file's open transaction. The final command needs a transaction of its own, because a failed load rolls it back.
-   * The final command reports the loaded rows in `rowsAffected`. The first chunk reports there how many bytes of earlier loads it dropped.
+   * Applies a load command in the file's open transaction. The final command needs its own transaction, since a failed load rolls back.
+   * `rowsAffected` is the number of loaded rows for the final command, and the bytes dropped from earlier loads for the first chunk.
    */
   run(command: LoadCommand, index: number): StatementResult {
     const { session, chunk, keysChunk } = command;
     this.#waitingBytes = undefined;
-    // Store the chunks of a load into both databases under the negated session ID. A load into one database then cannot cancel it, which
-    // could leave it finished in only one of the two.
+    // A load that restores both databases stores its chunks under the negated session ID. This keeps a single-database load from cancelling
+    // it in just one file, which would restore one database but not the other.
     const owner = keysChunk === undefined ? session.id : -session.id;
-    // Allow one load at a time, because the chunks of an earlier attempt would waste space on every node.
+    // The first chunk of a load deletes the chunks of earlier loads, which would waste space on every node.
     let droppedBytes = 0;
     if (chunk !== null && session.sequence === 1) {
       const earlier = `FROM _trivet_load WHERE sign(session) = ${Math.sign(owner)}`;

@@ -59,7 +59,7 @@ export function copyUserData(source: SqliteConnection, path: string): void {
   createEmpty(path);
   source.run(`VACUUM INTO ${quoteText(path)}`);
   withUnjournaled(source.wasm, path, (copy) => {
-    // Overwrite the dropped data: the reserved tables hold clients' responses, and ANALYZE's samples may include deleted rows.
+    // Zero the tables dropped below: Trivet's own tables hold responses to clients, and ANALYZE's samples may include deleted rows.
     copy.run("PRAGMA secure_delete = ON");
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
     for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
@@ -160,8 +160,8 @@ function* dumpRows(
 }
 
 /**
- * Writes a text as a hex literal if quoting would not preserve it. SQL ends at a NUL, most tools alter invalid UTF-8, and the sqlite3 shell
- * strips a carriage return at the end of a line.
+ * Formats a dumped value as SQL. Text becomes a hex literal if quoting would not preserve it: SQL ends at a NUL, most tools alter invalid
+ * UTF-8, and the sqlite3 shell strips a carriage return at the end of a line.
  */
 function toLiteral(value: SqlValue): string {
   if (!(value instanceof Uint8Array)) return String(value);

@@ -10,12 +10,12 @@ import { quoteName } from "../sql/sql-tokens.ts";
 import { listStoredTables } from "./add-database.ts";
 
 /**
- * A restore replaces `app.db` as a file, so it needs no memory for sorting and writes each page once. It has three steps:
- * 1. Stage: the database that arrived through the log becomes `restored.db`.
- * 2. Adopt: `restored.db` gets the reserved tables of `app.db`, and the state machine switches to it.
+ * A restore replaces the whole file `app.db`, so it needs no memory for sorting and writes each page once. It has three steps:
+ * 1. Stage: the database that arrived through the log, in chunks, becomes `restored.db`.
+ * 2. Adopt: the reserved tables of `app.db` are copied to `restored.db`, and the state machine switches to `restored.db`.
  * 3. Swap: after the next commit, `restored.db` is renamed to `app.db`.
  *
- * The rename is the commit point. If the node crashes before it, the old `app.db` still has the chunks, and the log replays the entry.
+ * The rename is the commit point. If the node crashes before it, the old `app.db` still has the chunks, and the log replays the restore.
  */
 export const RESTORED_NAME = "restored.db";
 
@@ -50,7 +50,7 @@ export function copyReservedTables(app: DatabaseFile, directory: string): void {
 /** Durably renames `restored.db` to `app.db`. Both must be checkpointed and closed. */
 export function swapRestored(directory: string): void {
   const [restored, app] = [join(directory, RESTORED_NAME), join(directory, "app.db")];
-  // Missing page checksums are simply rebuilt, but the old file's checksums would make the new file seem corrupt.
+  // Remove the old file's page checksums first, because they would make the new file seem corrupt. Missing checksums are simply rebuilt.
   rmSync(sumsName(app), { force: true });
   syncDirectoryNow(directory);
   renameSync(restored, app);

@@ -52,8 +52,8 @@ export class KvError extends Error {
 }
 
 /**
- * The write methods, each of which carries etcd's protobuf request. Two are internal and have no request: `lease-expire` ends the expired
- * leases, and `recoverCluster` uses `raise-revision`. The log stores indexes into this list, so the order must not change.
+ * The write methods. Each carries etcd's protobuf request, except two internal ones: `lease-expire`, which ends the expired leases, and
+ * `raise-revision`, which `recoverCluster` uses. The log stores indexes into this list, so the order must not change.
  */
 export const KV_METHODS = [
   "put",
@@ -141,7 +141,7 @@ export interface PageLimits {
 /** Collects changes in order, without splitting a revision across pages. */
 export class ChangePage {
   readonly changes: KvChange[] = [];
-  /** The revision at which the page was cut off because it was full. Null as long as `add` has accepted every change. */
+  /** The last revision in the page, once `add` has refused a change because the page is full. Null until then. */
   cutAfter: number | null = null;
   readonly #limits: PageLimits;
   #bytes = 0;
@@ -211,7 +211,7 @@ export type KvReadResponse =
 /** etcd's default limits on the operations in a transaction and on the size of a request. */
 const OPERATIONS_MAX = 128;
 const REQUEST_BYTES_MAX = 1.5 * 1024 * 1024;
-/** The limit on protobuf fields in a request, enough for a full transaction. 1.5 MiB of empty fields would take seconds to decode. */
+/** Limits the protobuf fields in a request, since 1.5 MiB of empty fields would take seconds to decode. A full transaction still fits. */
 export const REQUEST_FIELDS_MAX = 4_096;
 const TTL_S_MAX = 9_000_000_000;
 

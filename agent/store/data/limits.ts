@@ -23,23 +23,23 @@ export const OBJECT_NAME_BYTES_MAX = 256;
 export const OBJECT_BODY_BYTES_MAX = 1024 * 1024;
 
 /**
- * Client sessions in one file. A new session beyond this evicts the least recently used one.
- * This limit and the next two affect results, so they must never change.
+ * The limit on client sessions per database file. At the limit, a new session evicts the least recently used one. This limit and the next
+ * two affect results, so they must never change.
  */
 export const SESSIONS_MAX = 4096;
 /** A session expires this long after its last use, by the entries' timestamps. A node that was offline for a day can still retry safely. */
 export const SESSION_TTL_MS = 24 * 3_600_000;
-/** A session does not keep a response that is larger than this. */
+/** A session stores each response for retries, unless the response is larger than this. */
 export const SESSION_RESPONSE_BYTES_MAX = 4096;
 
 /** The oldest object changes are dropped when the history exceeds either limit. The limits must be the same on all nodes. */
 export const HISTORY_EVENTS_MAX = 10_000;
 export const HISTORY_BYTES_MAX = 16 * 1024 * 1024;
-/** Objects or events in one response. */
+/** The limit on the number of objects or events in one response. */
 export const OBJECTS_READ_MAX = 10_000;
 /** The assumed memory overhead of one event or key-value pair. Size estimates add it to the payload, or use it as a minimum. */
 export const EVENT_BYTES = 256;
-/** The total size of the object bodies in one list response. It exceeds `OBJECT_BODY_BYTES_MAX`, so any object fits. */
+/** The limit on the total size of the object bodies in one list response. It exceeds `OBJECT_BODY_BYTES_MAX`, so any object fits. */
 export const OBJECTS_READ_BYTES_MAX = 4 * 1024 * 1024;
 
 /**
@@ -73,7 +73,7 @@ export const WRITTEN_BYTES_MAX = 64 * 1024 * 1024;
 /** Commit once the open transaction has spilled this much to disk, so that the WAL stays near `WAL_FRAMES_MAX`. */
 export const COMMIT_WRITTEN_BYTES_MAX = 16 * 1024 * 1024;
 
-/** The number of cached prepared statements, and the total length of their SQL. */
+/** The limits of the prepared statement cache: the number of statements, and the total length of their SQL. */
 export const STATEMENT_CACHE_COUNT_MAX = 256;
 export const STATEMENT_CACHE_BYTES_MAX = 1024 * 1024;
 
@@ -87,14 +87,14 @@ export const COMMIT_BYTES_MAX = 1024 * 1024;
 export const COMMIT_BYTES = 256 * 1024;
 export const COMMIT_DELAY_MS_MIN = 1_000;
 export const COMMIT_DELAY_MS = 60_000;
-/** Commit once the uncommitted entries took this long to apply, because writes must wait while a new worker replays them. */
+/** Commit once applying the uncommitted entries has taken this long. If the worker restarts, writes must wait while it replays them. */
 export const COMMIT_WORK_MS_MAX = 500;
 
 /** The page size that this build of SQLite uses. */
 export const PAGE_BYTES = 4096;
 /** A commit triggers a checkpoint once the WAL has more frames than this (4 MiB). */
 export const WAL_FRAMES_MAX = 1024;
-/** Checkpoints pause while a snapshot is read. The snapshot is aborted if the WAL outgrows both this (64 MiB) and the database. */
+/** Checkpoints pause while a snapshot is read. The read is aborted once the WAL exceeds both this size (64 MiB) and the database's size. */
 export const PINNED_WAL_FRAMES_MIN = 16_384;
 
 /** After a crash, a database up to this size gets a full check. That takes under a second on a fast device. */
@@ -120,18 +120,18 @@ export const DAMAGE_LOG_MS = 60_000;
 /** After a snapshot hits corruption, further snapshot requests are rejected for this long without rereading the databases. */
 export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 
-/** Entries and command bytes in one message to the worker. */
+/** The limits on one message to the worker: the number of entries, and the total size of their commands. */
 export const SLICE_ENTRIES_MAX = 256;
 export const SLICE_BYTES_MAX = 1024 * 1024;
-/** Calls sent to the worker and not yet finished. This is enough to keep it busy. */
+/** The limit on unfinished calls that the worker has at once. This many are enough to keep it busy. */
 export const CALLS_IN_FLIGHT_MAX = 16;
 
-/** The worker starts no new query while the main thread has more than this in unread responses. */
+/** The worker starts no new query while more than this many bytes of its responses are waiting for the main thread to read them. */
 export const UNREAD_BYTES_MAX = 1024 * 1024;
 
-/** Queries that are queued or running. Further ones are rejected with `store-busy`. */
+/** The limit on queries that are queued or running. Further queries are rejected with `store-busy`. */
 export const QUERIES_MAX = 1024;
-/** Entries and command bytes waiting to be applied. Further entries are rejected with `store-busy`. */
+/** The limits on the queue of entries that wait to be applied. When it is full, new entries are rejected with `store-busy`. */
 export const APPLY_ENTRIES_MAX = 65_536;
 export const APPLY_BYTES_MAX = 64 * 1024 * 1024;
 
@@ -155,7 +155,7 @@ export const CLOSE_TIMEOUT_MS = 5_000;
 export const WRITE_WAIT_MS_MAX = 1_000;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const READ_BLOCKING_SHARE = 0.1;
-/** Once queries have used up their allowance for blocking writes, no query starts until the allowance has recovered to this much. */
+/** Queries share a time budget for blocking writes, which refills over time. No query starts while less than this is left. */
 export const READ_BLOCKING_MS_MIN = 200;
 /** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;

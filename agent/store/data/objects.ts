@@ -23,7 +23,7 @@ export interface ObjectKey {
  */
 export type ObjectPrecondition = number | "any" | null;
 
-/** `revision` is a precondition, except in `compact`. */
+/** One change to the objects. In a `put` or a `delete`, `revision` is the precondition. */
 export type ObjectWrite =
   | {
       readonly kind: "put";

@@ -26,7 +26,7 @@ export interface SnapshotManifest {
   }[];
 }
 
-/** True if the entry at the given position is known not to be in the snapshot's history. */
+/** True if the snapshot's terms prove that its history has a different entry at `index`. False if the entry matches or is unknown. */
 export function contradicts(
   { position, terms }: Pick<SnapshotManifest, "position" | "terms">,
   { index, term }: LogPosition,
@@ -103,7 +103,7 @@ export function snapshotGone(reason: string): TrivetError {
   );
 }
 
-/** The error while one database is ahead of the other. A snapshot taken then would contain changes from after its stated position. */
+/** The error for a snapshot request while one database is ahead of the other. The snapshot would contain changes past its position. */
 export function snapshotNotReady({ index }: LogPosition): TrivetError {
   return new TrivetError(
     "snapshot-not-ready",

@@ -12,7 +12,7 @@ export class StatementError extends Error {
   }
 }
 
-/** An error result with a known code. `StatementResult` allows any code, so that a decoded result re-encodes to the same bytes. */
+/** An error result whose code this release knows. `StatementResult` allows any string, so that unknown codes survive re-encoding. */
 export type ErrorResult = StatementResult & { readonly kind: "error"; readonly code: ErrorCode };
 
 export function errorResult(code: ErrorCode, message: string): ErrorResult {

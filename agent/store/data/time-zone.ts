@@ -8,7 +8,7 @@ import type { ObjectKey } from "./objects.ts";
 export interface TimeZone {
   /** An IANA name, such as `Europe/Berlin`. */
   readonly name: string;
-  /** The site's own zone, which the cluster returns to when the fleet stops setting a zone. */
+  /** The zone that the site itself has chosen. The cluster returns to it when the fleet stops setting a zone. */
   readonly ownName?: string;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;
@@ -32,7 +32,7 @@ export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
 
 /** The table of offsets ends in January 2038. SQLite maps any year outside 1970 to 2038 into that range before it looks up an offset. */
 const END_S = 2 ** 31;
-/** The step of the search for transitions. Every offset in tzdata lasts at least this long, so the search misses none. */
+/** The interval at which a zone is sampled to find its transitions. Every offset in tzdata lasts at least this long, so none is missed. */
 const STEP_S = 6 * 86_400;
 
 /** Reads a zone from this node's tzdata. Throws a `RangeError` for an unknown name. */

@@ -6,7 +6,7 @@ import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import { type SqliteConnection, withReadOnly } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
-/** Matches the messages of FTS5, which report an inconsistent index rather than a damaged file. See `SqliteError.isBrokenIndex`. */
+/** Matches FTS5's error messages. They mean that a full-text index is inconsistent, not the file. See `SqliteError.isBrokenIndex`. */
 const FULL_TEXT_ERROR = /\bfts5\b/i;
 
 /**

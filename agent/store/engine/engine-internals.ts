@@ -73,8 +73,8 @@ const IMMEDIATE_OFFSET = 8;
 /** An upper bound on the size of struct sqlite3. */
 const CONNECTION_BYTES_MAX = 1024;
 /**
- * Sample statements, marked true if SQLite gives them a journal, which it does if a statement may write several rows and may abort.
- * `findJournal` looks for the one bit that matches these marks. With fewer samples, a bit of some pointer could match by coincidence.
+ * Sample statements, each with whether SQLite gives it a journal. SQLite does so if a statement may write several rows and may abort.
+ * `findJournal` looks for the one bit that follows this pattern. With fewer samples, a bit of some pointer could match by coincidence.
  */
 const JOURNALED_STATEMENTS = [
   ["INSERT INTO lax VALUES (1)", false],

@@ -29,7 +29,7 @@ export interface WalMark {
 }
 
 interface SumsState {
-  /** The end of the WAL in the current or most recent checkpoint. Null before the first checkpoint. */
+  /** The WAL position up to which the running or most recent checkpoint copies pages. Null before the first checkpoint. */
   readonly mark: WalMark | null;
   /** The number of pages in the database after that checkpoint. */
   readonly pageCount: number;
@@ -56,7 +56,7 @@ const CHUNK_SUMS = 64 * 1024;
 /** The file is compacted once the appended changes exceed both this size and the size of the table. */
 const APPENDED_BYTES_MIN = 64 * 1024;
 
-/** Never returns 0, which means "unknown". Detects every single-bit error, and all but one in 2^32 of other changes. */
+/** Returns a page's checksum, which is never 0 ("unknown"). It detects every single-bit error, and all but one in 2^32 other changes. */
 export function pageSum(page: Uint8Array): number {
   return crc32(page) || 1;
 }
@@ -87,7 +87,7 @@ export class PageSums {
     }
   }
 
-  /** The end of the WAL in the current or most recent checkpoint. Null before the first checkpoint. */
+  /** The WAL position up to which the running or most recent checkpoint copies pages. Null before the first checkpoint. */
   get mark(): WalMark | null {
     return this.#mark;
   }

@@ -198,7 +198,7 @@ export class PreparedStatement {
     return code;
   }
 
-  /** The build does not export sqlite3_bind_parameter_count, so this binds positions until one is out of range. */
+  /** Counts the parameters by binding NULL to each position until one fails. This build does not export sqlite3_bind_parameter_count. */
   #countParameters(): number {
     let position = 1;
     while (this.#owner.wasm.api._sqlite3_bind_null(this.pointer, position) === SQLITE_OK) position += 1;

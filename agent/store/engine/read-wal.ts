@@ -19,19 +19,19 @@ export interface WalContent {
   readonly pageCount: number;
   /** The checksum of the newest frame of each page. */
   readonly sums: ReadonlyMap<number, number>;
-  /** What `sums` held at the `mark` that was passed to `readWal`. Null if the WAL does not reach that mark. */
+  /** The page checksums as of the `mark` that was passed to `readWal`. Null if the WAL does not reach that mark. */
   readonly atMark: ReadonlyMap<number, number> | null;
 }
 
-/** True if the mark belongs to the WAL that is now in the file. Compares only the header, so the WAL may end before the mark. */
+/** True if `mark` was taken from the current WAL at `path`. This compares only the header, so the WAL may end before the mark. */
 export function belongsToWal(path: string, mark: WalMark): boolean {
   const header = withWal(path, readHeader);
   return header?.restart === mark.restart && header.salts === mark.salts;
 }
 
 /**
- * Reads and verifies at most `framesMax` frames, stopping at the first invalid one. SQLite verifies a WAL only when it opens it, so without
- * this check a checkpoint would copy frames that were corrupted later into the database.
+ * Reads and verifies at most `framesMax` frames, stopping at the first invalid one. SQLite verifies a WAL only when it opens it. Without
+ * this check, a checkpoint would copy frames that have become corrupt since then into the database.
  */
 export function readWal(path: string, framesMax: number, mark: WalMark | null): WalContent {
   const sums = new Map<number, number>();

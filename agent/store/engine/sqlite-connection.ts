@@ -21,7 +21,7 @@ export class SqliteConnection {
   readonly #out: number;
   #thrownInFunction: unknown;
 
-  /** "read-only" requires that the file does not change. That mode takes no lock, and neither creates nor reads a journal or WAL. */
+  /** Use "read-only" only for a file that does not change. In that mode SQLite takes no lock, and ignores any journal or WAL. */
   constructor(wasm: SqliteWasm, path: string, mode: "read-write" | "read-only" = "read-write") {
     this.wasm = wasm;
     const { api } = wasm;
@@ -96,7 +96,7 @@ export class SqliteConnection {
     }
   }
 
-  /** Inserts rows of another connection, unconverted, and returns their number. `table` may be followed by a list of columns. */
+  /** Copies rows from another connection without converting their values, and returns the row count. `table` may include a column list. */
   insertRows(table: string, rows: Iterable<PreparedStatement>): number {
     let insert: PreparedStatement | null = null;
     let count = 0;

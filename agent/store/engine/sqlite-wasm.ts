@@ -131,7 +131,7 @@ export function requirePointer(pointer: number): number {
   return pointer;
 }
 
-/** Copies `bytes` into SQLite's memory. The caller must free them. The extra byte keeps an empty value from getting a null pointer. */
+/** Copies `bytes` into SQLite's memory, which the caller must free. Allocates one extra byte, so an empty value is not a null pointer. */
 export function copyIn({ api, memory }: SqliteWasm, bytes: Uint8Array): number {
   const pointer = requirePointer(api._malloc(bytes.byteLength + 1));
   memory().set(bytes, pointer);
@@ -241,13 +241,13 @@ function requireFunction(
   return (...parameters) => Reflect.apply(value, undefined, parameters);
 }
 
-/** Counts and limits SQLite's file writes in this thread. A transaction writes before it commits if its pages overflow the cache. */
+/** Counts and limits SQLite's file writes in this thread. Even an uncommitted transaction writes, once its pages overflow the cache. */
 interface DiskWrites {
   /** The total written so far. */
   readonly bytes: number;
   /** True once a write has hit the limit. `limit` resets it. */
   readonly isExceeded: boolean;
-  /** Allows `bytes` more bytes. After that every write fails, and SQLite reports an I/O error. */
+  /** Lets SQLite write another `bytes` bytes. After that every write fails, and SQLite reports an I/O error. */
   limit(bytes: number): void;
 }
 

@@ -72,7 +72,7 @@ export class SnapshotInstaller {
     };
   }
 
-  /** Idempotent. Has no effect while another snapshot is replacing the databases, because that snapshot's marker must stay. */
+  /** Removes the install marker. Idempotent. Does nothing while another snapshot is replacing the databases, since it needs the marker. */
   async finishInstall(): Promise<void> {
     if (this.#isReplacing) return;
     this.#finishing = removeInstallMarker(this.#options.directory).then(() => {

@@ -48,7 +48,7 @@ export class SnapshotSource {
   readonly #options: SnapshotSourceOptions;
   #sharing: Sharing | undefined;
   #pins = 0;
-  /** Remembers corruption that a snapshot found, so that each new request does not reread the files. */
+  /** Corruption found while opening an earlier snapshot. New requests are refused until `untilMs`, without reading the files again. */
   #refusal: { readonly found: string; readonly untilMs: number } | undefined;
 
   constructor(options: SnapshotSourceOptions) {

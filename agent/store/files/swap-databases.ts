@@ -16,7 +16,7 @@ export function stagedName(name: SnapshotFileName): string {
   return `snapshot-${name}`;
 }
 
-/** The removal need not be durable, because staged files are ignored without the install marker. */
+/** Removes any staged snapshot files. No sync is needed, because staged files are ignored unless the install marker exists. */
 export async function removeStaged(directory: Directory): Promise<void> {
   const names = await directory.list();
   for (const name of SNAPSHOT_FILES.map(stagedName)) {
@@ -35,8 +35,8 @@ export async function installStaged(directory: Directory, position: LogPosition)
 }
 
 /**
- * Completes an interrupted install, or removes abandoned staged files. Call this at startup, before the databases are opened.
- * Returns the position of a snapshot that was installed but whose `finishInstall` is still pending.
+ * Completes an interrupted install, or removes abandoned staged files. Call this at startup, before the databases are opened. Returns the
+ * snapshot's position if the caller still has to call `finishInstall`, and null otherwise.
  */
 export async function recoverInstall(directory: Directory): Promise<LogPosition | null> {
   const marker = await readInstallMarker(directory);
@@ -62,7 +62,7 @@ async function swapStaged(directory: Directory): Promise<void> {
   // Sync before the first rename, so that a new database never appears next to the old one's WAL.
   await directory.sync();
   for (const name of staged) {
-    // Rename the checksum file first. Crash recovery skips a database that is already renamed, and would leave it with the old checksums.
+    // Rename the checksum file first. Otherwise a crash in between would leave the old checksums, as recovery skips a renamed database.
     const sums = sumsName(stagedName(name));
     if (names.includes(sums)) await directory.rename(sums, sumsName(name));
     await directory.rename(stagedName(name), name);

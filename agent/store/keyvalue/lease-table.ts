@@ -89,13 +89,13 @@ export class LeaseTable {
     this.#change("DELETE FROM _trivet_lease", []);
   }
 
-  /** Removes the leases that have run out by `timeMs`. One that still has keys is only marked as expired. */
+  /** Removes the leases that have expired by `timeMs`. A lease that still has keys is kept, and marked as expired. */
   expire(timeMs: number): void {
     this.#change(
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",
       [timeMs],
     );
-    // Set `ttl` to 0. Otherwise a late keep-alive could revive a lease that has already lost some keys, such as a lock.
+    // A `ttl` of 0 marks a lease as expired. Otherwise a late keep-alive could revive it after some of its keys, such as a lock, are gone.
     this.#file.run("UPDATE _trivet_lease SET ttl = 0 WHERE expires_ms <= ? AND ttl > 0", [timeMs]);
   }
 

@@ -30,7 +30,7 @@ export function mvccSchema(name: string): readonly string[] {
   ];
 }
 
-/** The low bits of a history row's id number the changes within one revision. Ids have 64 bits, which leaves room for 2^43 revisions. */
+/** A history row's id holds the revision in its high bits, and the change's position in these low bits. 2^43 revisions fit in an id. */
 const PLACE_BITS = 20;
 const FIRST_ID = `(? << ${PLACE_BITS})`;
 /** The revision of an empty store, as in etcd. */
@@ -101,7 +101,7 @@ export class MvccStore {
     return this.#compacted;
   }
 
-  /** The approximate size of the changes at `compactedRevision`. They stay until the next compaction, because a watch may start there. */
+  /** The approximate size of the changes at `compactedRevision`. They are kept until the next compaction, as a watch may need them. */
   get lingeringBytes(): number {
     this.#lingeringBytes ??= Number(
       this.#file.readNumber(
@@ -129,7 +129,7 @@ export class MvccStore {
     }
   }
 
-  /** Call this inside `write`. `before` is the key's state from `find`. The history stores it as given, even if its value is truncated. */
+  /** Sets a key. Call this inside `write`. `before` comes from `find`, and is copied into the history even if its value is truncated. */
   put(key: Uint8Array, value: Uint8Array, lease: Integer, before: KeyValue | null): void {
     const modRevision = this.#writing;
     const createRevision = before?.createRevision ?? modRevision;
@@ -141,7 +141,7 @@ export class MvccStore {
     this.#record(key, { key, createRevision, modRevision, version, value, lease }, before);
   }
 
-  /** Deletes a key. Call this inside `write`. `before` is the key's current state, which the history stores as given. */
+  /** Deletes a key. Call this inside `write`. `before` is the key's current state, which is copied into the history without a check. */
   delete(before: KeyValue): void {
     this.#file.run(`DELETE FROM ${this.#table} WHERE key = ?`, [before.key]);
     this.#record(before.key, null, before);
@@ -164,8 +164,8 @@ export class MvccStore {
       this.#file.read(`${present} ORDER BY ${order}`, parameters, (row) => visit(readKv(row, 1)));
       return;
     }
-    // To undo the changes after `at`, take each key's first such change, which is the only one with `prev_revision <= at`. SQLite sorts
-    // these rows in memory, so leave out their values here and read them one by one.
+    // A key's state at `at` is stored in its first change after `at`, which is the only later change with `prev_revision <= at`. SQLite
+    // sorts these rows in memory, so leave out their values here and read them one by one.
     const undone = `SELECT key, ${columns("prev_", 0)}, id FROM ${this.#log} WHERE ${where} AND id >= ${FIRST_ID} AND prev_revision <= ?`;
     const sql = `${present} AND revision <= ? UNION ALL ${undone} ORDER BY key`;
     const whole = `SELECT key, ${columns("prev_", valueBytesMax)} FROM ${this.#log} WHERE id = ?`;
@@ -256,7 +256,7 @@ export class MvccStore {
     return count;
   }
 
-  /** Deletes one slice of the compacted changes. This affects no result. Do not roll it back, or `hasGarbage` would be wrong. */
+  /** Deletes one batch of compacted changes, which no client can notice. Do not roll this back, or `hasGarbage` would be wrong. */
   sweep(): void {
     if (!this.#hasGarbage) return;
     this.#hasGarbage = false;

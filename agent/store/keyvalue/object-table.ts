@@ -77,7 +77,7 @@ export class ObjectTable {
       after && encodeObjectKey({ kind, namespace: namespace ?? after.namespace, name: `${after.name}\0` });
     this.store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
       const object = decodeObject(kv);
-      // A kind that contains NUL would select objects of another kind, which the reader may not be authorized to see.
+      // Check the kind, because a requested kind with a NUL in it could match objects of another kind that the reader may not see.
       if (object.kind !== kind) return false;
       isComplete = objects.length < Math.min(limit, OBJECTS_READ_MAX) && bytes < OBJECTS_READ_BYTES_MAX;
       if (isComplete) objects.push(object);
@@ -87,7 +87,7 @@ export class ObjectTable {
     return { objects, isComplete };
   }
 
-  /** See `MvccStore.history`. The last page reports `index`, the file's last applied entry, as its revision. */
+  /** Like `MvccStore.history`, except that the last page has `index` as its revision. Pass the index of the last applied entry. */
   history(range: KeyRange, from: number, limits: PageLimits, index: number): KvPage {
     const page = this.store.history(range, from, limits);
     return page.revision < this.store.revision ? page : { ...page, revision: index };

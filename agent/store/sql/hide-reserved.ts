@@ -56,7 +56,7 @@ function isTable(tokens: SqlTokens, at: number): boolean {
   return tokens.isName(at) && (tokens.isOperator(before, ",") || tokens.isOperator(before, "("));
 }
 
-/** Skips the optional `() AS alias NOT INDEXED` that starts at `at`, and returns the index of the next token. */
+/** Skips what may follow a table name at `at`: `()`, an alias and NOT INDEXED. Returns the index of the next token. */
 function findEnd(tokens: SqlTokens, at: number): number {
   let end = tokens.isOperator(at, "(") ? at + 2 : at;
   const isName = tokens.isName(end) || tokens.kind(end) === "string";

@@ -77,7 +77,7 @@ const SILENT: readonly string[] = [
   "temp_store",
 ];
 
-/** PRAGMAs that are ignored when set, and respond with the number that the client sent. */
+/** Numeric PRAGMAs that a client may set without effect. The response echoes the number that the client sent. */
 const NUMBERS: readonly string[] = [
   "analysis_limit",
   "busy_timeout",
@@ -89,7 +89,7 @@ const NUMBERS: readonly string[] = [
   "wal_autocheckpoint",
 ];
 
-/** PRAGMAs that are ignored when set, and respond with the mode that the store actually uses. */
+/** PRAGMAs that a client may set without effect. The response reports the mode that the store actually uses. */
 const MODES: ReadonlyMap<string, string> = new Map([
   ["journal_mode", "wal"],
   ["locking_mode", "exclusive"],
@@ -172,7 +172,7 @@ const READABLE: ReadonlySet<string> = new Set([
   "schema_version",
 ]);
 
-/** Numbers in the file header that migration tools use. They are transactional, so they can be replicated. */
+/** PRAGMAs that set a number in the file header, as migration tools do. They are transactional, so they can be replicated. */
 const SETTABLE: ReadonlySet<string> = new Set(["application_id", "user_version"]);
 
 const SUPPORTED: ReadonlySet<string> = new Set([
@@ -264,7 +264,7 @@ function readArgument(tokens: SqlTokens): string | null {
 
 /** True if a statement may use the table-valued function `pragma_<name>`. Read-only statements may use more of them. */
 export function isPragmaFunctionAllowed(name: string, statementReads: boolean): boolean {
-  // Allow the name `pragma_list`, because it is a PRAGMA itself and not the function for a PRAGMA called `list`.
+  // `pragma_list` looks like the function for a PRAGMA called `list`, but it is the name of a PRAGMA itself, so allow it.
   if (name === "list") return true;
   if (isNodeLocal(name)) return statementReads;
   return SUPPORTED.has(name);

@@ -49,7 +49,7 @@ export function collectTraits(checks: readonly SqlCheck[]): readonly WriteTraits
   return checks.filter((check) => check.ok).map(({ traits }) => traits);
 }
 
-/** A query request, split into the statements that SQLite must run and those whose results are already known. */
+/** A query request, split into the statements that SQLite must run and those that already have a result, such as a rejection. */
 export interface QueryPlan {
   readonly statements: readonly SqlStatement[];
   /** Merges SQLite's results for `statements` with the known results, in request order. */
@@ -57,8 +57,8 @@ export interface QueryPlan {
 }
 
 /**
- * Filters out the statements that are not allowed in a query. The decision uses the SQL text, because toggling SQLite's `query_only` would
- * recompile every statement. Costs the main thread as much as checking a write. Throws `too-large`.
+ * Filters out the statements that are not allowed in a query. It decides from the SQL text, because toggling SQLite's `query_only` would
+ * recompile every statement. It calls `checkRequest`, so long SQL blocks the main thread, and it can throw `too-large`.
  */
 export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const checks = checkRequest(statements);

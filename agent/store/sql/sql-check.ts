@@ -30,7 +30,7 @@ type SqlVerdict =
       readonly ok: true;
       /** The SQL to run: the original text, or a rewrite that hides the reserved tables. */
       readonly sql: string;
-      /** The result of an ignored PRAGMA, which must not reach SQLite. Null for any other statement. */
+      /** For a PRAGMA that Trivet ignores, the result to return instead of running it in SQLite. Null for any other statement. */
       readonly result: StatementResult | null;
       readonly isReadOnly: boolean;
       /** True if the statement starts with no known verb. SQLite will report the syntax error. */

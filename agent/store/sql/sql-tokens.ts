@@ -274,7 +274,7 @@ function endAfter(sql: string, terminator: string, from: number): number {
 /** Returned instead of an offset if the closing quote is missing. */
 const UNCLOSED = -1;
 
-/** Stores the token that begins at `start` at index `nth`, and returns its end offset. */
+/** Scans the token at offset `start`, stores it as token number `nth`, and returns the offset where it ends. */
 function putToken({ tags, starts, ends }: TokenColumns, nth: number, sql: string, start: number): number {
   const kind = classAt(sql, start);
   const isWord = kind === CLASS_WORD_START && !isBlob(sql, start);

@@ -22,7 +22,7 @@ export interface PlainInsert {
 }
 
 export function readWriteTraits({ verb, tokens }: SqlShape): WriteTraits {
-  // Find the table name. It follows `UPDATE`, `INSERT INTO` or `DELETE FROM`, two tokens later if there is a clause such as `OR IGNORE`.
+  // The table name follows `UPDATE`, `INSERT INTO` or `DELETE FROM`. A clause such as `OR IGNORE` adds two tokens before it.
   const tableAt = (verb === "UPDATE" ? 1 : 2) + (tokens.keyword(1) === "OR" ? 2 : 0);
   const hasTable = COUNTED_VERBS.has(tokens.keyword(0)) && !tokens.isOperator(tableAt + 1, ".");
   const mayRemove = verb === "INSERT" ? overwrites(tokens) : REMOVING_VERBS.includes(verb);

@@ -49,7 +49,10 @@ export class CallTimeouts {
     }
   }
 
-  /** Cancels reads and dry runs that delay the write `call` too long. For a dry run, `blockedMs` says how long it has delayed others. */
+  /**
+   * Cancels reads and dry runs that delay the write `call` for too long. If `call` is itself a dry run, `blockedMs` returns how long it has
+   * kept other writes waiting.
+   */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
     const checkAfter = (ms: number) =>
@@ -96,7 +99,7 @@ export class CallTimeouts {
   }
 }
 
-/** A token bucket that limits how long reads block writes: `WRITE_WAIT_MS_MAX` at once, and `READ_BLOCKING_SHARE` of the time overall. */
+/** A token bucket that lets reads block writes for `WRITE_WAIT_MS_MAX` at a stretch, and for `READ_BLOCKING_SHARE` of the time overall. */
 export class BlockingAllowance {
   #leftMs = WRITE_WAIT_MS_MAX;
   #asOfMs: number;

@@ -15,7 +15,7 @@ import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
-/** A load's disk space, in multiples of the file size: 1 for the chunks, 1 for the assembled file, 2 more to copy rows via the WAL. */
+/** A load needs this many times its file's size on disk: 1 for the chunks, 1 for the assembled file, 2 more to copy rows via the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
 export interface FreeSpace {
@@ -110,7 +110,7 @@ export function loadRefused({ code, message }: { code: string; message: string }
   const hint = code === "constraint" && message.includes(" references a missing row ") ? ORPHAN_HINT : "";
   const text = `The database was not loaded, and nothing was changed. ${message}${hint}`;
   const error = new TrivetError(parseErrorCode(code), text);
-  // These codes describe the load as a whole. Any other describes one statement or row in the file, and becomes `not-loadable`.
+  // Pass on the codes that apply to the load as a whole. Any other code is about one statement or row, and becomes `not-loadable`.
   const isAboutLoad = isTrivetError(error, "not-a-database", "too-expensive", "load-superseded");
   return isAboutLoad ? error : new TrivetError("not-loadable", text);
 }

@@ -20,8 +20,8 @@ export class StallTimer {
   }
 
   /**
-   * Returns how long the worker has been stalled with no sign of life. Each call samples `activity`, a string that changes whenever the
-   * thread runs, so the result is only as precise as the interval between calls.
+   * Returns how long the worker has been stalled without its thread running at all. `activity` returns a string that changes whenever the
+   * thread runs. It is sampled once per call, so the result is only as precise as the interval between calls.
    */
   hungMs(activity: () => string): number {
     const { ms } = this;

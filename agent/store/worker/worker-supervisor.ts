@@ -154,7 +154,7 @@ export class WorkerSupervisor {
     this.#send();
   }
 
-  /** Restarts the thread, running `swap` while the files are closed. Resolves once they are open. If `swap` rejects, the store fails. */
+  /** Restarts the thread, and runs `swap` while the database files are closed. Resolves once they reopen. A failed `swap` is fatal. */
   replaceFiles(swap: () => Promise<void>): Promise<void> {
     invariant(this.#swapFiles === null, "the files are being replaced already");
     this.#swapFiles = swap;
@@ -221,7 +221,7 @@ export class WorkerSupervisor {
     }
   }
 
-  /** Picks the next call. Others go before reads, so that reads see newer data. `close` goes last, and makes even paused reads run. */
+  /** Picks the next call to send. Reads wait for other calls, so that they see newer data. `close` goes last, and unblocks paused reads. */
   #takeNext(): PendingCall | undefined {
     const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
@@ -238,7 +238,7 @@ export class WorkerSupervisor {
     else this.#onEvent(report);
     this.#send();
     const isIdle = this.#sent.size + this.#waiting.length === 0;
-    // Starting a thread does not count as progress, because it may fail like the previous thread.
+    // An `opened` report is not progress while calls are pending, because the new thread may fail in the same way as the previous one.
     if (report.kind !== "failed" && (report.kind !== "opened" || isIdle)) this.#stall.progress(isIdle);
     if (isIdle && this.#isReady && this.#bloatBytes > 0) this.#maybeRenew();
   }
