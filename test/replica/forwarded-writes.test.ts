@@ -82,6 +82,15 @@ t.test("a forwarded write does not enter the log after its deadline", async (t) 
   t.strictSame([await count(2), await count(3), await count(4)], [0, 0, 1]);
 });
 
+t.test("a write that times out while its node opens a session is reported as not applied", async (t) => {
+  leader.replica.pauseStoring();
+  // This node has not forwarded a write yet, so it has no session.
+  const write = trio.get(2).sql.execute(insert(8), { ...OPTIONS, timeoutMs: 200 });
+  await t.rejects(write, { code: "store-busy", message: /was not applied/ });
+  leader.replica.resumeStoring();
+  t.equal(await count(8), 0);
+});
+
 t.test("a forwarded write that its sender has abandoned holds no slot on the leader", async (t) => {
   leader.replica.pauseStoring();
   await t.rejects(follower.sql.execute(insert(6), { ...OPTIONS, timeoutMs: 1_000 }), { code: "timeout" });
