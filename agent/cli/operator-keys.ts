@@ -40,7 +40,7 @@ export function readActiveKey(args: ParsedArguments): ClusterKey {
 
 /**
  * Prepares `apis` for admin requests. Without an access token, a request to a loopback port carries an operator token, which proves that
- * this user can read the agent's identity key. If the key is unreadable, the request is sent without one: `trivet dev` needs none, and
+ * this user can read the agent's identity key. If the key is unreadable, the request has no token at all: `trivet dev` needs none, and
  * any other agent responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
  */
 export function apisForAdmin(

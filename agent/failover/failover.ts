@@ -259,7 +259,7 @@ export class Failover implements Service {
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
     const endMs = clock.nowMs() + FENCE_MS;
-    // Stop waiting for the address if this box's failover record changes, because the fence's lease may be based on the old record.
+    // If this box's failover record changes, stop waiting and report no failure: the last renewal may not have included the address.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
       await delay(FENCE_POLL_MS);

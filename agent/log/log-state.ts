@@ -18,7 +18,7 @@ export class LogState {
   #base: LogPosition;
   #last: LogPosition;
   #hardState: HardState;
-  /** The entries' terms in log order, one run per term. If the replay began in the middle of the log, the first entries may have no run. */
+  /** The index at which each term starts, in log order. If the replay began in the middle of the log, earlier terms may be missing. */
   #runs: TermRun[];
 
   constructor(from: Pick<SegmentRecord, "base" | "last" | "hardState">) {

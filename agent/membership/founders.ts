@@ -24,7 +24,7 @@ export function parseNewcomer({ nodeId, presence }: Peer): readonly Newcomer[] {
   return [{ nodeId, memberId: presence.memberId, ...FOUNDING_INTENT.read(presence.extra?.["founding"]) }];
 }
 
-/** Picks the lowest node ID among the newcomers that see as many nodes as they expect. Those waiting for a specific cluster come last. */
+/** Picks the lowest node ID among the newcomers that expect no more nodes than are listed. Nodes that await a cluster come last. */
 export function chooseFounder<T extends Omit<Newcomer, "memberId">>(newcomers: readonly T[]): T | undefined {
   const [founder] = newcomers
     .filter(({ expect }) => expect <= newcomers.length)

@@ -184,20 +184,19 @@ type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPe
 
 /**
  * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit.
- * When the broker is full, a new connection evicts one from the busiest address: the address with the most connections, or in a tie, the
- * one that has been connected longest. The new connection is refused instead if its own address would end up with more connections than
- * the busiest. With `evictsOldest`, a full broker always evicts, so that idle connections cannot lock other clients out.
+ * When the broker is full, a new connection evicts the newest connection of the address that has the most. If that would not even out
+ * the counts, the new connection is refused instead. `alwaysEvicts` never refuses it, so that idle connections cannot lock clients out.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: QuotaLimits;
   /** The connections by address, newest last. */
   readonly #held = new Map<string, Set<Connection>>();
-  readonly #evictsOldest: boolean;
+  readonly #alwaysEvicts: boolean;
   #count = 0;
 
-  constructor(limits: QuotaLimits, evictsOldest = false) {
+  constructor(limits: QuotaLimits, alwaysEvicts = false) {
     this.#limits = limits;
-    this.#evictsOldest = evictsOldest;
+    this.#alwaysEvicts = alwaysEvicts;
   }
 
   /** Adds a connection. If a limit is exceeded, removes a connection (possibly the new one) and returns it for the caller to close. */
@@ -205,7 +204,7 @@ export class ConnectionQuota<Connection> {
     const { brokerConnectionsMax, brokerConnectionsPerAddressMax } = this.#limits;
     const own = this.#held.get(address)?.size ?? 0;
     if (own >= brokerConnectionsPerAddressMax) return connection;
-    const share = this.#evictsOldest ? 0 : own + 1;
+    const share = this.#alwaysEvicts ? 0 : own + 1;
     const loser = this.#count < brokerConnectionsMax ? null : this.#takeFromLargest(share);
     if (loser === undefined) return connection;
     const held = this.#held.get(address) ?? new Set();

@@ -250,7 +250,7 @@ export class SiteLink {
     }
   }
 
-  /** Signs and publishes the report if it has changed or was requested. */
+  /** Signs and publishes the report if it was requested, or if it has changed and `REPORT_MS` has passed since the last one. */
   #publishReport(isRequested = false): void {
     const uplink = this.#uplink;
     const report = uplink && this.#site.report;

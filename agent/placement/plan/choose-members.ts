@@ -185,9 +185,8 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
 }
 
 /**
- * Rates how much replacing the voter `present` with `next` relieves a failure domain that holds a majority of the voters. The rating is the
- * difference between the two domains' voter counts, minus one. It is 0 if the domain of `present` has no majority, or if the swap would
- * only move the majority to the other domain.
+ * Rates how much replacing the voter `present` with `next` evens out the failure domains. The result is 0 unless the domain of `present`
+ * has a majority of the voters. Otherwise it is how many more voters that domain has now than the domain of `next` would have afterwards.
  */
 export function swapRelief(
   counts: DomainCounts,
