@@ -6,6 +6,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import t from "tap";
+import type { BoxSpec } from "../../agent/kubernetes/box-spec.ts";
 import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
 import { BUNDLE } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
@@ -63,14 +64,19 @@ ln -s "$PWD/victim" /var/lib/trivet/images/.till.tar
 
 t.test("trivet image import writes nowhere that the agent can plant a link", { skip }, async (t) => {
   const pem = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
-  const box = {
-    ...{ name: "a", address: "192.0.2.1", subnet: 1, clusterId: "0".repeat(32), secret: "0".repeat(64) },
-    ...{
-      certificates: { root: pem, frontProxy: pem, crossSigned: [] },
-      datastore: [],
-      nameservers: [],
-      others: [],
-    },
+  const box: BoxSpec = {
+    name: "a",
+    address: "192.0.2.1",
+    subnet: 1,
+    clusterId: "0".repeat(32),
+    secret: "0".repeat(64),
+    certificates: { root: pem, frontProxy: pem, crossSigned: [] },
+    datastore: [],
+    nameservers: [],
+    hasApiServed: false,
+    runsControllers: false,
+    siteAddress: null,
+    others: [],
   };
   const cwd = t.testdir({ victim: "precious", "till.tar": "an image", "box.json": JSON.stringify(box) });
   const said = execFileSync("unshare", ["--mount", "sh", "-ec", IMPORT, "sh", process.execPath, BUNDLE], {
