@@ -296,7 +296,16 @@ t.test("ClusterKeys at startup", async (t) => {
   );
 });
 
-t.test("KeyFollower accepts a record that existed before the node knew its cluster", async (t) => {
+t.test("a node that leaves right after joining by token no longer waits for that cluster", async (t) => {
+  const { directory, identity, keys: before } = await openNode("a");
+  const grant = { ring: before.ring, version: { clusterId: CLUSTER_ID, revision: 10 } };
+  const keys = await ClusterKeys.begin(directory, identity, grant, [], null);
+  t.equal((await openKeys(directory, identity, null)).host, CLUSTER_ID);
+  await keys.forgetHost();
+  t.equal((await openKeys(directory, identity, null)).host, null);
+});
+
+t.test("followKeyRecord accepts a record that existed before the node knew its cluster", async (t) => {
   const cluster = new TestKeys([await openNode("1")]);
   const [node] = cluster.nodes;
   if (node === undefined) throw new Error("one node");

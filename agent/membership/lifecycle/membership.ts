@@ -207,7 +207,7 @@ export class Membership {
   }
 
   async #leave(): Promise<void> {
-    const { data, clock, random, logger, services, onLeft } = this.#options;
+    const { data, keys, clock, random, logger, services, onLeft } = this.#options;
     const requester = this.#asRequester();
     const { member, clusterId } = requester;
     // Fail with `members-fixed` before any pod is moved.
@@ -215,6 +215,7 @@ export class Membership {
     const isPresent = (): boolean => this.#present === member;
     const release = () => untilReleased({ ...requester, planner, isPresent, clock });
     const quarantineData = async (): Promise<void> => {
+      await keys?.forgetHost();
       const quarantine = await data.beginIncarnation(random, { leavesCluster: true });
       const message = "This node has left its cluster. Stopping the agent.";
       logger.log("info", message, { cluster: clusterId, quarantine });

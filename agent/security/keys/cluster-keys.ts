@@ -252,6 +252,12 @@ export class ClusterKeys {
     this.#stored = stored;
   }
 
+  /** Resets `host`. Otherwise a node that leaves before it has read the key record would wait for that cluster at its next start. */
+  async forgetHost(): Promise<void> {
+    this.#stored = { ...this.#stored, granted: null };
+    await this.#write(this.#stored);
+  }
+
   async #write(stored: StoredKeys): Promise<void> {
     try {
       await writeStoredKeys(this.#directory, stored);
