@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import t from "tap";
+import { needPrograms } from "../network/need-programs.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
@@ -9,7 +10,8 @@ import { until } from "./until.ts";
 const node = IS_LONG
   ? ["qemu-x86_64-static", "-cpu", "qemu64", process.execPath]
   : [process.execPath, "--no-enable-sse4-1"];
-const skip = process.arch !== "x64" && "it needs x86-64";
+const obstacle = IS_LONG ? await needPrograms({ "qemu-x86_64-static": "qemu-user-static" }) : null;
+const skip = process.arch !== "x64" ? "it needs x86-64" : (obstacle ?? false);
 
 t.test("an agent serves SQL on an x86-64 CPU without SSE4.1", { skip, timeout: 240_000 }, async (t) => {
   const [http = 0] = await freePorts(1);
