@@ -47,11 +47,17 @@ t.test("a seed replays exactly", async (t) => {
   t.match(lines.at(-2), new RegExp(`"traceHash":${other.traceHash},`), "--seed, in a process of its own");
 });
 
-/** This seed exposed a bug in the simulator itself. It reproduces that scenario only while the fault mix is unchanged. */
-t.test("seed 782 still passes", async (t) => {
-  const { violation } = await runSeed(782, null);
-  t.equal(violation, null);
-});
+/** Each of these seeds once exposed a bug. It reproduces that scenario only while the fault mix is unchanged. */
+const REGRESSIONS = {
+  782: "a bug in the simulator itself",
+  3517: "a refused write is mistaken for a retry after a clock jump",
+};
+for (const [seed, bug] of Object.entries(REGRESSIONS)) {
+  t.test(`seed ${seed} still passes: ${bug}`, async (t) => {
+    const { violation } = await runSeed(Number(seed), null);
+    t.equal(violation, null);
+  });
+}
 
 for (const mutation of QUICK_MUTATIONS) {
   t.test(`a planted bug is found: ${mutation}`, async (t) => {
