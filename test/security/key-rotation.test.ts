@@ -296,7 +296,7 @@ t.test("ClusterKeys at startup", async (t) => {
   );
 });
 
-t.test("a node that leaves right after joining by token no longer waits for that cluster", async (t) => {
+t.test("ClusterKeys forgetHost() lasts across a restart", async (t) => {
   const { directory, identity, keys: before } = await openNode("a");
   const grant = { ring: before.ring, version: { clusterId: CLUSTER_ID, revision: 10 } };
   const keys = await ClusterKeys.begin(directory, identity, grant, [], null);
