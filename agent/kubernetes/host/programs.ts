@@ -57,7 +57,7 @@ export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Recor
     "kube-proxy": proxy(spec),
     coredns: dns(spec),
     "kube-controller-manager": controllerManager(spec),
-    "kube-scheduler": controller("kube-scheduler"),
+    "kube-scheduler": controller("kube-scheduler", spec),
   };
 }
 
@@ -132,7 +132,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
 }
 
 /** Returns the configuration shared by the controller manager and the scheduler. */
-function controller(name: "kube-controller-manager" | "kube-scheduler"): Program {
+function controller(name: "kube-controller-manager" | "kube-scheduler", { datastore }: BoxSpec): Program {
   const at = (file: string): string => `${directoryOf(name)}/${file}`;
   return {
     files: {
@@ -146,22 +146,21 @@ function controller(name: "kube-controller-manager" | "kube-scheduler"): Program
       "bind-address": "127.0.0.1",
       "tls-cert-file": at("server.pem"),
       "tls-private-key-file": at("server.pem"),
-      // Long leases mean few writes. When the controllers move to another box, the agent releases these leases.
-      "leader-elect-lease-duration": "60s",
-      "leader-elect-renew-deadline": "40s",
-      "leader-elect-retry-period": "20s",
+      // The agents elect the controllers' box. A lease would only make a restarted controller wait for its former self. It is needed with
+      // an external datastore, where the controllers of a box can still write after its agent has been cut off.
+      "leader-elect": !datastore.every((url) => url.startsWith("unix:")),
       profiling: false,
     },
   };
 }
 
-function controllerManager({ certificates }: BoxSpec): Program {
+function controllerManager(spec: BoxSpec): Program {
   const at = (file: string): string => `${directoryOf("kube-controller-manager")}/${file}`;
-  const { files, flags } = controller("kube-controller-manager");
+  const { files, flags } = controller("kube-controller-manager", spec);
   return {
     files: {
       ...files,
-      "authority.pem": certificates.root,
+      "authority.pem": spec.certificates.root,
       "authority-key.pem": { secret: "authority key" },
       "service-accounts.pem": { secret: "service account key" },
     },

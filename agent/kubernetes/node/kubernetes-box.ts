@@ -33,7 +33,7 @@ import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { deletePods, drain } from "./move-pods.ts";
-import { reconcileCluster, releaseLeases, SQL_NAMES } from "./reconcile-cluster.ts";
+import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { type LoopContext, Reconciler } from "./reconciler.ts";
 import {
   addressOr,
@@ -102,7 +102,6 @@ export class KubernetesBox implements Service {
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
   #spared: LocalPods["spared"] = null;
-  #wantsControllers = false;
   #state = NOTHING_RUNS;
   /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
   #leave: "draining" | "leaving" | null = null;
@@ -276,7 +275,9 @@ export class KubernetesBox implements Service {
       this.#local?.client.close();
       this.#local = null;
     }
-    this.#wantsControllers = this.#decideOnControllers(status);
+    const mayControl = this.#local !== null && this.#leave !== "leaving";
+    const runsControllers =
+      mayControl && shouldRunControllers(nodeId, status.raft.leader?.nodeId ?? null, this.#states);
     const { kubernetesDatastore: external, etcdSocket } = settings;
     const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
     const spec: BoxSpec = {
@@ -285,19 +286,19 @@ export class KubernetesBox implements Service {
       nameservers: hostNetwork.nameservers,
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
-      runsControllers: this.#wantsControllers,
+      runsControllers,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
     const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? undefined : REROUTE_MS;
     const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
-    const hasControllers = this.#wantsControllers || (this.#state.hasControllers && applied !== "done");
+    const hasControllers = runsControllers || (this.#state.hasControllers && applied !== "done");
     // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
     if (applied !== "running") this.#local ??= this.#install(installation);
     const local = this.#local;
     if (local === null) return hasControllers;
     const own = failover.takeovers.outageOf(nodeId)?.mark;
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
-    local.reconcile(this.#wantsControllers, lease);
+    local.reconcile(runsControllers, lease);
     if (this.#leave !== "leaving") local.reconcileNode(settings.labels, this.#leave === "draining");
     this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
     const host = bridgeAddressOf(installation.subnet);
@@ -306,7 +307,7 @@ export class KubernetesBox implements Service {
         await this.#options.serveSql({ host, port: PORTS.sql }, async () => this.#sqlCertificate);
         this.#sqlAddresses.add(host);
       });
-    if (this.#wantsControllers) {
+    if (runsControllers) {
       const isMember = (id: string): boolean =>
         id === nodeId ||
         (this.#members.all?.has(id) ?? true) ||
@@ -315,18 +316,6 @@ export class KubernetesBox implements Service {
       reconcileCluster({ ...this.#options, local, roster, serving, isMember, takeovers });
     }
     return hasControllers;
-  }
-
-  #decideOnControllers({ raft }: AgentStatus): boolean {
-    const { nodeId, settings, reconciler } = this.#options;
-    const local = this.#local;
-    if (local === null || this.#leave === "leaving") return false;
-    if (!shouldRunControllers(nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
-    // Do not release the controllers' leases if the datastore is external: the old controllers keep running even if their agent is cut off.
-    if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
-    return (
-      reconciler.ensure("release the controllers' leases", null, () => releaseLeases(local.client)) === "done"
-    );
   }
 
   #install(installation: Installation): LocalNode {

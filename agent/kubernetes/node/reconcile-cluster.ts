@@ -3,15 +3,9 @@ import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { groupOf, ROLES } from "../authority.ts";
-import {
-  type AuthorityCertificates,
-  type BoxPlace,
-  bridgeAddressOf,
-  CONTROLLERS,
-  PORTS,
-} from "../box-spec.ts";
+import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, PORTS } from "../box-spec.ts";
 import { withdrawOffers } from "./image-share.ts";
-import type { KubeClient, Manifest } from "./kube-client.ts";
+import type { Manifest } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
 import { beginMove, finishMove } from "./move-pods.ts";
@@ -70,15 +64,6 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
   const begun = reconciler.ensure(`move the pods of ${name}`, mark.id, () => beginMove(move), ONCE);
   if (begun === "done" && waitMs === 0)
     reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => finishMove(move), ONCE);
-}
-
-/**
- * Releases the controllers' leases, so that new controllers need not wait a minute for them to expire. Call this only when the former
- * controllers have stopped or lost their API server.
- */
-export async function releaseLeases(client: KubeClient): Promise<void> {
-  const leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-  for (const name of CONTROLLERS) await client.patch(`${leases}/${name}`, { spec: { holderIdentity: "" } });
 }
 
 /** Removes a box from Kubernetes. Deletes its Node before freeing its name for other boxes. Kubernetes then deletes the box's pods. */
