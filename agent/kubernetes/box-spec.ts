@@ -1,5 +1,6 @@
 import { isIP, isIPv4 } from "node:net";
-import { bool, type Codec, checked, list, nullable, object, where } from "../platform/codec.ts";
+import type { Settings } from "../config/settings.ts";
+import { bool, type Codec, checked, list, nullable, object, uint, where } from "../platform/codec.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { STATE_DIRECTORY } from "./installation.ts";
 
@@ -35,11 +36,25 @@ export const PORTS = {
   api: 6443,
   sql: 6444,
   kubeletHealth: 10248,
+  kubelet: 10250,
   dnsHealth: 10254,
   proxyHealth: 10256,
   controllerManager: 10257,
   scheduler: 10259,
 } as const;
+
+const SSH_PORT = 22;
+
+/** Returns the TCP ports that the box needs to stay in its cluster and to be administered. */
+export function reservedPorts({
+  mqtt,
+  http,
+  https,
+  etcd,
+}: Pick<Settings, "mqtt" | "http" | "https" | "etcd">): readonly number[] {
+  const listeners = [mqtt, http, https, etcd].flatMap((listener) => listener?.port || []);
+  return [...new Set([SSH_PORT, ...listeners, ...Object.values(PORTS)])].sort((a, b) => a - b);
+}
 
 /** The programs that run on only one box of the cluster. */
 export const CONTROLLERS = ["kube-controller-manager", "kube-scheduler"] as const;
@@ -88,6 +103,8 @@ export interface BoxSpec extends BoxPlace {
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */
   readonly siteAddress: string | null;
+  /** The TCP ports that no pod or Service may take over; see `reservedPorts`. */
+  readonly reservedPorts: readonly number[];
   /** The other boxes on this box's network. Each gets a route. */
   readonly others: readonly BoxPlace[];
 }
@@ -130,6 +147,7 @@ const BOX_SPEC = object<BoxSpec>({
   hasApiServed: bool,
   runsControllers: bool,
   siteAddress: nullable(matching("siteAddress", { test: isIPv4 })),
+  reservedPorts: shortList(where(uint, "a valid port", (port) => port > 0 && port < 65_536)),
   others: shortList(object(PLACE)),
 });
 

@@ -226,6 +226,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
     },
     ...{ datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"], nameservers: ["::1"] },
     ...{ hasApiServed: true, runsControllers: true, siteAddress: "192.168.1.50", others: [place] },
+    reservedPorts: [22],
   };
   t.strictSame(parseBoxSpec({ ...spec, flags: ["--anything"] }), spec);
   const text = JSON.stringify(spec);

@@ -4,7 +4,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { replaceTable, runIp, setForwarding, setMasquerading } from "../../kubernetes/host/pod-network.ts";
+import { masquerade, replaceTable, runIp, setForwarding } from "../../kubernetes/host/pod-network.ts";
 import { runTool } from "../../kubernetes/host/run-tool.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -50,7 +50,7 @@ export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[
   scope.defer(() => tearDown(plans.map((plan) => locateBox(plan, plans).namespace)));
   await runIp([`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
   await writeFile(FORWARDING, "1");
-  await setMasquerading(NAME, `ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`);
+  await replaceTable(`ip ${NAME}`, [masquerade(`ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`)]);
   await setForwarding(NAME, true);
   for (const plan of plans) {
     const { namespace, address } = locateBox(plan, plans);
@@ -103,6 +103,6 @@ async function tearDown(namespaces: readonly string[]): Promise<void> {
     ...[...namespaces, NAME].filter((name) => has(links, name)).map((name) => `link delete ${name}`),
     ...namespaces.filter((name) => has(present, name)).map((name) => `netns delete ${name}`),
   ]);
-  await replaceTable(NAME, null);
+  await replaceTable(`ip ${NAME}`, []);
   await setForwarding(NAME, false);
 }

@@ -11,11 +11,11 @@ import { runTool } from "./run-tool.ts";
 
 /** The protocol number that marks our routes (rtnetlink(7)). No routing daemon uses it. */
 const PROTOCOL = "84";
-const TABLE = "trivet";
+const TABLE = "ip trivet";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
-export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void> {
+export async function setUpPodNetwork({ subnet, others, reservedPorts }: BoxSpec): Promise<void> {
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
   for (const path of [BRIDGE_FILTER, "/proc/sys/net/ipv4/ip_forward"]) await writeFile(path, "1");
@@ -42,7 +42,10 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
     `link set ${POD_BRIDGE} up`,
     ...[...routes].map(([network, nextHop]) => `route replace ${network} ${nextHop} proto ${PROTOCOL}`),
   ]);
-  await setMasquerading(TABLE, `ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`);
+  await replaceTable(TABLE, [
+    masquerade(`ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`),
+    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, address, reservedPorts)),
+  ]);
   await setForwarding(POD_BRIDGE, true);
 }
 
@@ -62,7 +65,7 @@ export async function setForwarding(link: string, isAllowed: boolean): Promise<v
 export async function tearDownPodNetwork(): Promise<void> {
   const bridge = await findBridge();
   await runIp([`route flush proto ${PROTOCOL}`, ...(bridge ? [`link delete ${POD_BRIDGE}`] : [])]);
-  for (const table of [TABLE, "kube-proxy"]) await replaceTable(table, null);
+  for (const table of [TABLE, "ip kube-proxy"]) await replaceTable(table, []);
   await setForwarding(POD_BRIDGE, false);
 }
 
@@ -86,15 +89,36 @@ export async function runIp(commands: readonly string[], flags: readonly string[
   await runTool("ip", [...flags, "-force", "-batch", "-"], `${commands.join("\n")}\n`);
 }
 
-/** Masquerades the packets that satisfy the nft expression `match`, except multicasts. */
-export function setMasquerading(table: string, match: string): Promise<void> {
-  const rule = `${match} ip daddr != 224.0.0.0/4 masquerade`;
-  return replaceTable(table, `chain postrouting { type nat hook postrouting priority srcnat; ${rule}; };`);
+/** Returns an nft chain that masquerades the packets that satisfy the expression `match`, except multicasts. */
+export function masquerade(match: string): string {
+  return chain("postrouting", "nat hook postrouting priority srcnat", [
+    `${match} ip daddr != 224.0.0.0/4 masquerade`,
+  ]);
 }
 
-/** Replaces a table atomically, or deletes it if `chains` is null. The first line creates the table, so that the delete cannot fail. */
-export async function replaceTable(name: string, chains: string | null): Promise<void> {
-  const table = `table ip ${name}`;
-  const lines = [table, `delete ${table}`, ...(chains === null ? [] : [`${table} { ${chains} }`])];
+/**
+ * Returns an nft chain that keeps host ports and Services from capturing the box's own traffic. The kernel applies only the first DNAT of
+ * a connection, and theirs have priority -100. So this chain runs earlier, and translates the destination to itself.
+ */
+function exemptFromDnat(hook: string, bridgeAddress: string, ports: readonly number[]): string {
+  return chain(hook, `nat hook ${hook} priority -110`, [
+    `ip daddr != ${SERVICE_NETWORK} tcp dport { ${ports.join()} } dnat to ip daddr`,
+    `ip daddr ${bridgeAddress} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
+  ]);
+}
+
+/** Returns an nft base chain. `type` is its type, hook and priority. */
+export function chain(name: string, type: string, rules: readonly string[]): string {
+  return [`chain ${name} {`, `type ${type}`, ...rules, "}"].join("\n");
+}
+
+/** Replaces an nft table atomically, or deletes it if there are no chains. `name` begins with the address family. */
+export async function replaceTable(name: string, chains: readonly string[]): Promise<void> {
+  // Create the table first, so that the delete cannot fail.
+  const lines = [
+    `table ${name}`,
+    `delete table ${name}`,
+    ...(chains.length > 0 ? [`table ${name} {`, ...chains, "}"] : []),
+  ];
   await runTool("nft", ["-f", "-"], `${lines.join("\n")}\n`);
 }

@@ -102,7 +102,8 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "client-ca-file": at("authority.pem"),
       "anonymous-auth": false,
       "authorization-mode": "Node,RBAC",
-      "enable-admission-plugins": "NodeRestriction",
+      // With `externalIPs`, a Service could capture the boxes' traffic to any address (CVE-2020-8554).
+      "enable-admission-plugins": "NodeRestriction,DenyServiceExternalIPs",
       "allow-privileged": true,
       "service-cluster-ip-range": SERVICE_NETWORK,
       "service-account-issuer": "https://kubernetes.default.svc.cluster.local",

@@ -16,7 +16,7 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { KubernetesAuthority } from "../authority.ts";
-import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec.ts";
+import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS, reservedPorts } from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
@@ -49,7 +49,7 @@ import {
 
 interface KubernetesBoxOptions extends Context {
   readonly nodeId: string;
-  readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore" | "siteAddress">;
+  readonly settings: Settings;
   readonly identity: { readonly privateKey: KeyObject };
   /** Null without a cluster key. */
   readonly keys: Pick<ClusterKeys, "ring"> | null;
@@ -286,6 +286,7 @@ export class KubernetesBox implements Service {
       nameservers: hostNetwork.nameservers,
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
+      reservedPorts: reservedPorts(settings),
       runsControllers,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
@@ -313,7 +314,7 @@ export class KubernetesBox implements Service {
         (this.#members.all?.has(id) ?? true) ||
         status.members.some((each) => each.nodeId === id);
       const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
-      reconcileCluster({ ...this.#options, local, roster, serving, isMember, takeovers });
+      reconcileCluster({ ...this.#options, local, roster, spec, serving, isMember, takeovers });
     }
     return hasControllers;
   }

@@ -3,7 +3,13 @@ import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { groupOf, ROLES } from "../authority.ts";
-import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, PORTS } from "../box-spec.ts";
+import {
+  type AuthorityCertificates,
+  type BoxPlace,
+  type BoxSpec,
+  bridgeAddressOf,
+  PORTS,
+} from "../box-spec.ts";
 import { withdrawOffers } from "./image-share.ts";
 import type { Manifest } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
@@ -17,6 +23,7 @@ import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 interface Cluster extends LoopContext {
   readonly local: LocalNode;
   readonly roster: Roster;
+  readonly spec: BoxSpec;
   /** The node ids of the boxes whose API server is ready. */
   readonly serving: readonly string[];
   /** False for a box that this node knows to be out of Trivet's cluster. */
@@ -30,12 +37,13 @@ const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
 
 export function reconcileCluster(cluster: Cluster): void {
-  const { local, roster, serving, isMember, reconciler } = cluster;
+  const { local, roster, spec, serving, isMember, reconciler } = cluster;
   const { client, installation } = local;
   const boxes = serving.flatMap((nodeId) => roster.boxes[nodeId] ?? []);
   const objects = [
     ...apiEndpoints(boxes),
     ...baseObjects(),
+    ...portPolicy(spec.reservedPorts),
     sqlEndpoints(Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
@@ -105,6 +113,45 @@ function baseObjects(): readonly Manifest[] {
       ...head("v1", "Service", `namespaces/${NAMESPACE}/services`, "sql"),
       // Each pod uses the agent on its own box, so its requests are unaffected when another box dies.
       spec: { ports: [{ name: "https", port: 443, targetPort: PORTS.sql }], internalTrafficPolicy: "Local" },
+    },
+  ];
+}
+
+/** Rejects workloads that ask for a reserved port. The firewall of each box protects these ports anyway, but it cannot tell the user. */
+function portPolicy(ports: readonly number[]): readonly Manifest[] {
+  const [apiVersion, name] = ["admissionregistration.k8s.io/v1", "trivet-reserved-ports"];
+  const resources = ["pods", "deployments", "daemonsets", "statefulsets", "jobs"];
+  const variables = {
+    pod: "dyn(object).spec.?template.spec.orValue(object.spec)",
+    containers: "variables.pod.containers + variables.pod.?initContainers.orValue([])",
+  };
+  const isReserved = `p.protocol == 'TCP' && p.?hostPort.orValue(0) in [${ports.join()}]`;
+  const spec = {
+    matchConstraints: {
+      resourceRules: [
+        {
+          apiGroups: ["", "apps", "batch"],
+          apiVersions: ["v1"],
+          operations: ["CREATE", "UPDATE"],
+          resources,
+        },
+      ],
+    },
+    // An object that is older than the policy must still be able to lose its finalizers.
+    matchConditions: [{ name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" }],
+    variables: Object.entries(variables).map(([name, expression]) => ({ name, expression })),
+    validations: [
+      {
+        expression: `variables.containers.all(c, !c.?ports.orValue([]).exists(p, ${isReserved}))`,
+        message: `The boxes need TCP ports ${ports.join(", ")} themselves. Use another hostPort.`,
+      },
+    ],
+  };
+  return [
+    { ...head(apiVersion, "ValidatingAdmissionPolicy", "validatingadmissionpolicies", name), spec },
+    {
+      ...head(apiVersion, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings", name),
+      spec: { policyName: name, validationActions: ["Deny"] },
     },
   ];
 }

@@ -87,6 +87,7 @@ const DEFAULTS = [
   "configmaps/[^/]*/kube-root-ca.crt|serviceaccounts/[^/]*/default",
   "namespaces/(?:default|kube-node-lease|kube-public|kube-system|trivet)",
   "(?:endpointslices|services/\\w+)/(?:default/kubernetes|trivet/sql)",
+  "validatingadmissionpolic(?:ies|ybindings)/trivet-.*",
   "servicecidrs/kubernetes|storageclasses/local-path",
 ];
 const DEFAULT_KEY = new RegExp(`^(?:compact_rev_key|/registry/(?:${DEFAULTS.join("|")}))$`);
