@@ -13,6 +13,7 @@ export const TO = { type: "string", default: join(PROJECT, "dist") };
 /** Of Debian, whose Node is new enough. */
 export const RELEASE = "trixie";
 export const UNITS = [
+  "trivet.slice",
   "trivet.service",
   "trivet-fence.service",
   "trivet-fence.path",

@@ -3,6 +3,6 @@
 set -e
 
 systemctl disable --now trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path
-rm -f /etc/systemd/system/trivet.service /etc/systemd/system/trivet-fence.* /etc/systemd/system/trivet-firmware.* /usr/local/bin/trivet
+rm -f /etc/systemd/system/trivet.service /etc/systemd/system/trivet.slice /etc/systemd/system/trivet-fence.* /etc/systemd/system/trivet-firmware.* /usr/local/bin/trivet
 systemctl daemon-reload
 rm -r /opt/trivet

@@ -231,7 +231,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
   });
 
   await area("scheduling: selectors, resources, preemption", async (t) => {
-    const cpu = Number(await one.kubectl("get node shop-2 -o jsonpath={.status.allocatable.cpu}")) * 0.75;
+    const cpu = Number(await one.kubectl("get node shop-2 -o jsonpath={.status.capacity.cpu}")) * 0.75;
     const large = (name: string, more: object = {}) =>
       podOf(
         name,

@@ -245,6 +245,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const programs = describePrograms(spec, {
     hasSystemd: true,
     cniDirectory: "/usr/lib/cni",
+    memoryBytes: 2 ** 31,
     datastoreFiles: {},
   });
   t.notMatch(

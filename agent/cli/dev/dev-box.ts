@@ -73,7 +73,10 @@ done
 exec unshare --mount --uts --ipc --pid --fork --kill-child --mount-proc sh -ec "$@"
 `;
 
-/** The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle. */
+/**
+ * The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle. `nice` stands in
+ * for the weights of `trivet.slice`.
+ */
 const BOOT = `
 cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
 hostname "$name"
@@ -90,8 +93,8 @@ mount --bind "$directory/lib" /var/lib
 mount --bind /run/resolv.conf "$resolver"
 mount --make-rshared /
 env -u NODE_CHANNEL_FD "$node" "$trivet" kubernetes-host --standalone >> /var/log/kubernetes-host.log 2>&1 &
-bash "$(dirname "$(realpath "$trivet")")/fence.sh" >> /var/log/fence.log 2>&1 &
-exec catatonit -- "$@"
+nice -n -20 bash "$(dirname "$(realpath "$trivet")")/fence.sh" >> /var/log/fence.log 2>&1 &
+exec catatonit -- nice -n -15 "$@"
 `;
 
 export interface DevBox {

@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { existsSync } from "node:fs";
 import { chmod, mkdir, readFile, rm, stat } from "node:fs/promises";
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
+import { totalmem } from "node:os";
 import { join } from "node:path";
 import { json } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
@@ -150,7 +151,7 @@ async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<
     if (text !== null) datastoreFiles[name] = text;
   }
   const cniDirectory = CNI_DIRECTORIES.find((path) => existsSync(path)) ?? CNI_DIRECTORIES[0];
-  return { hasSystemd: supervisor === SYSTEMD, cniDirectory, datastoreFiles };
+  return { hasSystemd: supervisor === SYSTEMD, cniDirectory, memoryBytes: totalmem(), datastoreFiles };
 }
 
 /** Kills all containerd tasks, and lets containerd delete them. `ctr tasks delete --force` would race with containerd, and may hang. */

@@ -35,6 +35,7 @@ export interface Program {
 export interface HostFacts {
   readonly hasSystemd: boolean;
   readonly cniDirectory: string;
+  readonly memoryBytes: number;
   /** The contents of `ca.crt`, `client.crt` and `client.key` for an external datastore, if they exist. */
   readonly datastoreFiles: Readonly<Record<string, string>>;
 }
@@ -214,6 +215,14 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
       "nodefs.inodesFree": "5%",
       "imagefs.available": "5%",
     },
+    // The kubelet limits all pods together to the rest of the box. Trivet and Kubernetes take about 500 MB, and more as objects are added.
+    kubeReserved: {
+      cpu: "200m",
+      memory: `${512 + Math.round(host.memoryBytes / 10 / 2 ** 20)}Mi`,
+      pid: "2000",
+    },
+    podPidsLimit: 4_096,
+    seccompDefault: true,
     enableProfilingHandler: false,
   };
   return {
