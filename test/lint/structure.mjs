@@ -69,7 +69,7 @@ const FOLDERS = {
     layers: [".", "host", "node"],
     folders: [
       ...["discovery/served-networks.ts", "config"],
-      ...["tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
+      ...["tls", "security/keys", "failover"],
       ...["membership", "replica", "bus", "platform"],
     ],
     packages: ["node:*", "modern-tar"],

@@ -1,8 +1,8 @@
 import { once } from "node:events";
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
-import { findMount } from "../../placement/measure/machine-watch.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
+import { findMount } from "../../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxSpec, CONTROLLERS, PORTS, PROGRAMS, type ProgramName } from "../box-spec.ts";

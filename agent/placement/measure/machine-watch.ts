@@ -1,7 +1,7 @@
 import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
 import { type Clock, nextTurn } from "../../platform/clock.ts";
-import type { SystemFiles } from "../../platform/files/system-files.ts";
+import { findMount, type SystemFiles } from "../../platform/files/system-files.ts";
 import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
@@ -189,36 +189,6 @@ export async function readMedium(
     // The device may be a partition, whose parent directory in sysfs is the disk.
     lifeLeftPercent: (await readLifeLeft(files, device)) ?? (await readLifeLeft(files, `${device}/..`)),
   };
-}
-
-interface Mount {
-  /** The major and minor device number, such as `179:2`. */
-  readonly device: string;
-  readonly isReadOnly: boolean;
-  /** True if the file system itself is read-only, as opposed to a mount that a sandbox has made read-only. */
-  readonly isFsReadOnly: boolean;
-}
-
-/** Finds the mount that contains `path`: the longest matching mount point, and the last one if several are equal (proc(5), mountinfo). */
-export function findMount(path: string, mountinfo: string): Mount | null {
-  let found: (Mount & { readonly length: number }) | null = null;
-  for (const line of mountinfo.split("\n")) {
-    const [before = "", after = ""] = line.split(" - ");
-    const [, , device, , escaped, options] = before.split(" ");
-    if (device === undefined || escaped === undefined || options === undefined) continue;
-    const point = escaped.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8)));
-    const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
-    if (!isAbove || point.length < (found?.length ?? 0)) continue;
-    // After an error, the kernel sets "ro" on the file system rather than on the mount. The file system's options follow the " - ".
-    const isFsReadOnly = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
-    found = {
-      device,
-      isFsReadOnly,
-      isReadOnly: isFsReadOnly || options.split(",").includes("ro"),
-      length: point.length,
-    };
-  }
-  return found;
 }
 
 /**
