@@ -69,6 +69,7 @@ async function makePackage(arch, { from, sums, to }) {
   const library = make("usr/lib/trivet/kubernetes");
   for (const name of PROGRAMS) renameSync(join(bin, name), join(library, name));
   renameSync(join(unpacked, "coredns"), join(library, "coredns"));
+  cpSync(join(SOURCES, "reserve-disk.sh"), join(library, "reserve-disk.sh"));
   cpSync(join(SOURCES, "units"), make("usr/lib/systemd/system"), { recursive: true });
   writeFileSync(join(make("usr/lib/sysusers.d"), "trivet-kubernetes.conf"), "g trivet-kubernetes -\n");
   const documents = make("usr/share/doc/trivet-kubernetes");

@@ -35,7 +35,8 @@ export interface Image {
   readonly isArchived: boolean;
 }
 
-const DEADLINE_MS = 120_000;
+/** The timeout for commands that do not involve images. */
+export const DEADLINE_MS = 120_000;
 /** The timeout for an image import. Large images take many minutes on an SD card. */
 export const IMPORT_MS = 3_600_000;
 

@@ -32,6 +32,7 @@ import {
 import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
+import { serveVolumeDeletion } from "./local-path.ts";
 import { deletePods, drain } from "./move-pods.ts";
 import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { type LoopContext, Reconciler } from "./reconciler.ts";
@@ -118,6 +119,7 @@ export class KubernetesBox implements Service {
     for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(onChange);
     this.#images = new ImageShare(loop);
     scope.defer(options.bus.onPeer(onChange));
+    scope.defer(serveVolumeDeletion(options.bus));
     scope.defer(() => this.#local?.client.close());
     onChange();
   }
@@ -315,6 +317,7 @@ export class KubernetesBox implements Service {
         status.members.some((each) => each.nodeId === id);
       const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
       reconcileCluster({ ...this.#options, local, roster, spec, serving, isMember, takeovers });
+      local.storage.reclaim([...this.#states.keys()]);
     }
     return hasControllers;
   }

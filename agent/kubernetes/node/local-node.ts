@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
+import type { Bus } from "../../bus/bus.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { findMount } from "../../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -29,6 +30,7 @@ export type Installation = Pick<
 
 interface LocalNodeOptions extends LoopContext {
   readonly installation: Installation;
+  readonly bus: Pick<Bus, "request">;
 }
 
 interface Node extends TaintedNode {

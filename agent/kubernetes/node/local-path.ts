@@ -1,5 +1,6 @@
+import type { Bus } from "../../bus/bus.ts";
 import { VOLUMES_DIRECTORY } from "../box-spec.ts";
-import { callHost } from "../host-client.ts";
+import { callHost, DEADLINE_MS } from "../host-client.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
 import type { LoopContext } from "./reconciler.ts";
 
@@ -11,6 +12,7 @@ export const PROVISIONER = "trivet.local/local-path";
  */
 export const BOX_LABEL = "trivet.local/box";
 
+const DELETE_METHOD = "kubernetes/delete-volume";
 const VOLUMES = "/api/v1/persistentvolumes";
 const SELECTED_NODE = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER = "volume.kubernetes.io/storage-provisioner";
@@ -48,6 +50,7 @@ export interface LocalVolume {
 
 interface LocalPathOptions extends LoopContext {
   readonly client: KubeClient;
+  readonly bus: Pick<Bus, "request">;
   /** The name of this box's Node. */
   readonly name: string;
 }
@@ -85,7 +88,7 @@ export class LocalPath {
       );
   }
 
-  /** Creates the missing volumes for this box's claims, and deletes the released ones. A failure affects only its own volume. */
+  /** Creates the missing volumes for this box's claims. A failure affects only its own volume. */
   reconcile(): void {
     const { reconciler } = this.#options;
     const names = new Set(this.volumes.map(({ name }) => name));
@@ -94,9 +97,16 @@ export class LocalPath {
       if (canServe(claim) && !names.has(name))
         reconciler.ensure(`create the volume ${name}`, null, () => this.#provision(claim));
     }
+  }
+
+  /**
+   * Deletes the released volumes of these boxes. The controllers' box does this for all boxes, because a volume that has filled a disk may
+   * have stopped that box's API server.
+   */
+  reclaim(reachable: readonly string[]): void {
     for (const { name, nodeId, isDue } of this.volumes)
-      if (isDue && nodeId === this.#options.nodeId)
-        reconciler.ensure(`delete the volume ${name}`, null, () => this.#reclaim(name));
+      if (isDue && reachable.includes(nodeId))
+        this.#options.reconciler.ensure(`delete the volume ${name}`, null, () => this.#reclaim(name, nodeId));
   }
 
   async #provision(claim: Claim): Promise<void> {
@@ -131,14 +141,23 @@ export class LocalPath {
     logger.log("info", "Created a volume on this box.", { volume, claim: `${namespace}/${name}` });
   }
 
-  async #reclaim(name: string): Promise<void> {
-    const { client } = this.#options;
+  async #reclaim(name: string, owner: string): Promise<void> {
+    const { client, bus, nodeId } = this.#options;
     // Read the volume again, since the mirror may be stale and the policy may have just been set to Retain.
     const volume = await client.get<Volume>(`${VOLUMES}/${name}`);
     if (volume === null || !toLocalVolume(volume)?.isDue) return;
-    await callHost("delete-volume", name);
+    if (owner === nodeId) await callHost("delete-volume", name);
+    else await bus.request(owner, DELETE_METHOD, Buffer.from(name), { timeoutMs: DEADLINE_MS });
     await client.delete(`${VOLUMES}/${name}`);
   }
+}
+
+/** Serves the requests of `LocalPath.reclaim` on another box. Returns a function that stops doing so. */
+export function serveVolumeDeletion(bus: Pick<Bus, "handle">): () => void {
+  return bus.handle(DELETE_METHOD, async (_, name) => {
+    await callHost("delete-volume", Buffer.from(name).toString());
+    return new Uint8Array();
+  });
 }
 
 function isWaitingFor(node: string, { metadata, spec }: Claim): boolean {

@@ -1,10 +1,11 @@
 import fs from "node:fs";
-import { statfs } from "node:fs/promises";
+import { realpath, statfs } from "node:fs/promises";
 import { join } from "node:path";
 import { AGAIN, retry } from "../async/retry.ts";
 import type { Clock } from "../clock.ts";
 import type { Logger } from "../logger.ts";
 import { isDiskFullError } from "./directory.ts";
+import { findMount, systemFilesAt } from "./system-files.ts";
 
 export interface DiskSpace {
   /** Bytes that this process could still write. Rejects with the system's error. */
@@ -13,13 +14,23 @@ export interface DiskSpace {
 
 /** Measures the file system that contains `path`. */
 export function diskSpaceAt(path: string): DiskSpace {
+  let ownsReserve: boolean | undefined;
   return {
     async freeBytes() {
-      // `bfree` would also count the reserved blocks.
-      const { bavail, bsize } = await statfs(path);
-      return bavail * bsize;
+      const { bavail, bfree, bsize } = await statfs(path);
+      ownsReserve ??= await isReserveOurs(path);
+      return Math.max(bavail, ownsReserve ? bfree - EXT4_OWN_BLOCKS : 0) * bsize;
     },
   };
+}
+
+/** ext4 counts up to this many blocks as free that it lets nobody use. */
+const EXT4_OWN_BLOCKS = 4_096;
+
+/** True if this process may use the file system's reserved blocks. See `systemd/kubernetes/reserve-disk.sh`. */
+async function isReserveOurs(path: string): Promise<boolean> {
+  const mount = findMount(await realpath(path), (await systemFilesAt("").read("proc/self/mountinfo")) ?? "");
+  return mount?.fsOptions.includes(`resuid=${process.getuid?.()}`) === true;
 }
 
 const PROBE_FILE = "space-probe";

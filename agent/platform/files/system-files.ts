@@ -69,6 +69,8 @@ interface Mount {
   readonly isReadOnly: boolean;
   /** True if the file system itself is read-only, as opposed to a mount that a sandbox has made read-only. */
   readonly isFsReadOnly: boolean;
+  /** The options of the file system itself, such as `resuid=1000`. */
+  readonly fsOptions: readonly string[];
 }
 
 /** Finds the mount that contains `path`: the longest matching mount point, and the last one if several are equal (proc(5), mountinfo). */
@@ -82,8 +84,10 @@ export function findMount(path: string, mountinfo: string): Mount | null {
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
     // After an error, the kernel sets "ro" on the file system rather than on the mount. The file system's options follow the " - ".
-    const isFsReadOnly = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
+    const fsOptions = (after.split(" ")[2] ?? "").split(",");
+    const isFsReadOnly = fsOptions.includes("ro") || fsOptions.includes("emergency_ro");
     found = {
+      fsOptions,
       device,
       isFsReadOnly,
       isReadOnly: isFsReadOnly || options.split(",").includes("ro"),
