@@ -1,6 +1,6 @@
 import { isIP, isIPv4 } from "node:net";
 import type { Settings } from "../config/settings.ts";
-import { bool, type Codec, checked, list, nullable, object, uint, where } from "../platform/codec.ts";
+import { bool, type Codec, checked, list, nullable, object, text, uint, where } from "../platform/codec.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { STATE_DIRECTORY } from "./installation.ts";
 
@@ -154,6 +154,7 @@ const BOX_SPEC = object<BoxSpec>({
 /** These parsers throw `bad-request`. A volume name is `pvc-` followed by the UID of its claim. */
 export const parseBoxSpec = parser(BOX_SPEC);
 export const parseVolumeName = parser(matching("volume", /^pvc-[0-9a-f-]{36}$/));
+export const parseExportRequest = parser(object({ name: text, omitted: list(text) }));
 
 /** True for an IP address without a zone. `fe80::1%eth0`, for example, is not accepted. */
 export function isNameserver(text: string): boolean {

@@ -18,12 +18,19 @@ export interface HostVerbs {
   readonly "try-image": string;
   /** Protects the listed images and those from archives against deletion by the kubelet, and unpins the rest. Returns the box's images. */
   readonly "keep-images": readonly string[];
-  /** Returns an archive of the named image. */
-  readonly "export-image": string;
+  /** Returns the SHA-256 of each layer and other blob that the box has. */
+  readonly "list-blobs": null;
+  /** Returns an archive of an image, without the blobs that the receiver has listed. */
+  readonly "export-image": { readonly name: string; readonly omitted: readonly string[] };
   /** Imports an archive from `export-image`. */
   readonly "receive-image": Readable;
   readonly "create-volume": string;
   readonly "delete-volume": string;
+}
+
+interface HostResults {
+  readonly "keep-images": readonly Image[];
+  readonly "list-blobs": readonly string[];
 }
 
 export interface Image {
@@ -44,7 +51,7 @@ export const IMPORT_MS = 3_600_000;
 export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
   verb: Verb,
   argument: HostVerbs[Verb],
-): Promise<Verb extends "keep-images" ? readonly Image[] : null> {
+): Promise<Verb extends keyof HostResults ? HostResults[Verb] : null> {
   return JSON.parse((await text(await openHost(verb, argument))) || "null");
 }
 

@@ -7,6 +7,7 @@ import {
   ReconnectGrace,
 } from "../../agent/failover/failure-detector.ts";
 import type { BoxRecord } from "../../agent/failover/records.ts";
+import type { Image } from "../../agent/kubernetes/host-client.ts";
 import { findKubernetesMode, HOST_SOCKET, STATE_DIRECTORY } from "../../agent/kubernetes/installation.ts";
 import { missingImages } from "../../agent/kubernetes/node/image-share.ts";
 import { isExclusive, isMovable, type Pod } from "../../agent/kubernetes/node/move-pods.ts";
@@ -178,12 +179,21 @@ t.test("which pods move, and which wait for the fence", async (t) => {
 t.test("missingImages() prefers archives, and never replaces one", async (t) => {
   const image = (digest: string, isArchived: boolean) => ({ name: "till:1", digest, bytes: 1, isArchived });
   const [pulled, archived] = [image("a", false), image("b", true)];
-  t.strictSame(missingImages([], [pulled]), [pulled]);
-  t.strictSame(missingImages([], [pulled, archived]), [archived]);
-  t.strictSame(missingImages([pulled], [pulled, archived]), [archived]);
-  t.strictSame(missingImages([pulled], [image("c", false)]), []);
-  t.strictSame(missingImages([archived], [image("c", true)]), []);
-  t.strictSame(missingImages([image("b", false)], [image("c", true), archived]), []);
+  t.strictSame(missingImages([], [pulled], []), [pulled]);
+  t.strictSame(missingImages([], [pulled, archived], []), [archived]);
+  t.strictSame(missingImages([pulled], [pulled, archived], []), [archived]);
+  t.strictSame(missingImages([pulled], [image("c", false)], []), []);
+  t.strictSame(missingImages([archived], [image("c", true)], []), []);
+  t.strictSame(missingImages([image("b", false)], [image("c", true), archived], []), []);
+  const [other, awaited] = ["example.com/not-till:1", "example.com/shop/till:1"].map((name) => ({
+    ...pulled,
+    name,
+  })) as [Image, Image];
+  t.strictSame(
+    missingImages([], [other, awaited], ["till:1"]),
+    [awaited, other],
+    "an image that a pod waits for comes first",
+  );
 });
 
 t.test("findKubernetesMode() looks at the memory once", async (t) => {

@@ -72,7 +72,7 @@ const FOLDERS = {
       ...["tls", "security/keys", "failover"],
       ...["membership", "replica", "bus", "platform"],
     ],
-    packages: ["node:*", "modern-tar"],
+    packages: ["node:*", "modern-tar", "modern-tar/fs"],
   },
   fleet: {
     layers: [".", "firmware", "document", "broker-stream.ts", "site"],

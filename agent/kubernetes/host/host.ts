@@ -34,6 +34,7 @@ import {
   exportImage,
   importImages,
   keepImages,
+  listBlobs,
   receiveImage,
   tryImage,
 } from "./images.ts";
@@ -194,7 +195,8 @@ export async function requireMemoryCgroup(): Promise<void> {
   );
 }
 
-const BODY_BYTES_MAX = 256 * 1024;
+/** The largest argument is a list of blobs, with 67 bytes for each. */
+const BODY_BYTES_MAX = 4 * 1024 * 1024;
 /** A box runs 110 pods at most, and each may wait for its volume. */
 const CONNECTIONS_MAX = 128;
 
@@ -215,9 +217,10 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "import-images": withLock(images, importImages),
     "try-image": withLock(images, tryImage),
     "keep-images": withLock(images, keepImages),
+    "list-blobs": withLock(images, listBlobs),
     // Export without a lock. With one, two boxes that fetch images from each other would deadlock.
     "export-image": async (request, response) =>
-      pipeline(exportImage(await readArgument(request)), response, { end: false }),
+      pipeline(await exportImage(await readArgument(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),
     "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
     "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),

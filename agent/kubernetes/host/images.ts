@@ -1,20 +1,18 @@
-import { spawn } from "node:child_process";
 import { createHash } from "node:crypto";
-import { once } from "node:events";
-import { createReadStream } from "node:fs";
-import { readFile, rm } from "node:fs/promises";
+import { createReadStream, existsSync } from "node:fs";
+import { readdir, readFile, rm, stat } from "node:fs/promises";
 import { uptime } from "node:os";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { pipeline, Readable } from "node:stream";
-import { text } from "node:stream/consumers";
 import { createGunzip } from "node:zlib";
 import { packTar } from "modern-tar";
+import { packTar as packArchive } from "modern-tar/fs";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isArchiveName, listArchives } from "../archives.ts";
-import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../box-spec.ts";
+import { IMAGES_DIRECTORY, parseExportRequest, RUN_DIRECTORY } from "../box-spec.ts";
 import { IMPORT_MS, type Image } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import { requireTool, runTool } from "./run-tool.ts";
@@ -27,6 +25,8 @@ export const PAUSE_IMAGE = "trivet.local/pause:1";
 const OUTCOMES_FILE = `${RUN_DIRECTORY}/images.json`;
 /** This file exists from the start of an import until the import is synced. It lists the digests of the images that existed before. */
 const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
+/** containerd's content store. Each file is named by its SHA-256. */
+const BLOBS_DIRECTORY = `${STATE_DIRECTORY}/containerd/io.containerd.content.v1.content/blobs/sha256`;
 /** A bad archive is retried rarely, since it may be large and each attempt wears the SD card. */
 const RETRY_S = 3_600;
 /** The kubelet deletes unused images when the disk fills, unless they have this label. Imported images need it: no registry has them. */
@@ -94,26 +94,50 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
     if (!kept.includes(name) && !isId(name)) await ctr(["images", "label", name, `${PINNED}=`]);
   return images
     .filter(({ name }) => name !== PAUSE_IMAGE && !isId(name))
-    .map((image) => ({ ...image, isArchived: archived.includes(image.name) }));
+    .map(({ name, digest, bytes }) => ({ name, digest, bytes, isArchived: archived.includes(name) }));
 }
 
-/** See `HostVerbs`. Throws `bad-request` or `kubernetes-host`. The export stops when the caller stops reading. */
-export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
-  if (typeof name !== "string" || !/^\w[\w.:/@-]*$/.test(name))
-    throw new TrivetError("bad-request", "Invalid image name.");
-  const child = spawn(requireTool("ctr"), [...CTR_FLAGS, "images", "export", "-", name], {
-    timeout: IMPORT_MS,
-  });
-  const ended = Promise.all([once(child, "close"), text(child.stderr)]);
-  try {
-    yield* child.stdout;
-  } finally {
-    // Closing the pipe makes ctr exit if it has more to write.
-    child.stdout.destroy();
-    await ended;
-  }
-  const [[code], stderr] = await ended;
-  if (code !== 0) throw new TrivetError("kubernetes-host", `ctr failed: ${stderr.trim()}`);
+/** A reference to a blob, as in the OCI image specification. */
+interface Descriptor {
+  readonly mediaType: string;
+  readonly digest: string;
+}
+
+/** See `HostVerbs`. */
+export async function listBlobs(): Promise<readonly string[]> {
+  return (await unlessMissing(readdir(BLOBS_DIRECTORY))) ?? [];
+}
+
+/** See `HostVerbs`. The archive is in the OCI image layout. `ctr images export` cannot leave blobs out. Throws `not-found`. */
+export async function exportImage(argument: unknown): Promise<Readable> {
+  const { name, omitted } = parseExportRequest(argument);
+  const image = (await listImages()).find((each) => each.name === name);
+  if (image === undefined) throw new TrivetError("not-found", "This box does not have the image.");
+  const { mediaType, digest } = image;
+  const { size } = await stat(blobPath(image));
+  const index = {
+    schemaVersion: 2,
+    manifests: [{ mediaType, digest, size, annotations: { "io.containerd.image.name": name } }],
+  };
+  const blobs = [...new Set(await findBlobs(image))].filter((path) => !omitted.includes(basename(path)));
+  return packArchive([
+    { type: "content", target: "oci-layout", content: JSON.stringify({ imageLayoutVersion: "1.0.0" }) },
+    { type: "content", target: "index.json", content: JSON.stringify(index) },
+    ...blobs.map((source) => ({ type: "file", source, target: `blobs/sha256/${basename(source)}` }) as const),
+  ]);
+}
+
+/** Returns the paths of a blob and of all blobs that it refers to. Those for other architectures are usually absent, and are skipped. */
+async function findBlobs(descriptor: Descriptor): Promise<readonly string[]> {
+  const path = blobPath(descriptor);
+  if (!existsSync(path)) return [];
+  if (!/manifest|index/.test(descriptor.mediaType)) return [path];
+  const { manifests = [], config = [], layers = [] } = JSON.parse(await readFile(path, "utf8"));
+  return [path, ...(await Promise.all([manifests, config, layers].flat().map(findBlobs))).flat()];
+}
+
+function blobPath({ digest }: Descriptor): string {
+  return join(BLOBS_DIRECTORY, basename(digest.replace("sha256:", "")));
 }
 
 /** See `HostVerbs`. */
@@ -175,11 +199,11 @@ async function dropPartialImports(): Promise<void> {
   await ctr(["leases", "delete", "--sync", ...expiring]);
 }
 
-async function listImages(): Promise<readonly Omit<Image, "isArchived">[]> {
+async function listImages(): Promise<readonly (Omit<Image, "isArchived"> & Descriptor)[]> {
   const [, ...rows] = await ctr(["images", "list"]);
   return rows.map((row) => {
-    const [name = "", , digest = "", size, unit = ""] = row.split(/\s+/);
-    return { name, digest, bytes: Math.ceil(Number(size) * 1_024 ** UNITS.indexOf(unit)) || 0 };
+    const [name = "", mediaType = "", digest = "", size, unit = ""] = row.split(/\s+/);
+    return { name, mediaType, digest, bytes: Math.ceil(Number(size) * 1_024 ** UNITS.indexOf(unit)) || 0 };
   });
 }
 

@@ -17,8 +17,8 @@ import type { LoopContext } from "./reconciler.ts";
  * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
  * object in the replicated store. Each box fetches the images that it lacks, one at a time, and keeps them while any box offers them.
  *
- * The receiver calls `kubernetes/image` with `{transfer, name, digest, offset}`. The source returns the next chunk of `ctr images export`,
- * or an empty chunk at the end. Chunks are never written to a temporary file. containerd checks each layer against its digest.
+ * The receiver calls `kubernetes/image` with a `ChunkRequest`. The source returns the next chunk of an archive, or an empty chunk at the
+ * end. The archive has only the layers that the receiver lacks, and is never written to a file. containerd checks each layer's digest.
  */
 
 const KIND = "kubernetes-images";
@@ -26,6 +26,8 @@ const METHOD = "kubernetes/image";
 const BOXES_MAX = 1_000;
 /** The maximum number of images that one box offers. */
 const OFFERS_MAX = 150;
+/** Each chunk costs a round trip, which on a busy box takes much longer than sending the bytes. */
+const CHUNK_BYTES = 1024 * 1024;
 const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
 /** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
@@ -40,10 +42,17 @@ const FREE_SHARE_MIN = 0.1;
 /**
  * Returns the images that a box should fetch. An image from an archive replaces a local image of the same name, unless that is also from an
  * archive. An image from a registry is fetched only if the box has none of that name. So a box never alternates between two versions.
+ *
+ * The images in `awaited` come first. Those are named as in a pod, where the registry may be left out.
  */
-export function missingImages(held: readonly Image[], offered: readonly Image[]): readonly Image[] {
-  const names = new Set(offered.map(({ name }) => name));
-  return [...names].flatMap((name) => {
+export function missingImages(
+  held: readonly Image[],
+  offered: readonly Image[],
+  awaited: readonly string[],
+): readonly Image[] {
+  const isAwaited = (name: string): boolean => awaited.some((short) => `/${name}`.endsWith(`/${short}`));
+  const names = offered.map(({ name }) => name);
+  return [...new Set([...names.filter(isAwaited), ...names])].flatMap((name) => {
     const versions = offered.filter((image) => image.name === name);
     const archived = versions.filter(({ isArchived }) => isArchived);
     const own = held.find((image) => image.name === name);
@@ -61,6 +70,8 @@ interface ImageShareOptions extends LoopContext {
 interface ChunkRequest extends Pick<Image, "name" | "digest"> {
   readonly transfer: string;
   readonly offset: number;
+  /** The blobs that the receiver has. Only the first request of a transfer lists them. */
+  readonly omitted: readonly string[];
 }
 
 /** An image that is being sent to another box. The last chunk is kept so that it can be resent if the response is lost. */
@@ -150,7 +161,11 @@ export class ImageShare {
       .slice(0, OFFERS_MAX);
     if (isListed && !isDeepStrictEqual(own, all.get(nodeId) ?? []))
       reconciler.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
-    const missing = missingImages(this.#held, offered);
+    const missing = missingImages(
+      this.#held,
+      offered,
+      pods.flatMap(({ awaited }) => awaited),
+    );
     for (const digest of this.#backoffs.keys())
       if (!missing.some((image) => image.digest === digest)) this.#backoffs.delete(digest);
     for (const image of missing) {
@@ -201,8 +216,9 @@ export class ImageShare {
 
   async #fetchFrom(source: string, { name, digest }: Image): Promise<true> {
     const transfer = randomUUID();
+    const blobs = await callHost("list-blobs", null);
     const fetchChunk = (offset: number): Promise<Uint8Array> =>
-      this.#requestChunk(source, { transfer, name, digest, offset });
+      this.#requestChunk(source, { transfer, name, digest, offset, omitted: offset === 0 ? blobs : [] });
     // Fetch the first chunk up front, so that a source without the image fails before the import starts.
     const first = await fetchChunk(0);
     async function* chunks(): AsyncIterable<Uint8Array> {
@@ -238,13 +254,13 @@ export class ImageShare {
     }
   }
 
-  #serve(from: string, { transfer, name, digest, offset }: ChunkRequest): Promise<Buffer> {
+  #serve(from: string, { transfer, name, digest, offset, omitted }: ChunkRequest): Promise<Buffer> {
     if (offset === 0 && this.#exports.get(from)?.transfer !== transfer) {
       if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
       this.#endExport(from);
       this.#exports.set(from, {
         transfer,
-        stream: openHost("export-image", name),
+        stream: openHost("export-image", { name, omitted }),
         last: null,
         idle: this.#options.scope.timeout(),
       });
@@ -280,6 +296,12 @@ function keyOf(nodeId: string) {
 
 /** Returns an empty buffer at the end of the stream. */
 async function nextChunk(stream: Readable): Promise<Buffer> {
-  for await (const chunk of stream.iterator({ destroyOnReturn: false })) return chunk;
-  return Buffer.alloc(0);
+  const parts: Buffer[] = [];
+  let bytes = 0;
+  for await (const part of stream.iterator({ destroyOnReturn: false })) {
+    parts.push(part);
+    bytes += part.length;
+    if (bytes >= CHUNK_BYTES) break;
+  }
+  return Buffer.concat(parts);
 }

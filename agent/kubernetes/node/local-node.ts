@@ -70,6 +70,8 @@ interface LocalPod {
   readonly isMovable: boolean;
   /** The names of its containers' images, by tag and by digest. */
   readonly images: readonly string[];
+  /** The images of its containers, if the pod has not started yet. */
+  readonly awaited: readonly string[];
 }
 
 /** The state of Kubernetes on this box, as reported by its programs. An instance lasts until the programs are restarted. */
@@ -253,7 +255,10 @@ export class LocalNode {
 function toLocalPod(pod: Pod): LocalPod {
   const { containerStatuses = [] } = pod.status;
   const images = containerStatuses.flatMap(({ image, imageID }) => (imageID ? [image, imageID] : []));
-  return { uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod), images };
+  const { initContainers = [], containers } = pod.spec;
+  const awaited =
+    pod.status.phase === "Pending" ? [...initContainers, ...containers].map(({ image }) => image) : [];
+  return { uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod), images, awaited };
 }
 
 function expectedPrograms(hasControllers: boolean): readonly CheckedProgram[] {

@@ -19,11 +19,18 @@ import { ignore, type KubeClient, type KubeObject } from "./kube-client.ts";
 
 export interface Pod extends KubeObject {
   readonly spec: {
+    readonly containers: readonly Container[];
+    readonly initContainers?: readonly Container[];
     readonly tolerations?: readonly (Partial<Taint> & { readonly tolerationSeconds?: number })[];
   };
   readonly status: {
+    readonly phase: string;
     readonly containerStatuses?: readonly { readonly image: string; readonly imageID: string }[];
   };
+}
+
+interface Container {
+  readonly image: string;
 }
 
 export interface TaintedNode extends KubeObject {
