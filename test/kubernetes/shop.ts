@@ -185,7 +185,6 @@ export class Box {
     this.#machine = null;
     const [program = "", ...args] = cleanUpCommand(this.namespace);
     await run(program, args);
-    await run("ip", ["netns", "exec", this.namespace, "sh", "-c", FORGET]);
     return cutMs;
   }
 
@@ -285,11 +284,6 @@ export class Box {
   }
 }
 
-/**
- * Clears the kernel state that a power cut would lose. A dead pod's namespace may linger, and would respond in place of the next pod
- * with its address.
- */
-const FORGET = `ip link delete trivet0; ip route flush proto 84; nft delete table kube-proxy; ip -4 address flush dynamic`;
 const KUBECTL = ["kubectl", "--kubeconfig=/run/trivet-kubernetes/kubeconfig", "--cache-dir=/run/kubectl"];
 
 /** Defines subtests that build on each other. After one fails, the rest are skipped. */

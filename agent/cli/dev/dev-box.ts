@@ -17,6 +17,7 @@ const DEBIAN_PACKAGES: Readonly<Record<string, string>> = {
   nft: "nftables",
   iptables: "iptables",
   unshare: "util-linux",
+  arping: "iputils-arping",
 };
 
 /** Returns one message per missing prerequisite, with the command that installs it. */
@@ -74,12 +75,15 @@ exec unshare --mount --uts --ipc --pid --fork --kill-child --mount-proc sh -ec "
 `;
 
 /**
- * The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle. `nice` stands in
- * for the weights of `trivet.slice`.
+ * The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle.
+ *
+ * It first clears the network state that a power cut would have lost: a dead pod's namespace may linger, and would respond in place of the
+ * next pod with its address. `nice` stands in for the weights of `trivet.slice`.
  */
 const BOOT = `
 cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
 hostname "$name"
+(set +e; ip link delete trivet0; ip route flush proto 84; nft delete table kube-proxy; ip -4 address flush dynamic; true) 2> /dev/null
 for root in $(findmnt -nl -t cgroup,cgroup2 -o TARGET); do mount --bind "$root/$cgroup" "$root"; done
 rm -rf "$directory/run"
 mkdir -p "$directory/run" "$directory/lib/trivet" "$directory/lib/trivet-images" "$directory/log"

@@ -1,4 +1,4 @@
-import { execFile, spawn } from "node:child_process";
+import { execFile, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
@@ -16,9 +16,8 @@ import type { DevNodePlan } from "./dev-plan.ts";
  * acts as their router, so the host can reach the API servers and node ports, and the boxes can pull images.
  */
 
-const NAME = "trivet-dev";
-const SUBNET = "10.77.0";
-const ROUTER = `${SUBNET}.254`;
+const PREFIX = "trivet-dev";
+const CLUSTERS_MAX = 10;
 const FORWARDING = "/proc/sys/net/ipv4/ip_forward";
 const MQTT_PORT = 8883;
 
@@ -28,55 +27,87 @@ const RELAY = `process.on("disconnect", process.exit).on("message", (_, server) 
   stream.pipeline(outer, inner, outer, () => outer.destroy());
 }));`;
 
+/** The network of one cluster. */
+export interface BoxNetwork {
+  /** The name of its bridge and its nft table. */
+  readonly name: string;
+  /** The first three bytes of its addresses. */
+  readonly subnet: string;
+  readonly siteAddress: string;
+}
+
 /**
  * Creates the boxes' network, and removes it when `scope` closes. All boxes must have ended by then. Rejects with `command-failed` if a
- * prerequisite is missing or another such cluster is running.
+ * prerequisite is missing or too many such clusters are running.
  */
-export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[]): Promise<void> {
+export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[]): Promise<BoxNetwork> {
   const missing = missingForBoxes();
   if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
-  const namespaces = (await runTool("ip", ["netns", "list"])).match(new RegExp(`^${NAME}-\\d+`, "gm")) ?? [];
-  for (const namespace of namespaces)
-    if ((await runTool("ip", ["netns", "pids", namespace])) !== "")
-      throw new TrivetError(
-        "command-failed",
-        "`trivet dev --kubernetes` is already running on this machine. Stop it first.",
-      );
-  // Remove the namespaces that a killed run has left.
-  await tearDown(namespaces);
+  const network = await claimNetwork(scope);
+  const { name, subnet } = network;
+  // Remove what a killed run has left.
+  await tearDown(name);
 
   const forwarding = (await readFile(FORWARDING, "latin1")).trim();
-  if (forwarding !== "1") scope.defer(() => writeFile(FORWARDING, forwarding));
-  scope.defer(() => tearDown(plans.map((plan) => locateBox(plan, plans).namespace)));
-  await runIp([`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
+  scope.defer(async () => {
+    await tearDown(name);
+    const isLast = !(await runTool("ip", ["-brief", "link"])).includes(PREFIX);
+    if (isLast) await writeFile(FORWARDING, forwarding);
+  });
+  const router = `${subnet}.254`;
+  await runIp([`link add ${name} up type bridge`, `address add ${router}/24 dev ${name}`]);
   await writeFile(FORWARDING, "1");
-  await replaceTable(`ip ${NAME}`, [masquerade(`ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`)]);
-  await setForwarding(NAME, true);
+  await replaceTable(`ip ${name}`, [masquerade(`ip saddr ${subnet}.0/24 oifname != "${name}"`)]);
+  await setForwarding(name, true);
   for (const plan of plans) {
-    const { namespace, address } = locateBox(plan, plans);
-    const cable = `link add ${namespace} master ${NAME} up type veth peer name eth0 netns ${namespace}`;
+    const { namespace, address } = locateBox(network, plan, plans);
+    const cable = `link add ${namespace} master ${name} up type veth peer name eth0 netns ${namespace}`;
     await runIp([`netns add ${namespace}`, cable]);
     const up = ["link set lo up", "link set eth0 up", `address add ${address}/24 dev eth0`];
-    await runIp([...up, `route add default via ${ROUTER}`], ["-netns", namespace]);
+    await runIp([...up, `route add default via ${router}`], ["-netns", namespace]);
     await startRelay(scope, namespace, plan.http);
   }
+  return network;
 }
 
-/** Returns the command prefix that boots this node's box, and the flags for the agent in it. */
-export function inBox(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string) {
-  const box = { ...locateBox(plan, plans), name: plan.name, directory: join(directory, plan.name) };
-  const others = plans.filter((other) => other !== plan).map((other) => locateBox(other, plans));
+/** Claims the first network that no other cluster uses. The lock is an abstract socket, which the kernel releases if this process dies. */
+async function claimNetwork(scope: Scope): Promise<BoxNetwork> {
+  for (let nth = 0; nth < CLUSTERS_MAX; nth++) {
+    const [name, subnet] = [`${PREFIX}${nth}`, `10.77.${nth}`];
+    const lock = createServer().listen(`\0${name}`);
+    if (!(await once(lock, "listening").catch(() => null))) continue;
+    scope.defer(() => lock.close());
+    return { name, subnet, siteAddress: `${subnet}.50` };
+  }
+  throw new TrivetError(
+    "command-failed",
+    `${CLUSTERS_MAX} clusters of \`trivet dev --kubernetes\` are running. Stop one first.`,
+  );
+}
+
+/** Returns the command prefix that boots this node's box, the flags for the agent in it, and the switch for its cable. */
+export function inBox(
+  network: BoxNetwork,
+  plan: DevNodePlan,
+  plans: readonly DevNodePlan[],
+  directory: string,
+) {
+  const box = { ...locateBox(network, plan, plans), name: plan.name, directory: join(directory, plan.name) };
+  const others = plans.filter((other) => other !== plan).map((other) => locateBox(network, other, plans));
   const flags = [
     ...["--kubernetes", "on", "--http", `127.0.0.1:${plan.http}`, "--mqtt", `0.0.0.0:${MQTT_PORT}`],
-    ...["--socket", "/run/trivet/api.sock"],
+    ...["--socket", "/run/trivet/api.sock", "--site-address", `${network.siteAddress}/24`],
     ...others.flatMap(({ address }) => ["--peer", `mqtts://${address}:${MQTT_PORT}`]),
   ];
-  return { prefix: bootCommand(box, process.argv[1] ?? ""), flags };
+  // The network namespace outlives the box. With its cable in, it would respond to the other boxes as a box without power cannot.
+  const setCable = (state: "up" | "down"): void =>
+    void spawnSync("ip", ["link", "set", box.namespace, state]);
+  return { prefix: bootCommand(box, process.argv[1] ?? ""), flags, setCable };
 }
 
-function locateBox(plan: DevNodePlan, plans: readonly DevNodePlan[]) {
+function locateBox({ name, subnet }: BoxNetwork, plan: DevNodePlan, plans: readonly DevNodePlan[]) {
   const number = plans.indexOf(plan) + 1;
-  return { namespace: `${NAME}-${number}`, address: `${SUBNET}.${number}` };
+  return { namespace: `${name}-${number}`, address: `${subnet}.${number}` };
 }
 
 async function startRelay(scope: Scope, namespace: string, port: number): Promise<void> {
@@ -91,18 +122,18 @@ async function startRelay(scope: Scope, namespace: string, port: number): Promis
   server.close();
 }
 
-async function tearDown(namespaces: readonly string[]): Promise<void> {
-  const links = await runTool("ip", ["-brief", "link"]);
-  const present = await runTool("ip", ["netns", "list"]);
-  const has = (list: string, name: string): boolean => new RegExp(`^${name}(?![\\w-])`, "m").test(list);
+async function tearDown(name: string): Promise<void> {
+  const own = new RegExp(`^${name}(?:-\\d)?\\b`, "gm");
+  const links = (await runTool("ip", ["-brief", "link"])).match(own) ?? [];
+  const namespaces = (await runTool("ip", ["netns", "list"])).match(own) ?? [];
   for (const namespace of namespaces) {
     const [program = "", ...args] = cleanUpCommand(namespace);
     await promisify(execFile)(program, args);
   }
   await runIp([
-    ...[...namespaces, NAME].filter((name) => has(links, name)).map((name) => `link delete ${name}`),
-    ...namespaces.filter((name) => has(present, name)).map((name) => `netns delete ${name}`),
+    ...links.map((link) => `link delete ${link}`),
+    ...namespaces.map((each) => `netns delete ${each}`),
   ]);
-  await replaceTable(`ip ${NAME}`, []);
-  await setForwarding(NAME, false);
+  await replaceTable(`ip ${name}`, []);
+  await setForwarding(name, false);
 }

@@ -39,6 +39,8 @@ interface DevNodeOptions {
   /** The directory for `<name>.log`. */
   readonly directory: string;
   readonly onChange: () => void;
+  /** Plugs in or pulls the cable of a simulated box. */
+  readonly setCable?: (state: "up" | "down") => void;
 }
 
 /**
@@ -74,6 +76,7 @@ export class DevNode {
   /** Kills the process with SIGKILL to simulate a power cut, or starts it if it is down. */
   killOrStart(): void {
     this.#isKilled = true;
+    this.#options.setCable?.("down");
     if (this.#child) this.#child.kill("SIGKILL");
     else this.start();
   }
@@ -87,6 +90,7 @@ export class DevNode {
   start(): void {
     this.#restart.cancel();
     this.#isKilled = false;
+    this.#options.setCable?.("up");
     this.#startedMs = performance.now();
     this.#lastError = "";
     // The child gets its own process group, so Ctrl-C reaches only this process, which then stops the nodes. The IPC channel lets
@@ -137,6 +141,7 @@ export class DevNode {
   /** `byItself` is false if a signal ended the process. If an agent exits by itself before it has ever served, a restart is futile. */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
+    this.#options.setCable?.("down");
     if (this.#options.scope.isClosed) return;
     const reason = this.#lastError === "" ? how : `${how}: ${this.#lastError}`;
     if (byItself && !this.#hasServed) this.#exited("failed", reason);

@@ -10,7 +10,7 @@ import { DEFAULT_API } from "../api-flags.ts";
 import { type Command, printLines, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
 import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
-import { inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
+import { type BoxNetwork, inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
 import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";
 
@@ -72,19 +72,18 @@ export const devCommand: Command = {
       `Try it     ${startedAs()} sql${flag} "SELECT sqlite_version()"`,
       hasKubernetes ? `Kubernetes ${kubectl}` : `etcd       ${etcdctl}`,
       `Cluster    ${about}`,
-      ...plan.notices,
-      "",
     ];
     const failures: unknown[] = [];
     const scope = new Scope(systemClock, (error) => failures.push(error));
     try {
-      if (hasKubernetes) await setUpBoxNetwork(scope, plan.nodes);
-      const view = isLive ? liveView(intro) : lineView([about, ...plan.notices], hint);
+      const network = hasKubernetes ? await setUpBoxNetwork(scope, plan.nodes) : null;
+      const notices = [...(network ? [`Site       ${network.siteAddress}`] : []), ...plan.notices];
+      const view = isLive ? liveView([...intro, ...notices, ""]) : lineView([about, ...notices], hint);
       const flags = [
         ...(site === undefined ? [] : ["--site-file", resolve(site)]),
         ...args.list("http-origin").map((origin) => `--http-origin=${origin}`),
       ];
-      await superviseNodes(scope, { plans: plan.nodes, directory, flags, hasKubernetes }, view);
+      await superviseNodes(scope, { plans: plan.nodes, directory, flags, network }, view);
     } finally {
       await scope.close();
     }
@@ -99,12 +98,13 @@ interface DevCluster {
   readonly directory: string;
   /** Extra flags for every agent. */
   readonly flags: readonly string[];
-  readonly hasKubernetes: boolean;
+  /** Null without Kubernetes. */
+  readonly network: BoxNetwork | null;
 }
 
 /** Starts the nodes, which run until `scope` closes. Resolves when the user asks to quit, and rejects if a node cannot start. */
 async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes): Promise<void> {
-  const { plans, directory, flags, hasKubernetes } = cluster;
+  const { plans, directory, flags, network } = cluster;
   const nodes: DevNode[] = [];
   scope.defer(() => Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS))));
   let end: (failure?: DevNode) => void = () => undefined;
@@ -127,7 +127,7 @@ async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes
   if (!existsSync(keyFile)) await replaceFileAt(keyFile, `${newClusterKey()}\n`, 0o600);
   for (const plan of plans) {
     await mkdir(join(directory, plan.name), { recursive: true });
-    const placed = (hasKubernetes ? inBox : onLoopback)(plan, plans, directory);
+    const placed = network ? inBox(network, plan, plans, directory) : onLoopback(plan, plans, directory);
     const command = [
       ...placed.prefix,
       ...[process.execPath, ...process.execArgv, process.argv[1] ?? "", "agent"],
@@ -139,7 +139,7 @@ async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes
       ...flags,
     ];
     const api = `http://127.0.0.1:${plan.http}`;
-    nodes.push(new DevNode({ scope, name: plan.name, api, command, directory, onChange }));
+    nodes.push(new DevNode({ ...placed, scope, name: plan.name, api, command, directory, onChange }));
   }
   for (const node of nodes) node.start();
 
