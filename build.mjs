@@ -6,6 +6,7 @@ import { basename, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
+import { loadAll } from "js-yaml";
 
 const OUT_DIR = "dist";
 /** What every agent loads. */
@@ -26,6 +27,7 @@ const ON_DEMAND = [
 ];
 /** All of it, packed. */
 const PACKED_BYTES_MAX = 1_300_000;
+const ADDONS_DIR = "configs/addons";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
@@ -109,7 +111,7 @@ const treeShaking = {
     // without the writer that other commands need.
     const yamlReader = { path: fileURLToPath(import.meta.resolve("js-yaml")), suffix: "?reader" };
     setup.onResolve({ filter: /^js-yaml$/ }, ({ importer }) =>
-      importer.endsWith("load-settings.ts") ? yamlReader : undefined,
+      /(?:load-settings|devices)\.ts$/.test(importer) ? yamlReader : undefined,
     );
   },
 };
@@ -118,8 +120,7 @@ const { version } = JSON.parse(await readFile("package.json", "utf8"));
 await rm(OUT_DIR, { recursive: true, force: true });
 await mkdir(OUT_DIR);
 
-const { metafile } = await build({
-  entryPoints: ENTRIES,
+const BUNDLE = {
   outdir: OUT_DIR,
   outExtension: { ".js": ".mjs" },
   bundle: true,
@@ -137,17 +138,29 @@ const { metafile } = await build({
   legalComments: "none",
   metafile: true,
   logLevel: "warning",
-});
+};
+const { metafile } = await build({ ...BUNDLE, entryPoints: ENTRIES });
+// Chunks that the add-ons' program shared with the agent would divide the agent into more files.
+await build({ ...BUNDLE, entryPoints: { addons: "agent/kubernetes/addons/main.ts" }, splitting: false });
 
 const page = await writePage();
+await writeAddons();
 await copyFile(WASM, join(OUT_DIR, basename(WASM)));
 await copyFile("agent/failover/fence.sh", join(OUT_DIR, "fence.sh"));
-await chmod(join(OUT_DIR, "trivet.mjs"), 0o755);
+for (const name of ["trivet.mjs", "addons.mjs"]) await chmod(join(OUT_DIR, name), 0o755);
 await writeFile(
   join(OUT_DIR, "LICENSES.txt"),
   await licenseNotices([...Object.keys(metafile.inputs), ...page]),
 );
 await checkSize();
+
+/** Writes the Kubernetes objects of all add-ons, by name. */
+async function writeAddons() {
+  const addons = {};
+  for (const file of await readdir(ADDONS_DIR))
+    addons[basename(file, ".yaml")] = loadAll(await readFile(join(ADDONS_DIR, file), "utf8"));
+  await writeFile(join(OUT_DIR, "addons.json"), JSON.stringify(addons));
+}
 
 /** The dashboard, one page with all that it needs, as it goes to browsers. Returns the files that are in it. */
 async function writePage() {

@@ -105,6 +105,25 @@
 # https://HOST:PORT or http://HOST:PORT (at most 9 values). (TRIVET_KUBERNETES_DATASTORE)
 #kubernetes-datastore:
 
+# Extra name in the certificate of the Kubernetes API server, such as that of a load balancer. Each
+# value must be a DNS name or an IPv4 address (at most 32 values), or the only value must be "none".
+# (TRIVET_KUBERNETES_NAME)
+#kubernetes-name:
+
+# All Kubernetes add-ons to enable. If any box sets this, it replaces the defaults and the choices
+# of `trivet addon`. Each value must be one of network-policy, metrics, load-balancer, devices,
+# registry, ingress (at most 32 values), or the only value must be "none". (TRIVET_ADDONS)
+#addons:
+
+# DNS server that resolves outside names for pods. If not set, the box's own servers are used. Each
+# value must be an IP address (at most 32 values), or the only value must be "none".
+# (TRIVET_DNS_FORWARDER)
+#dns-forwarder:
+
+# Extra host name that pods can resolve. Each value must be NAME=ADDRESS, such as
+# printer.shop=192.168.1.9 (at most 32 values), or the only value must be "none". (TRIVET_DNS_HOST)
+#dns-host:
+
 # Address for the embedded MQTT broker (systemd default with a cluster key: 0.0.0.0:8883). The value
 # must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port 0 to 65535, where 0 picks a free
 # port), or "off". (TRIVET_MQTT)

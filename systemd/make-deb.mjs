@@ -30,7 +30,11 @@ process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 function addProgram() {
   const library = make("usr/lib/trivet");
   for (const name of readdirSync(join(PROJECT, "dist")).filter((each) => !isPackage(each)))
-    add(join("dist", name), join(library, name), ["trivet.mjs", "fence.sh"].includes(name) ? 0o755 : 0o644);
+    add(
+      join("dist", name),
+      join(library, name),
+      ["trivet.mjs", "addons.mjs", "fence.sh"].includes(name) ? 0o755 : 0o644,
+    );
   make("usr/bin");
   symlinkSync("../lib/trivet/trivet.mjs", join(root, "usr/bin/trivet"));
   const units = make("usr/lib/systemd/system");

@@ -79,10 +79,11 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/objects/:kind/:namespace/:name", { ...read, PUT: "writer", DELETE: "writer" }, objects);
 
   addClusterRoutes(router, api);
-  for (const { path, roles, bodyBytesMax, handle } of services.routes)
+  services.forEachRoute(({ path, roles, bodyBytesMax, handle }) =>
     router.route(path, roles, async ({ incoming }) =>
       json(await handle(bodyBytesMax ? await readBody(incoming, bodyBytesMax) : new Uint8Array())),
-    );
+    ),
+  );
 
   const monitor = { GET: "monitor" } as const;
   router.route("/status", monitor, (request) => {

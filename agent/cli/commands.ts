@@ -1,5 +1,6 @@
 import { VERSION } from "../platform/version.ts";
 import { type CommandGroup, JSON_FLAG, printResult } from "./command.ts";
+import { addonCommand } from "./commands/addon.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
 import { configCommand } from "./commands/config.ts";
@@ -49,6 +50,7 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   kubectlCommand,
   kubeconfigCommand,
   imageCommand,
+  addonCommand,
   installerCommand,
   kubernetesHostCommand,
   configCommand,

@@ -66,7 +66,12 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
         ),
       ),
     ),
-    ...[...ties, ...report.problems].map(printable),
+    ...[
+      `Add-ons: ${report.addons.join(", ") || "none"}`,
+      ...ties,
+      ...report.problems,
+      ...report.warnings,
+    ].map(printable),
     "",
   ];
 }

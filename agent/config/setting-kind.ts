@@ -1,4 +1,4 @@
-import { isIPv4, isIPv6 } from "node:net";
+import { isIP, isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
 import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
@@ -218,6 +218,44 @@ export function httpUrls(countMax: number): SettingKind<readonly string[]> {
       return list?.every(isUrl) ? list : undefined;
     },
   };
+}
+
+const ITEMS_MAX = 32;
+
+/** A list of strings that each satisfy `isValid`, which `what` describes. `none` is the empty list. */
+export function stringList(
+  placeholder: string,
+  what: string,
+  isValid: (item: string) => boolean,
+): SettingKind<readonly string[]> {
+  return {
+    placeholder,
+    allowed: `each value must be ${what} (at most ${ITEMS_MAX} values), or the only value must be "none"`,
+    isList: true,
+    parse(found) {
+      const list = parseList(found, ITEMS_MAX);
+      if (list?.join() === "none") return [];
+      return list?.every((item): item is string => typeof item === "string" && isValid(item))
+        ? list
+        : undefined;
+    },
+  };
+}
+
+/** True for an IP address without a zone. `fe80::1%eth0`, for example, is not accepted. */
+export function isAddress(text: string): boolean {
+  return isIP(text) !== 0 && !text.includes("%");
+}
+
+/** True for a DNS name or an IPv4 address. */
+export function isHostName(text: string): boolean {
+  return /^[A-Za-z0-9][A-Za-z0-9.-]{0,252}$/.test(text);
+}
+
+/** True for `NAME=ADDRESS`. */
+export function isHostEntry(text: string): boolean {
+  const [, name = "", address = ""] = /^([^=]*)=(.*)$/.exec(text) ?? [];
+  return isHostName(name) && isAddress(address);
 }
 
 const LABEL_KEY = /^[a-z][a-z0-9-]{0,62}$/;

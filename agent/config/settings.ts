@@ -7,6 +7,9 @@ import {
   type HostPort,
   httpUrls,
   integer,
+  isAddress,
+  isHostEntry,
+  isHostName,
   labels,
   listenAddress,
   type NetworkAddress,
@@ -19,6 +22,7 @@ import {
   optionalWord,
   plainName,
   type SettingKind,
+  stringList,
   webOrigins,
 } from "./setting-kind.ts";
 
@@ -63,6 +67,16 @@ export interface Machine {
   /** Whether the data directory already contains cluster keys. */
   readonly hasKeys?: (dataPath: string) => boolean;
 }
+
+/** Each add-on has a file in `configs/addons/`. */
+export const ADDON_NAMES: readonly string[] = [
+  "network-policy",
+  "metrics",
+  "load-balancer",
+  "devices",
+  "registry",
+  "ingress",
+];
 
 const MIB = 1024 * 1024;
 const DAY_S = 86_400;
@@ -209,6 +223,36 @@ export const SETTINGS = {
     kind: httpUrls(9),
     defaultOf: (): readonly string[] => [],
     doc: "external etcd endpoint for the Kubernetes API server to use instead of Trivet. Set the same on every box. Repeatable, or comma-separated in the environment variable",
+  },
+  kubernetesNames: {
+    name: "kubernetes-name",
+    remote: "live",
+    kind: stringList("NAME", "a DNS name or an IPv4 address", isHostName),
+    defaultOf: (): readonly string[] => [],
+    doc: "extra name in the certificate of the Kubernetes API server, such as that of a load balancer",
+  },
+  addons: {
+    name: "addons",
+    remote: "live",
+    kind: stringList("NAME,...", `one of ${ADDON_NAMES.join(", ")}`, (name) =>
+      ADDON_NAMES.includes(name),
+    ) as SettingKind<readonly string[] | null>,
+    defaultOf: (): readonly string[] | null => null,
+    doc: "all Kubernetes add-ons to enable. If any box sets this, it replaces the defaults and the choices of `trivet addon`",
+  },
+  dnsForwarders: {
+    name: "dns-forwarder",
+    remote: "live",
+    kind: stringList("ADDRESS", "an IP address", isAddress),
+    defaultOf: (): readonly string[] => [],
+    doc: "DNS server that resolves outside names for pods. If not set, the box's own servers are used",
+  },
+  dnsHosts: {
+    name: "dns-host",
+    remote: "live",
+    kind: stringList("NAME=ADDRESS", "NAME=ADDRESS, such as printer.shop=192.168.1.9", isHostEntry),
+    defaultOf: (): readonly string[] => [],
+    doc: "extra host name that pods can resolve",
   },
   mqtt: {
     name: "mqtt",

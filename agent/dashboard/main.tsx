@@ -137,6 +137,7 @@ function Attention({ overview }: { readonly overview: Overview }): preact.JSX.El
     ...missing.map(({ name, id }) => `${name || id.slice(0, 8)} is unreachable.`),
     ...(failover?.problems ?? []),
     ...(kubernetes?.problems ?? []),
+    ...(kubernetes?.warnings ?? []),
     ...(fleet?.notes ?? []).map(
       ({ what, node, is, why }) => `Fleet: ${what} ${is}${node === undefined ? "" : ` on ${node}`}: ${why}`,
     ),

@@ -1,6 +1,18 @@
-import { isIP, isIPv4 } from "node:net";
+import { isIPv4 } from "node:net";
+import { isAddress, isHostEntry, isHostName } from "../config/setting-kind.ts";
 import type { Settings } from "../config/settings.ts";
-import { bool, type Codec, checked, list, nullable, object, text, uint, where } from "../platform/codec.ts";
+import {
+  bool,
+  type Codec,
+  checked,
+  list,
+  literal,
+  nullable,
+  object,
+  text,
+  uint,
+  where,
+} from "../platform/codec.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { STATE_DIRECTORY } from "./installation.ts";
 
@@ -21,6 +33,7 @@ export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 export const POD_NETWORK = "10.42.0.0/16";
 export const SERVICE_NETWORK = "10.43.0.0/16";
 export const API_SERVICE_ADDRESS = "10.43.0.1";
+export const DNS_SERVICE_ADDRESS = "10.43.0.10";
 export const SUBNET_MAX = 254;
 
 export function podNetworkOf(subnet: number): string {
@@ -41,6 +54,8 @@ export const PORTS = {
   proxyHealth: 10256,
   controllerManager: 10257,
   scheduler: 10259,
+  /** Also in `configs/addons/metrics.yaml`. */
+  addons: 10260,
 } as const;
 
 const SSH_PORT = 22;
@@ -65,9 +80,14 @@ export const PROGRAMS = [
   "kubelet",
   "kube-proxy",
   "coredns",
+  "addons",
   ...CONTROLLERS,
 ] as const;
 export type ProgramName = (typeof PROGRAMS)[number];
+
+/** The add-ons that the program `addons` implements. The others run as pods. */
+export const PROGRAM_ADDONS = ["network-policy", "metrics", "load-balancer", "devices"] as const;
+export type ProgramAddon = (typeof PROGRAM_ADDONS)[number];
 
 /** A box's name and addresses. */
 export interface BoxPlace {
@@ -98,6 +118,11 @@ export interface BoxSpec extends BoxPlace {
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
   readonly nameservers: readonly string[];
+  /** Extra DNS entries for pods, as `NAME=ADDRESS`. */
+  readonly hosts: readonly string[];
+  /** Extra names for the API server's certificate. */
+  readonly apiNames: readonly string[];
+  readonly addons: readonly ProgramAddon[];
   /** True once the API server has been ready. Its clients start no earlier, or they would back off. A later false does not stop them. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
@@ -143,7 +168,10 @@ const BOX_SPEC = object<BoxSpec>({
     crossSigned: shortList(matching("crossSigned", CERTIFICATE)),
   }),
   datastore: shortList(matching("datastore", ENDPOINT)),
-  nameservers: shortList(matching("nameserver", { test: isNameserver })),
+  nameservers: shortList(matching("nameserver", { test: isAddress })),
+  hosts: shortList(matching("host", { test: isHostEntry })),
+  apiNames: shortList(matching("apiName", { test: isHostName })),
+  addons: shortList(literal(PROGRAM_ADDONS)),
   hasApiServed: bool,
   runsControllers: bool,
   siteAddress: nullable(matching("siteAddress", { test: isIPv4 })),
@@ -155,11 +183,6 @@ const BOX_SPEC = object<BoxSpec>({
 export const parseBoxSpec = parser(BOX_SPEC);
 export const parseVolumeName = parser(matching("volume", /^pvc-[0-9a-f-]{36}$/));
 export const parseExportRequest = parser(object({ name: text, omitted: list(text) }));
-
-/** True for an IP address without a zone. `fe80::1%eth0`, for example, is not accepted. */
-export function isNameserver(text: string): boolean {
-  return isIP(text) !== 0 && !text.includes("%");
-}
 
 function matching(field: string, form: Pick<RegExp, "test">): Codec<string> {
   return checked(`a valid ${field}`, (value) => typeof value === "string" && form.test(value));

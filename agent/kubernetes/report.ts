@@ -4,6 +4,8 @@ import type { ProgramName } from "./box-spec.ts";
 export interface BoxState {
   /** The programs that pass their health check. */
   readonly running: readonly ProgramName[];
+  /** The add-ons that work on this box. */
+  readonly addons: readonly string[];
   /** The controller manager and the scheduler run here, or are starting or stopping. */
   readonly hasControllers: boolean;
   /** True if the box's Node is ready and its programs are running. */
@@ -33,8 +35,12 @@ export interface KubernetesReport {
   /** All nodes are ready, the controllers run, and there are no problems. */
   readonly isWell: boolean;
   readonly boxes: readonly BoxReport[];
+  /** The enabled add-ons. */
+  readonly addons: readonly string[];
   /** One message per problem anywhere in the cluster, including what to do about it. */
   readonly problems: readonly string[];
+  /** Like `problems`, but for things that the operator has yet to do. They do not affect `isWell`. */
+  readonly warnings: readonly string[];
 }
 
 export function describeBoxState({ isUp, isReady, out }: BoxReport): string {

@@ -156,8 +156,8 @@ t.test("which pods move, and which wait for the fence", async (t) => {
     const ownerReferences = kind === null ? [] : [{ kind, controller: true }];
     const pod = {
       metadata: { name: "", uid: "", resourceVersion: "", annotations, ownerReferences },
-      spec: { tolerations },
-      status: {},
+      spec: { tolerations, containers: [] },
+      status: { phase: "Running" },
     };
     return `${isMovable(pod) ? "moves" : "stays"}${isExclusive(pod) ? ", fenced" : ""}`;
   };

@@ -66,13 +66,13 @@ const FOLDERS = {
     packages: ["node:*"],
   },
   kubernetes: {
-    layers: [".", "host", "node"],
+    layers: [".", "host", "node", "addons"],
     folders: [
-      ...["discovery/served-networks.ts", "config"],
+      ...["discovery/served-networks.ts", "config", "etcd/grpc-server.ts", "etcd/grpc.ts"],
       ...["tls", "security/keys", "failover"],
       ...["membership", "replica", "bus", "platform"],
     ],
-    packages: ["node:*", "modern-tar", "modern-tar/fs"],
+    packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
   fleet: {
     layers: [".", "firmware", "document", "broker-stream.ts", "site"],

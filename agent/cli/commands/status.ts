@@ -63,19 +63,28 @@ export const statusCommand: Command = {
 const GOALS = { leader: "a leader", ha: "HA", kubernetes: "Kubernetes" } as const;
 type Goal = keyof typeof GOALS;
 
-/** Rejects with `command-failed` on timeout. */
-async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
+function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
+  return waitUntil(GOALS[goal], timeoutMs, async () => {
+    const { status } = await firstStatus(apis);
+    return isReached(goal, status) ? null : describe(goal, status);
+  });
+}
+
+/** Polls until `findObstacle` resolves with null. On timeout, rejects with `command-failed` and the last obstacle or error. */
+export async function waitUntil(
+  what: string,
+  timeoutMs: number,
+  findObstacle: () => Promise<string | null>,
+): Promise<void> {
   const endMs = performance.now() + timeoutMs;
   for (;;) {
-    const status = await firstStatus(apis).then((found) => found.status, messageOf);
-    if (typeof status !== "string" && isReached(goal, status)) return;
-    if (performance.now() >= endMs) {
-      const now = typeof status === "string" ? status : describe(goal, status);
+    const obstacle = await findObstacle().catch(messageOf);
+    if (obstacle === null) return;
+    if (performance.now() >= endMs)
       throw new TrivetError(
         "command-failed",
-        `Timed out after ${Math.round(timeoutMs / 1_000)} s waiting for ${GOALS[goal]}. ${now}`,
+        `Timed out after ${Math.round(timeoutMs / 1_000)} s waiting for ${what}. ${obstacle}`,
       );
-    }
     await delay(Math.min(WATCH_EVERY_MS, Math.max(0, endMs - performance.now())));
   }
 }
@@ -109,7 +118,7 @@ interface FoundStatus {
 }
 
 /** Queries all APIs in parallel and returns the status from the first one in the list that responds. */
-async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
+export async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
   const responses = apis.map(async (api) => {
     const response = await getApi([api], "/status", RESPONSE_TIMEOUT_MS);
     return { text: response.text, status: parseStatus(response) };

@@ -38,7 +38,7 @@ import {
   receiveImage,
   tryImage,
 } from "./images.ts";
-import { setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
+import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
   DATASTORE_FLAGS,
   describePrograms,
@@ -79,7 +79,8 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   const failures: unknown[] = [];
   await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
   const programs = describePrograms(spec, await findFacts(host, spec));
-  const disabled: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
+  const disabled: ProgramName[] = spec.runsControllers ? [] : [...CONTROLLERS];
+  if (spec.addons.length === 0) disabled.push("addons");
   if (disabled.length > 0) await supervisor.stop(disabled);
   const wanted = PROGRAMS.filter((name) => !disabled.includes(name));
   await Promise.all(
@@ -87,6 +88,8 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
       runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
     ),
   );
+  // The program that wrote this table has stopped by now, and so cannot write it again.
+  if (!spec.addons.includes("network-policy")) await replaceTable(POLICY_TABLE, []);
   if (failures.length > 0) throw failures[0];
   await requireMemoryCgroup();
 }

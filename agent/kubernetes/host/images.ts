@@ -20,6 +20,8 @@ import { requireTool, runTool } from "./run-tool.ts";
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
 /** The image of the pause container, which holds a pod's namespaces. Each box builds it from catatonit, so no registry is needed. */
 export const PAUSE_IMAGE = "trivet.local/pause:1";
+/** The images that each box builds itself. A pod with `trivet.local/box:1` and the box's `/usr` as a volume runs the box's programs. */
+const OWN_IMAGES = { [PAUSE_IMAGE]: pauseImage, "trivet.local/box:1": boxImage };
 
 /** An `Outcome` for each archive that was tried since the box booted, by `Archive.stamp`. */
 const OUTCOMES_FILE = `${RUN_DIRECTORY}/images.json`;
@@ -47,7 +49,11 @@ export async function importImages(): Promise<void> {
   const present = await ctr(["images", "list", "--quiet"]);
   const before = await readOutcomes();
   const sources = [
-    { stamp: PAUSE_IMAGE, path: PAUSE_IMAGE, open: () => Readable.from(pauseImage()) },
+    ...Object.entries(OWN_IMAGES).map(([name, build]) => ({
+      stamp: name,
+      path: name,
+      open: () => Readable.from(build(name)),
+    })),
     ...(await listArchives()).map(({ name, stamp }) => {
       const path = join(IMAGES_DIRECTORY, name);
       return { stamp, path, open: () => openArchive(path) };
@@ -83,7 +89,7 @@ function namesIn(outcomes: Readonly<Record<string, Outcome>>): readonly string[]
   return Object.values(outcomes).flatMap((outcome) => ("names" in outcome ? outcome.names : []));
 }
 
-/** See `HostVerbs`. The pause image is left out: each box makes its own. */
+/** See `HostVerbs`. The box's own images are left out. */
 export async function keepImages(names: unknown): Promise<readonly Image[]> {
   const archived = namesIn(await readOutcomes());
   const images = await listImages();
@@ -93,7 +99,7 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
   for (const name of await pin(kept))
     if (!kept.includes(name) && !isId(name)) await ctr(["images", "label", name, `${PINNED}=`]);
   return images
-    .filter(({ name }) => name !== PAUSE_IMAGE && !isId(name))
+    .filter(({ name }) => !(name in OWN_IMAGES) && !isId(name))
     .map(({ name, digest, bytes }) => ({ name, digest, bytes, isArchived: archived.includes(name) }));
 }
 
@@ -235,17 +241,28 @@ async function pin(wanted: readonly string[]): Promise<readonly string[]> {
   return pinned;
 }
 
-/** Builds the pause image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
-async function* pauseImage(): AsyncIterable<Uint8Array> {
+async function* pauseImage(name: string): AsyncIterable<Uint8Array> {
   const layer = await packFiles({ pause: await readFile(requireTool("catatonit")) });
+  yield packImage(name, layer, { User: "65535:65535", Entrypoint: ["/pause", "-P"] });
+}
+
+async function* boxImage(name: string): AsyncIterable<Uint8Array> {
+  const links = ["bin", "sbin", "lib", "lib64"].map((name) => ({
+    header: { name, type: "symlink" as const, linkname: `usr/${name}`, size: 0, mtime: new Date(0) },
+  }));
+  yield packImage(name, await packTar(links), {});
+}
+
+/** Packs an image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
+function packImage(name: string, layer: Uint8Array, settings: object): Promise<Uint8Array> {
   const config = {
     architecture: ARCHITECTURES[process.arch] ?? process.arch,
     os: "linux",
-    config: { User: "65535:65535", Entrypoint: ["/pause", "-P"] },
+    config: settings,
     rootfs: { type: "layers", diff_ids: [`sha256:${createHash("sha256").update(layer).digest("hex")}`] },
   };
-  const manifest = [{ Config: "config.json", RepoTags: [PAUSE_IMAGE], Layers: ["layer.tar"] }];
-  yield packFiles({
+  const manifest = [{ Config: "config.json", RepoTags: [name], Layers: ["layer.tar"] }];
+  return packFiles({
     "manifest.json": Buffer.from(JSON.stringify(manifest)),
     "config.json": Buffer.from(JSON.stringify(config)),
     "layer.tar": layer,

@@ -12,16 +12,26 @@ import { runTool } from "./run-tool.ts";
 /** The protocol number that marks our routes (rtnetlink(7)). No routing daemon uses it. */
 const PROTOCOL = "84";
 const TABLE = "ip trivet";
+/** The table of the add-on `network-policy`. */
+export const POLICY_TABLE = "inet trivet-policy";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
-export async function setUpPodNetwork({ subnet, others, reservedPorts }: BoxSpec): Promise<void> {
+export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }: BoxSpec): Promise<void> {
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
   for (const path of [BRIDGE_FILTER, "/proc/sys/net/ipv4/ip_forward"]) await writeFile(path, "1");
 
   const address = bridgeAddressOf(subnet);
   const bridge = await findBridge();
+  // After a boot, pods have no network until the add-on has loaded their policies.
+  if (!bridge && addons.includes("network-policy"))
+    await replaceTable(POLICY_TABLE, [
+      chain("boot", "filter hook forward priority 0", [
+        `iifname ${POD_BRIDGE} drop`,
+        `oifname ${POD_BRIDGE} drop`,
+      ]),
+    ]);
   const staleAddresses = (bridge?.addr_info ?? []).filter(
     (each) => each.family === "inet" && each.local !== address,
   );
@@ -65,7 +75,7 @@ export async function setForwarding(link: string, isAllowed: boolean): Promise<v
 export async function tearDownPodNetwork(): Promise<void> {
   const bridge = await findBridge();
   await runIp([`route flush proto ${PROTOCOL}`, ...(bridge ? [`link delete ${POD_BRIDGE}`] : [])]);
-  for (const table of [TABLE, "ip kube-proxy"]) await replaceTable(table, []);
+  for (const table of [TABLE, POLICY_TABLE, "ip kube-proxy"]) await replaceTable(table, []);
   await setForwarding(POD_BRIDGE, false);
 }
 

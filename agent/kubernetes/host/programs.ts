@@ -57,6 +57,7 @@ export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Recor
     kubelet: kubelet(spec, host),
     "kube-proxy": proxy(spec),
     coredns: dns(spec),
+    addons: addons(spec),
     "kube-controller-manager": controllerManager(spec),
     "kube-scheduler": controller("kube-scheduler", spec),
   };
@@ -77,6 +78,8 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
     name,
     `${name}.local`,
     "localhost",
+    "api.trivet",
+    ...spec.apiNames,
     ...addresses,
     ...inCluster.map((end) => `kubernetes${end}`),
   ];
@@ -263,12 +266,16 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
   };
 }
 
-function dns({ subnet, nameservers }: BoxSpec): Program {
+function dns({ subnet, nameservers, hosts }: BoxSpec): Program {
   const at = (file: string): string => `${directoryOf("coredns")}/${file}`;
   const corefile = `.:53 {
   bind ${bridgeAddressOf(subnet)}
   errors
   ready 127.0.0.1:${PORTS.dnsHealth}
+  hosts ${at("hosts")} {
+    reload 0
+    fallthrough
+  }
   kubernetes cluster.local in-addr.arpa ip6.arpa {
     kubeconfig ${at("kubeconfig")} local
     pods insecure
@@ -278,8 +285,29 @@ function dns({ subnet, nameservers }: BoxSpec): Program {
 }
 `;
   return {
-    files: { Corefile: corefile, kubeconfig: { kubeconfig: { user: "coredns" } } },
+    files: {
+      Corefile: corefile,
+      hosts: hosts.map((entry) => `${entry.split("=").reverse().join(" ")}\n`).join(""),
+      kubeconfig: { kubeconfig: { user: "coredns" } },
+    },
     flags: { conf: at("Corefile") },
+  };
+}
+
+/** The configuration of `addons/main.ts`. */
+export type AddonsConfig = Pick<BoxSpec, "name" | "subnet" | "addons" | "siteAddress" | "reservedPorts">;
+
+function addons({ name, subnet, addons, siteAddress, reservedPorts, certificates }: BoxSpec): Program {
+  const config: AddonsConfig = { name, subnet, addons, siteAddress, reservedPorts };
+  return {
+    files: {
+      "config.json": JSON.stringify(config, null, 2),
+      "authority.pem": certificates.root,
+      "front-proxy-authority.pem": certificates.frontProxy,
+      "client.pem": { certificate: { user: "trivet:addons" } },
+      "server.pem": { certificate: { user: "addons", names: ["127.0.0.1"] } },
+    },
+    flags: { directory: directoryOf("addons") },
   };
 }
 
@@ -298,6 +326,8 @@ address = "${CONTAINERD_SOCKET}"
 sandbox_image = "${PAUSE_IMAGE}"
 restrict_oom_score_adj = true
 image_pull_with_sync_fs = true
+enable_cdi = true
+device_ownership_from_security_context = true
 [${cri}.registry]
 config_path = "/etc/containerd/certs.d"
 [${cri}.containerd.runtimes.runc]

@@ -3,6 +3,7 @@ import { accessSync, constants } from "node:fs";
 import { delimiter, join } from "node:path";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
+import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 
@@ -10,10 +11,11 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
 const DEADLINE_MS = 60_000;
 
-/** Returns the path of a program, looking in the package's directory first and then on the PATH. Returns null if it is not found. */
+/** Returns the path of a program, looking beside the agent, in the package's directory and then on the PATH. Null if it is not found. */
 export function findTool(name: string): string | null {
   const directories = [PACKAGE_DIRECTORY, ...(process.env["PATH"] ?? "").split(delimiter)];
-  return directories.map((directory) => join(directory, name)).find(isExecutable) ?? null;
+  const own = fileURLToPath(new URL(`./${name}.mjs`, import.meta.url));
+  return [own, ...directories.map((directory) => join(directory, name))].find(isExecutable) ?? null;
 }
 
 /** As `findTool`, but throws `kubernetes-host`. */

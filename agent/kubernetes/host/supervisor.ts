@@ -36,7 +36,7 @@ function unitName(name: ProgramName): string {
 const RESTART_MS = 2_000;
 const STOP_MS = 10_000;
 const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
-const ENVIRONMENT = { GOGC: "50" };
+const ENVIRONMENT = { GOGC: "50", MALLOC_ARENA_MAX: "1" };
 
 /** Runs the programs as child processes that log to `/var/log/NAME.log`. Used on boxes without systemd, such as those of `trivet dev`. */
 export class Children implements Supervisor {

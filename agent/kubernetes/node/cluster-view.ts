@@ -2,8 +2,9 @@ import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
 import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../platform/codec.ts";
 import type { MetricsText, Sample } from "../../platform/metrics-text.ts";
-import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
+import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
+import { ADDON_LABEL } from "./addons.ts";
 import type { LocalVolume } from "./local-path.ts";
 import { formatPodName } from "./move-pods.ts";
 import type { Roster } from "./roster.ts";
@@ -15,6 +16,7 @@ export type BoxStates = ReadonlyMap<string, BoxState>;
 
 export const NOTHING_RUNS: BoxState = {
   running: [],
+  addons: [],
   hasControllers: false,
   isReady: false,
   pods: 0,
@@ -28,6 +30,7 @@ const NO_KUBERNETES =
 const BOX_STATE = lenientObject<BoxState>(
   {
     running: lenientList(literal(PROGRAMS)),
+    addons: list(text),
     hasControllers: bool,
     isReady: bool,
     pods: uint,
@@ -64,7 +67,7 @@ export function buildReport(
   roster: Roster,
   states: BoxStates,
   volumes: readonly LocalVolume[],
-  self: { readonly nodeId: string; readonly problems: readonly string[] },
+  self: { readonly nodeId: string } & Pick<KubernetesReport, "addons" | "problems" | "warnings">,
   takeovers: Pick<Takeovers, "outageOf">,
 ): KubernetesReport {
   const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
@@ -81,6 +84,7 @@ export function buildReport(
   const problems = [
     ...(self.nodeId in roster.boxes ? [] : self.problems),
     ...boxes.flatMap(describeProblems),
+    ...self.addons.flatMap((addon) => describeAddon(addon, boxes)),
     ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map(
       (claim) =>
         `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,
@@ -94,8 +98,20 @@ export function buildReport(
     health: isControlled ? counts : `${counts}; no box is running the controllers`,
     isWell: isControlled && ready === boxes.length && problems.length === 0,
     boxes,
+    addons: self.addons,
     problems,
+    warnings: self.warnings,
   };
+}
+
+function describeAddon(addon: string, boxes: readonly BoxReport[]): readonly string[] {
+  const lacking = boxes
+    .filter(({ isReady, addons }) => isReady && !addons.includes(addon))
+    .map(({ name }) => name);
+  const log = PROGRAM_ADDONS.some((name) => name === addon)
+    ? "journalctl -u trivet-kube@addons"
+    : `trivet kubectl describe pods -n kube-system -l ${ADDON_LABEL}=${addon}`;
+  return lacking.length > 0 ? [`The add-on ${addon} is not ready on ${lacking.join(", ")}. See: ${log}`] : [];
 }
 
 function describeMoves({ mark, waitMs }: Outage): string {

@@ -1,9 +1,10 @@
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
+import { isAddress } from "../../config/setting-kind.ts";
 import { type ServedNetwork, servedNetworks } from "../../discovery/served-networks.ts";
 import { addressInProc, systemFilesAt } from "../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
-import { type BoxPlace, isNameserver, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
+import { type BoxPlace, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
 
 /** glibc uses only the first three DNS servers. */
 const NAMESERVERS_MAX = 3;
@@ -28,7 +29,7 @@ export class HostNetwork {
       .filter(({ via }) => !via.startsWith("127."))
       .sort((a, b) => Number(b.name === outward) - Number(a.name === outward));
     const nameservers = resolver.flatMap(([word, address = ""]) =>
-      word === "nameserver" && isNameserver(address) ? [address] : [],
+      word === "nameserver" && isAddress(address) ? [address] : [],
     );
     if (nameservers.length > 0) this.nameservers = nameservers.slice(0, NAMESERVERS_MAX);
     this.#destinations = routes.map(([, destination = ""]) => addressInProc(destination));

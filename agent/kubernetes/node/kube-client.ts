@@ -19,6 +19,7 @@ export interface KubeObject {
     readonly namespace?: string;
     readonly uid: string;
     readonly resourceVersion: string;
+    readonly creationTimestamp?: string;
     readonly deletionTimestamp?: string;
     readonly annotations?: Readonly<Record<string, string>>;
     readonly labels?: Readonly<Record<string, string>>;
@@ -26,13 +27,46 @@ export interface KubeObject {
   };
 }
 
-/** An object to be applied, and the path of its collection. */
+/** An object to be written. */
 export interface Manifest {
-  readonly at: string;
   readonly apiVersion: string;
   readonly kind: string;
-  readonly metadata: { readonly name: string; readonly [field: string]: unknown };
+  readonly metadata: {
+    readonly name: string;
+    readonly namespace?: string;
+    readonly [field: string]: unknown;
+  };
   readonly [field: string]: unknown;
+}
+
+/** Returns the API path of the object's collection. */
+export function collectionOf({ apiVersion, kind, metadata: { namespace } }: Manifest): string {
+  const plural = `${kind.toLowerCase().replace(/y$/, "ie").replace(/ss$/, "sse").replace(/ts$/, "t")}s`;
+  return `/${apiVersion === "v1" ? "api" : "apis"}/${apiVersion}/${namespace ? `namespaces/${namespace}/` : ""}${plural}`;
+}
+
+/** Returns a warning about `object`. Events with the same `id` have the same name, so only the first is stored. */
+export function warningEvent(
+  object: Pick<KubeObject["metadata"], "name" | "namespace" | "uid"> & { readonly kind: string },
+  event: { readonly id: string; readonly reason: string; readonly message: string; readonly wallMs: number },
+): Manifest {
+  const time = new Date(event.wallMs).toISOString();
+  return {
+    apiVersion: "v1",
+    kind: "Event",
+    metadata: {
+      namespace: object.namespace ?? "default",
+      name: `${object.uid}.${event.id}.${event.reason.toLowerCase()}`,
+    },
+    involvedObject: { apiVersion: "v1", ...object },
+    type: "Warning",
+    reason: event.reason,
+    message: event.message,
+    source: { component: "trivet" },
+    count: 1,
+    firstTimestamp: time,
+    lastTimestamp: time,
+  };
 }
 
 const REQUEST_MS = 10_000;
@@ -72,15 +106,19 @@ export class KubeClient {
     return body === undefined ? null : JSON.parse(body);
   }
 
+  async list<Found>(path: string): Promise<readonly Found[]> {
+    return JSON.parse(await this.request("GET", path)).items;
+  }
+
   /** Does nothing if the object already exists. */
-  async create({ at, ...object }: Manifest): Promise<void> {
-    await this.request("POST", at, object).catch(ignore("conflict"));
+  async create(object: Manifest): Promise<void> {
+    await this.request("POST", collectionOf(object), object).catch(ignore("conflict"));
   }
 
   /** Uses server-side apply to create the object or update our fields. Nothing is written if they already match. */
-  async apply({ at, ...object }: Manifest): Promise<void> {
-    const path = `${at}/${object.metadata.name}?fieldManager=trivet&force=true`;
-    await this.request("PATCH", path, object, "application/apply-patch+yaml");
+  async apply(object: Manifest): Promise<KubeObject> {
+    const path = `${collectionOf(object)}/${object.metadata.name}?fieldManager=trivet&force=true`;
+    return JSON.parse(await this.request("PATCH", path, object, "application/apply-patch+yaml"));
   }
 
   /** Applies a merge patch (RFC 7386). Does nothing if the object does not exist. */
@@ -98,6 +136,7 @@ export class KubeClient {
     target: {
       readonly path: string;
       readonly method?: string;
+      readonly host?: string;
       readonly port?: number;
       readonly headers?: object;
     },
@@ -136,6 +175,7 @@ interface MirrorOptions<Found, Kept> extends Context {
   /** The API path of the collection to mirror. */
   readonly path: string;
   readonly fieldSelector?: string;
+  readonly labelSelector?: string;
   /** Returns the value to keep for an object, or null to skip the object. */
   readonly read: (object: Found) => Kept | null;
   readonly onChange: () => void;
@@ -215,8 +255,11 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   }
 
   #pathWith(parameters: Readonly<Record<string, string | number | boolean>>): string {
-    const { path, fieldSelector = "" } = this.#options;
-    const query = Object.entries({ fieldSelector, ...parameters }).map(([name, value]) => [name, `${value}`]);
+    const { path, fieldSelector = "", labelSelector = "" } = this.#options;
+    const query = Object.entries({ fieldSelector, labelSelector, ...parameters }).map(([name, value]) => [
+      name,
+      `${value}`,
+    ]);
     return `${path}?${new URLSearchParams(Object.fromEntries(query))}`;
   }
 }

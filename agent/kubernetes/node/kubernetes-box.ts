@@ -5,7 +5,7 @@ import type { Settings } from "../../config/settings.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
-import type { Service } from "../../membership/view/service.ts";
+import type { Service, ServiceRoute } from "../../membership/view/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
@@ -16,10 +16,18 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { KubernetesAuthority } from "../authority.ts";
-import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS, reservedPorts } from "../box-spec.ts";
+import {
+  type BoxPlace,
+  type BoxSpec,
+  bridgeAddressOf,
+  PORTS,
+  PROGRAM_ADDONS,
+  reservedPorts,
+} from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
+import { enabledAddons } from "./addons.ts";
 import {
   addMetrics,
   type BoxStates,
@@ -47,6 +55,7 @@ import {
   withAuthority,
   withBox,
 } from "./roster.ts";
+import { routesOf } from "./routes.ts";
 
 interface KubernetesBoxOptions extends Context {
   readonly nodeId: string;
@@ -89,6 +98,7 @@ const PROBLEM_LENGTH_MAX = 400;
  * exclusive pods are killed.
  */
 export class KubernetesBox implements Service {
+  readonly routes: readonly ServiceRoute[];
   /** The scope in these options closes early if the box leaves its cluster. */
   readonly #options: KubernetesBoxOptions & LoopContext;
   readonly #secrets: KnownSecrets;
@@ -117,6 +127,7 @@ export class KubernetesBox implements Service {
     this.#rosters = new ObjectMirror({ ...loop, kind: ROSTER_KEY.kind, limit: 1, read: parseRoster });
     this.#members = new ObjectMirror({ ...loop, kind: "node", limit: MEMBERS_MAX, read: () => true });
     for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(onChange);
+    this.routes = routesOf(options);
     this.#images = new ImageShare(loop);
     scope.defer(options.bus.onPeer(onChange));
     scope.defer(serveVolumeDeletion(options.bus));
@@ -130,7 +141,8 @@ export class KubernetesBox implements Service {
 
   status(): KubernetesReport {
     const { nodeId, failover } = this.#options;
-    const self = { nodeId, problems: this.#state.problems };
+    const warnings = this.#local?.addons.warnings ?? [];
+    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, warnings };
     const volumes = this.#local?.storage.volumes ?? [];
     return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }
@@ -195,6 +207,10 @@ export class KubernetesBox implements Service {
     return all && (all.get(ROSTER_KEY.name) ?? EMPTY_ROSTER);
   }
 
+  get #addons(): readonly string[] {
+    return enabledAddons(this.#roster ?? EMPTY_ROSTER, this.#options.settings.siteAddress !== null);
+  }
+
   get #states(): BoxStates {
     const { nodeId: self, bus, failover, clusterId } = this.#options;
     const states = new Map([[self, this.#state]]);
@@ -253,12 +269,13 @@ export class KubernetesBox implements Service {
     });
     const secrets = this.#secrets;
     const secret = secrets.settled();
-    const isEnrolled = known?.address === addressOr(address, known?.subnet ?? 0) && !known.isRetired;
+    const self = { nodeId, name: settings.name, address, addons: settings.addons };
+    const isEnrolled = known !== undefined && withBox(roster, self) === roster;
     const isCertified = secret === null || secrets.find(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
-      reconciler.ensure("register this box for Kubernetes", [address, secret, roster], () =>
+      reconciler.ensure("register this box for Kubernetes", [self, secret, roster], () =>
         changeRoster(objects, (newest) => {
-          const entered = withBox(newest, { nodeId, name: settings.name, address });
+          const entered = withBox(newest, self);
           return secret === null ? entered : withAuthority(entered, secret, secrets.all);
         }),
       );
@@ -282,10 +299,14 @@ export class KubernetesBox implements Service {
       mayControl && shouldRunControllers(nodeId, status.raft.leader?.nodeId ?? null, this.#states);
     const { kubernetesDatastore: external, etcdSocket } = settings;
     const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
+    const addons = this.#addons;
     const spec: BoxSpec = {
       ...installation,
       datastore,
-      nameservers: hostNetwork.nameservers,
+      nameservers: settings.dnsForwarders.length > 0 ? settings.dnsForwarders : hostNetwork.nameservers,
+      hosts: settings.dnsHosts,
+      apiNames: settings.kubernetesNames,
+      addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
       reservedPorts: reservedPorts(settings),
@@ -303,6 +324,7 @@ export class KubernetesBox implements Service {
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
     local.reconcile(runsControllers, lease);
     if (this.#leave !== "leaving") local.reconcileNode(settings.labels, this.#leave === "draining");
+    if (local.isServing) local.addons.reconcile(addons, spec.addons);
     this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
     const host = bridgeAddressOf(installation.subnet);
     if (!this.#sqlAddresses.has(host))
@@ -316,7 +338,7 @@ export class KubernetesBox implements Service {
         (this.#members.all?.has(id) ?? true) ||
         status.members.some((each) => each.nodeId === id);
       const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
-      reconcileCluster({ ...this.#options, local, roster, spec, serving, isMember, takeovers });
+      reconcileCluster({ ...this.#options, local, roster, spec, addons, serving, isMember, takeovers });
       local.storage.reclaim([...this.#states.keys()]);
     }
     return hasControllers;

@@ -9,6 +9,7 @@ import { KubernetesAuthority } from "../authority.ts";
 import { type BoxSpec, CONTROLLERS, PORTS, PROGRAMS, type ProgramName } from "../box-spec.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { BoxState } from "../report.ts";
+import { ADDON_LABEL, LocalAddons } from "./addons.ts";
 import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
 import {
@@ -33,7 +34,7 @@ interface LocalNodeOptions extends LoopContext {
   readonly bus: Pick<Bus, "request">;
 }
 
-interface Node extends TaintedNode {
+export interface Node extends TaintedNode {
   readonly status: TaintedNode["status"] & {
     readonly addresses?: readonly { readonly address: string }[];
     readonly conditions?: readonly {
@@ -72,6 +73,8 @@ interface LocalPod {
   readonly images: readonly string[];
   /** The images of its containers, if the pod has not started yet. */
   readonly awaited: readonly string[];
+  /** The add-on that the pod belongs to, if the pod is ready. */
+  readonly addon: string | undefined;
 }
 
 /** The state of Kubernetes on this box, as reported by its programs. An instance lasts until the programs are restarted. */
@@ -79,6 +82,7 @@ export class LocalNode {
   readonly installation: Installation;
   readonly client: KubeClient;
   readonly storage: LocalPath;
+  readonly addons: LocalAddons;
   readonly #options: LocalNodeOptions;
   readonly #health: ProgramHealth;
   readonly #nodes: KubeMirror<Node, Node>;
@@ -100,6 +104,7 @@ export class LocalNode {
     this.client = new KubeClient(certificates.root, agent);
     const parts = { ...options, client: this.client };
     this.storage = new LocalPath({ ...parts, name });
+    this.addons = new LocalAddons(parts);
     this.#health = new ProgramHealth(this.client);
     this.#nodes = new KubeMirror({
       ...parts,
@@ -129,7 +134,7 @@ export class LocalNode {
 
   /** False while a program is failing its health check. The caller should then poll more often, since no event signals a recovery. */
   get isSteady(): boolean {
-    return this.#health.isSteady;
+    return this.#health.isSteady && this.addons.isSteady;
   }
 
   /** The pods that have not ended, or null until they are known. */
@@ -158,14 +163,22 @@ export class LocalNode {
 
   stateWith(hasControllers: boolean): BoxState {
     const isNodeReady = this.#unreadyReason === null;
-    const running = PROGRAMS.filter((name) =>
-      name === "containerd"
-        ? isNodeReady && this.#health.isRunning("kubelet")
-        : expectedPrograms(hasControllers).includes(name) && this.#health.isRunning(name),
-    );
+    const running = PROGRAMS.filter((name) => {
+      if (name === "addons") return this.addons.working.length > 0;
+      if (name === "containerd") return isNodeReady && this.#health.isRunning("kubelet");
+      return expectedPrograms(hasControllers).includes(name) && this.#health.isRunning(name);
+    });
     const isReady =
       isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
-    return { running, hasControllers, isReady, pods: this.#pods.all.length, problems: this.#problems() };
+    const addons = [...this.addons.working, ...this.#pods.all.flatMap(({ addon }) => addon ?? [])];
+    return {
+      running,
+      addons,
+      hasControllers,
+      isReady,
+      pods: this.#pods.all.length,
+      problems: this.#problems(),
+    };
   }
 
   /**
@@ -176,7 +189,12 @@ export class LocalNode {
     const { reconciler, clock } = this.#options;
     const names = expectedPrograms(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
-    reconciler.ensure("check the Kubernetes components", names, check, this.isSteady ? CHECK_MS : RECHECK_MS);
+    reconciler.ensure(
+      "check the Kubernetes components",
+      names,
+      check,
+      this.#health.isSteady ? CHECK_MS : RECHECK_MS,
+    );
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
     const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
     if (this.#unreadyReason === null) this.#lastReadyMs = clock.nowMs();
@@ -206,7 +224,7 @@ export class LocalNode {
     if (uid !== undefined || !this.#health.isRunning("kubelet")) this.#missingMs = clock.nowMs();
     if (this.isServing && (uid !== undefined || clock.nowMs() >= this.#missingMs + REGISTER_MS))
       reconciler.ensure("label the Kubernetes node", [node, uid], () =>
-        this.client.apply({ at: "/api/v1/nodes", apiVersion: "v1", kind: "Node", ...node }),
+        this.client.apply({ apiVersion: "v1", kind: "Node", ...node }),
       );
   }
 
@@ -255,18 +273,28 @@ export class LocalNode {
 function toLocalPod(pod: Pod): LocalPod {
   const { containerStatuses = [] } = pod.status;
   const images = containerStatuses.flatMap(({ image, imageID }) => (imageID ? [image, imageID] : []));
+  const isReady = pod.status.conditions?.some(({ type, status }) => type === "Ready" && status === "True");
+  const addon =
+    isReady && pod.metadata.namespace === "kube-system" ? pod.metadata.labels?.[ADDON_LABEL] : undefined;
   const { initContainers = [], containers } = pod.spec;
   const awaited =
     pod.status.phase === "Pending" ? [...initContainers, ...containers].map(({ image }) => image) : [];
-  return { uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod), images, awaited };
+  return {
+    uid: pod.metadata.uid,
+    isExclusive: isExclusive(pod),
+    isMovable: isMovable(pod),
+    images,
+    awaited,
+    addon,
+  };
 }
 
 function expectedPrograms(hasControllers: boolean): readonly CheckedProgram[] {
   return hasControllers ? [...WORKERS, ...CONTROLLERS] : WORKERS;
 }
 
-/** containerd has no check of its own here: the Node is not ready without it. */
-type CheckedProgram = Exclude<ProgramName, "containerd">;
+/** containerd has no check of its own here: the Node is not ready without it. `LocalAddons` checks the add-ons. */
+type CheckedProgram = Exclude<ProgramName, "containerd" | "addons">;
 
 const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTls: boolean }>> = {
   "kube-apiserver": { port: PORTS.api, path: "/readyz", isTls: true },

@@ -120,7 +120,6 @@ export class LocalPath {
     await callHost("create-volume", volume);
     const here = { matchExpressions: [{ key: BOX_LABEL, operator: "In", values: [nodeId] }] };
     await client.create({
-      at: VOLUMES,
       apiVersion: "v1",
       kind: "PersistentVolume",
       metadata: {

@@ -5,7 +5,7 @@ import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
-import { ignore, type KubeClient, type KubeObject } from "./kube-client.ts";
+import { ignore, type KubeClient, type KubeObject, warningEvent } from "./kube-client.ts";
 
 /**
  * Informs Kubernetes that a box is out, which it would take minutes to notice by itself.
@@ -21,16 +21,25 @@ export interface Pod extends KubeObject {
   readonly spec: {
     readonly containers: readonly Container[];
     readonly initContainers?: readonly Container[];
+    readonly hostNetwork?: boolean;
     readonly tolerations?: readonly (Partial<Taint> & { readonly tolerationSeconds?: number })[];
   };
   readonly status: {
     readonly phase: string;
+    readonly reason?: string;
+    readonly podIP?: string;
+    readonly conditions?: readonly { readonly type: string; readonly status: string }[];
     readonly containerStatuses?: readonly { readonly image: string; readonly imageID: string }[];
   };
 }
 
 interface Container {
   readonly image: string;
+  readonly ports?: readonly {
+    readonly name?: string;
+    readonly protocol: string;
+    readonly containerPort: number;
+  }[];
 }
 
 export interface TaintedNode extends KubeObject {
@@ -186,21 +195,7 @@ async function writeEvent(
   reason: string,
   message: string,
 ): Promise<void> {
-  const time = new Date(clock.wallMs()).toISOString();
-  const event = {
-    at: `/api/v1/namespaces/${object.namespace ?? "default"}/events`,
-    apiVersion: "v1",
-    kind: "Event",
-    metadata: { name: `${object.uid}.${mark.id}.${reason.toLowerCase()}` },
-    involvedObject: { apiVersion: "v1", ...object },
-    type: "Warning",
-    reason,
-    message,
-    source: { component: "trivet" },
-    count: 1,
-    firstTimestamp: time,
-    lastTimestamp: time,
-  };
+  const event = warningEvent(object, { id: `${mark.id}`, reason, message, wallMs: clock.wallMs() });
   // A namespace that is being deleted accepts no events. That must not block the move.
   await client.create(event).catch((error: unknown) => {
     logger.log("warn", "Cannot write a Kubernetes event.", { message, reason: error });
@@ -221,7 +216,7 @@ export function formatPodName({ namespace, name }: PodId): string {
   return `${namespace}/${name}`;
 }
 
-function idOf({ metadata: { namespace = "default", name, uid } }: Pod): PodId {
+export function idOf({ metadata: { namespace = "default", name, uid } }: Pod): PodId {
   return { namespace, name, uid };
 }
 
@@ -239,7 +234,7 @@ export function activePodsSelector(node: string): string {
 
 async function listPods(client: KubeClient, node: string): Promise<readonly Pod[]> {
   const path = `/api/v1/pods?fieldSelector=${encodeURIComponent(activePodsSelector(node))}`;
-  return JSON.parse(await client.request("GET", path)).items;
+  return client.list(path);
 }
 
 /**

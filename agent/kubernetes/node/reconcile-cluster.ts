@@ -1,3 +1,4 @@
+import { ADDON_NAMES } from "../../config/settings.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
@@ -8,10 +9,12 @@ import {
   type BoxPlace,
   type BoxSpec,
   bridgeAddressOf,
+  DNS_SERVICE_ADDRESS,
   PORTS,
 } from "../box-spec.ts";
+import { applyAddon } from "./addons.ts";
 import { withdrawOffers } from "./image-share.ts";
-import type { Manifest } from "./kube-client.ts";
+import { collectionOf, type Manifest } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
 import { beginMove, finishMove } from "./move-pods.ts";
@@ -24,6 +27,8 @@ interface Cluster extends LoopContext {
   readonly local: LocalNode;
   readonly roster: Roster;
   readonly spec: BoxSpec;
+  /** The names of the enabled add-ons. */
+  readonly addons: readonly string[];
   /** The node ids of the boxes whose API server is ready. */
   readonly serving: readonly string[];
   /** False for a box that this node knows to be out of Trivet's cluster. */
@@ -44,15 +49,25 @@ export function reconcileCluster(cluster: Cluster): void {
     ...apiEndpoints(boxes),
     ...baseObjects(),
     ...portPolicy(spec.reservedPorts),
-    sqlEndpoints(Object.values(roster.boxes)),
+    ...localServices(Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
   const setUp = async (): Promise<void> => {
     for (const manifest of objects) await client.apply(manifest);
     const storage = storageClass();
-    if ((await client.get(`${storage.at}/${storage.metadata.name}`)) === null) await client.create(storage);
+    if ((await client.get(`${collectionOf(storage)}/${storage.metadata.name}`)) === null)
+      await client.create(storage);
   };
   reconciler.ensure("update Trivet's objects in Kubernetes", objects, setUp, REPAIR_MS);
+  for (const name of ADDON_NAMES) {
+    const isEnabled = cluster.addons.includes(name);
+    reconciler.ensure(
+      `apply the add-on ${name}`,
+      isEnabled,
+      () => applyAddon(client, name, isEnabled),
+      REPAIR_MS,
+    );
+  }
 
   for (const [nodeId, { name, isRetired = false }] of Object.entries(roster.boxes)) {
     if (isRetired || !isMember(nodeId))
@@ -97,7 +112,7 @@ const NAMESPACE = "trivet";
 /** Pods reach SQL at `https://sql.trivet`. */
 export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${NAMESPACE}${end}`);
 
-/** Returns the RBAC objects and the Service for SQL. */
+/** Returns the RBAC objects and Trivet's namespace. */
 function baseObjects(): readonly Manifest[] {
   const rules = [
     { apiGroups: [""], resources: ["endpoints", "services", "namespaces"], verbs: ["list", "watch"] },
@@ -106,15 +121,41 @@ function baseObjects(): readonly Manifest[] {
   return [
     ...Object.entries(ROLES).map(([role, clusterRole]) => binding(clusterRole, "Group", groupOf(role))),
     binding("system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
-    { ...head(`${RBAC}/v1`, "ClusterRole", "clusterroles", "trivet:coredns"), rules },
+    { ...head(`${RBAC}/v1`, "ClusterRole", "trivet:coredns"), rules },
     binding("trivet:coredns", "User", "coredns"),
-    head("v1", "Namespace", "namespaces", NAMESPACE),
-    {
-      ...head("v1", "Service", `namespaces/${NAMESPACE}/services`, "sql"),
-      // Each pod uses the agent on its own box, so its requests are unaffected when another box dies.
-      spec: { ports: [{ name: "https", port: 443, targetPort: PORTS.sql }], internalTrafficPolicy: "Local" },
-    },
+    head("v1", "Namespace", NAMESPACE),
   ];
+}
+
+/** Returns the Services that each box provides on its pod bridge. A pod uses its own box, and so is unaffected when another box dies. */
+function localServices(boxes: readonly BoxPlace[]): readonly Manifest[] {
+  const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
+  const service = (id: string, ports: readonly ServicePort[], spec = {}, labels = {}) => [
+    { ...head("v1", "Service", id, { labels }), spec: { ...spec, ports, internalTrafficPolicy: "Local" } },
+    slice(
+      id,
+      ports.map(({ targetPort, ...port }) => ({ ...port, port: targetPort })),
+      bridges,
+    ),
+  ];
+  const dns = Object.entries({ dns: "UDP", "dns-tcp": "TCP" }).map(([name, protocol]) => ({
+    name,
+    protocol,
+    port: 53,
+    targetPort: 53,
+  }));
+  return [
+    ...service(`${NAMESPACE}/sql`, [{ name: "https", port: 443, targetPort: PORTS.sql }]),
+    ...service(`${NAMESPACE}/api`, [{ name: "https", port: 443, targetPort: PORTS.api }]),
+    // Pods do not need this Service, but many charts name it as their resolver.
+    ...service("kube-system/kube-dns", dns, { clusterIP: DNS_SERVICE_ADDRESS }, { "k8s-app": "kube-dns" }),
+  ];
+}
+
+interface ServicePort {
+  readonly name: string;
+  readonly port: number;
+  readonly targetPort: number;
 }
 
 /** Rejects workloads that ask for a reserved port. The firewall of each box protects these ports anyway, but it cannot tell the user. */
@@ -148,9 +189,9 @@ function portPolicy(ports: readonly number[]): readonly Manifest[] {
     ],
   };
   return [
-    { ...head(apiVersion, "ValidatingAdmissionPolicy", "validatingadmissionpolicies", name), spec },
+    { ...head(apiVersion, "ValidatingAdmissionPolicy", name), spec },
     {
-      ...head(apiVersion, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings", name),
+      ...head(apiVersion, "ValidatingAdmissionPolicyBinding", name),
       spec: { policyName: name, validationActions: ["Deny"] },
     },
   ];
@@ -160,7 +201,7 @@ function portPolicy(ports: readonly number[]): readonly Manifest[] {
 function storageClass(): Manifest {
   const annotations = { "storageclass.kubernetes.io/is-default-class": "true" };
   return {
-    ...head("storage.k8s.io/v1", "StorageClass", "storageclasses", STORAGE_CLASS, { annotations }),
+    ...head("storage.k8s.io/v1", "StorageClass", STORAGE_CLASS, { annotations }),
     provisioner: PROVISIONER,
     volumeBindingMode: "WaitForFirstConsumer",
     reclaimPolicy: "Delete",
@@ -172,35 +213,29 @@ function apiEndpoints(serving: readonly BoxPlace[]): readonly Manifest[] {
   const ports = [{ name: "https", port: PORTS.api }];
   const labels = { "endpointslice.kubernetes.io/skip-mirror": "true" };
   return [
-    slice("default", "kubernetes", PORTS.api, serving),
+    slice("default/kubernetes", ports, serving),
     // Also write the older Endpoints object, which the usual Prometheus configuration still reads.
     {
-      ...head("v1", "Endpoints", "namespaces/default/endpoints", "kubernetes", { labels }),
+      ...head("v1", "Endpoints", "default/kubernetes", { labels }),
       subsets: [{ addresses: serving.map(({ address }) => ({ ip: address })), ports }],
     },
   ];
 }
 
-function sqlEndpoints(boxes: readonly BoxPlace[]): Manifest {
-  const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
-  return slice(NAMESPACE, "sql", PORTS.sql, bridges);
-}
-
 /** Resets the CAs that aggregated APIs trust. API servers only ever add CAs to this ConfigMap, so a removed box would stay trusted. */
 function trustedAuthorities({ root, frontProxy }: AuthorityCertificates): Manifest {
   return {
-    ...head("v1", "ConfigMap", "namespaces/kube-system/configmaps", "extension-apiserver-authentication"),
+    ...head("v1", "ConfigMap", "kube-system/extension-apiserver-authentication"),
     data: { "client-ca-file": root, "requestheader-client-ca-file": frontProxy },
   };
 }
 
-function slice(namespace: string, service: string, port: number, boxes: readonly BoxPlace[]): Manifest {
-  const labels = { "kubernetes.io/service-name": service };
-  const collection = `namespaces/${namespace}/endpointslices`;
+function slice(id: string, ports: readonly object[], boxes: readonly BoxPlace[]): Manifest {
+  const labels = { "kubernetes.io/service-name": id.split("/")[1] };
   return {
-    ...head("discovery.k8s.io/v1", "EndpointSlice", collection, service, { labels }),
+    ...head("discovery.k8s.io/v1", "EndpointSlice", id, { labels }),
     addressType: "IPv4",
-    ports: [{ name: "https", port }],
+    ports,
     endpoints: boxes.map(({ name, address }) => ({
       addresses: [address],
       nodeName: name,
@@ -212,19 +247,14 @@ function slice(namespace: string, service: string, port: number, boxes: readonly
 function binding(clusterRole: string, kind: "User" | "Group", name: string): Manifest {
   const own = name.startsWith("trivet:") ? name : `trivet:${name}`;
   return {
-    ...head(`${RBAC}/v1`, "ClusterRoleBinding", "clusterrolebindings", own),
+    ...head(`${RBAC}/v1`, "ClusterRoleBinding", own),
     roleRef: { apiGroup: RBAC, kind: "ClusterRole", name: clusterRole },
     subjects: [{ apiGroup: RBAC, kind, name }],
   };
 }
 
-function head(
-  apiVersion: string,
-  kind: string,
-  collection: string,
-  name: string,
-  more: object = {},
-): Manifest {
-  const at = `/${apiVersion === "v1" ? "api" : "apis"}/${apiVersion}/${collection}`;
-  return { at, apiVersion, kind, metadata: { name, ...more } };
+/** `id` is `NAME` or `NAMESPACE/NAME`. */
+function head(apiVersion: string, kind: string, id: string, more: object = {}): Manifest {
+  const [name = "", namespace] = id.split("/").reverse();
+  return { apiVersion, kind, metadata: { name, ...(namespace && { namespace }), ...more } };
 }

@@ -1,4 +1,5 @@
 import type { KeyObject } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
@@ -14,15 +15,19 @@ export interface Roster {
   readonly boxes: Readonly<Record<string, RosterBox>>;
   /** The certificates are stored because each signing produces different bytes, and Kubernetes copies them into every namespace. */
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
+  /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
+  readonly addons: Readonly<Record<string, boolean>>;
 }
 
 interface RosterBox extends BoxPlace {
   /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
   readonly isRetired?: true;
+  /** The box's setting `addons`, if it is set. */
+  readonly addons?: readonly string[];
 }
 
 export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } as const;
-export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null };
+export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {} };
 
 const TIMEOUT_MS = 5_000;
 /** The number of cross-signed CA certificates to keep. A pod that reads its `ca.crt` only once survives this many cluster key rotations. */
@@ -55,9 +60,14 @@ export function changeRoster(objects: ObjectsService, change: (roster: Roster) =
  */
 export function withBox(
   roster: Roster,
-  wanted: { readonly nodeId: string; readonly name: string; readonly address: string | null },
+  wanted: {
+    readonly nodeId: string;
+    readonly name: string;
+    readonly address: string | null;
+    readonly addons?: readonly string[] | null;
+  },
 ): Roster {
-  const { nodeId, name, address } = wanted;
+  const { nodeId, name, address, addons } = wanted;
   const known = roster.boxes[nodeId];
   const others = Object.values(roster.boxes);
   const subnet = known?.subnet ?? freeSubnet(others);
@@ -65,8 +75,9 @@ export function withBox(
     name: known?.name ?? freeName(name, nodeId, others),
     subnet,
     address: addressOr(address, subnet),
+    ...(addons && { addons }),
   };
-  if (known?.address === box.address && !known.isRetired) return roster;
+  if (isDeepStrictEqual(known, box)) return roster;
   return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
 }
 

@@ -24,7 +24,6 @@ export interface Service {
   onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
   /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
-  /** The service's HTTP routes. The API reads them only once, so a service with routes must be added before the API starts. */
   readonly routes?: readonly ServiceRoute[];
   /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets of this service. */
   decrypt?(kind: string, body: Uint8Array): string | null;
@@ -46,9 +45,11 @@ export interface ServiceRoute {
 /** The running services. Each method calls the method of the same name on the services, in the order in which they were added. */
 export class Services {
   readonly #byName = new Map<string, Service>();
+  #onRoute: (route: ServiceRoute) => void = () => undefined;
 
   add(name: string, service: Service): void {
     this.#byName.set(name, service);
+    service.routes?.forEach(this.#onRoute);
   }
 
   get urls(): NodeUrls {
@@ -92,8 +93,10 @@ export class Services {
     return this.#all.reduce(wrap, leave)();
   }
 
-  get routes(): readonly ServiceRoute[] {
-    return this.#all.flatMap(({ routes = [] }) => routes);
+  /** Calls `onRoute` for each route, including those of services that are added later. */
+  forEachRoute(onRoute: (route: ServiceRoute) => void): void {
+    this.#onRoute = onRoute;
+    for (const { routes } of this.#all) routes?.forEach(onRoute);
   }
 
   decrypt(kind: string, body: Uint8Array): string | null {

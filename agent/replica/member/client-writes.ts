@@ -81,12 +81,13 @@ function needsTable(sql: string): boolean {
 const DEFAULTS = [
   "(?:apiregistration.k8s.io|csinodes|events|flowschemas|ipaddresses|leases|minions)/.*",
   "(?:prioritylevelconfigurations|ranges|serviceaccounts/kube-system)/.*",
-  "(?:(?:cluster)?role(?:binding)?s(?:/kube-\\w+)?|priorityclasses)/(?:system[:-]|trivet:).*",
+  "(?:(?:cluster)?role(?:binding)?s(?:/kube-\\w+|/default)?|priorityclasses)/(?:system[:-]|trivet:).*",
   "clusterrole(?:binding)?s/(?:cluster-admin|admin|edit|view)",
   "(?:configmaps|roles)/kube-system/(?:extension-apiserver|kube-apiserver)-.*",
   "configmaps/[^/]*/kube-root-ca.crt|serviceaccounts/[^/]*/default",
   "namespaces/(?:default|kube-node-lease|kube-public|kube-system|trivet)",
-  "(?:endpointslices|services/\\w+)/(?:default/kubernetes|trivet/sql)",
+  "(?:endpointslices|services/\\w+)/(?:default/kubernetes|kube-system/kube-dns|trivet/.*)",
+  "[\\w/]+/kube-system/trivet-.*|ingressclasses/traefik",
   "validatingadmissionpolic(?:ies|ybindings)/trivet-.*",
   "servicecidrs/kubernetes|storageclasses/local-path",
 ];

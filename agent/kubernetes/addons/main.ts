@@ -1,0 +1,63 @@
+#!/usr/bin/env -S node --max-semi-space-size=1
+import { readFileSync } from "node:fs";
+import { createServer } from "node:https";
+import { join } from "node:path";
+import type { TLSSocket } from "node:tls";
+import { parseArgs } from "node:util";
+import { Scope } from "../../platform/async/scope.ts";
+import { systemClock as clock } from "../../platform/clock.ts";
+import { createLineLogger } from "../../platform/logger.ts";
+import { systemRandom as random } from "../../platform/random.ts";
+import { PORTS, type ProgramAddon } from "../box-spec.ts";
+import type { AddonsConfig } from "../host/programs.ts";
+import { KubeClient } from "../node/kube-client.ts";
+import { Reconciler } from "../node/reconciler.ts";
+import type { StartAddon } from "./addon.ts";
+import { startDevices } from "./devices.ts";
+import { startLoadBalancer } from "./load-balancer.ts";
+import { serveMetrics, startMetrics } from "./metrics.ts";
+import { startNetworkPolicy } from "./network-policy.ts";
+
+/**
+ * The program `addons`, which runs on each box beside the kubelet. It is not a pod, so it needs no image, starts before the pods, and cannot
+ * be evicted. The root program restarts it when the list of add-ons or the CA changes.
+ */
+
+const ADDONS: Readonly<Record<ProgramAddon, StartAddon>> = {
+  "network-policy": startNetworkPolicy,
+  metrics: startMetrics,
+  "load-balancer": startLoadBalancer,
+  devices: startDevices,
+};
+const STEADY_MS = 5_000;
+const BUSY_MS = 1_000;
+
+const { directory = "" } = parseArgs({ options: { directory: { type: "string" } } }).values;
+const read = (file: string): string => readFileSync(join(directory, file), "utf8");
+const config: AddonsConfig = JSON.parse(read("config.json"));
+const client = new KubeClient(read("authority.pem"), { cert: read("client.pem"), key: read("client.pem") });
+const logger = createLineLogger({
+  level: () => "info",
+  journal: "JOURNAL_STREAM" in process.env,
+  write: (line) => process.stderr.write(`${line}\n`),
+});
+const scope = new Scope(clock, (reason) => logger.log("error", "An add-on failed.", { reason }));
+const onChange = (): void => rounds.wake();
+const reconciler = new Reconciler({ clock, logger }, onChange);
+const context = { ...config, scope, clock, logger, random, client, reconciler, onChange };
+const started = config.addons.map((name) => ({ name, reconcile: ADDONS[name](context) }));
+
+let working: readonly string[] = [];
+const rounds = scope.every(BUSY_MS, () => {
+  working = started.flatMap(({ name, reconcile }) => (reconcile() ? [name] : []));
+  reconciler.sweep();
+  return working.length === started.length ? STEADY_MS : BUSY_MS;
+});
+
+const tls = { cert: read("server.pem"), key: read("server.pem"), ca: read("front-proxy-authority.pem") };
+createServer({ ...tls, requestCert: true, rejectUnauthorized: false }, (request, response) => {
+  if (request.url === "/working") response.end(JSON.stringify(working));
+  // Only API servers have a certificate of the front proxy's CA, and they have authorized the user.
+  else if ((request.socket as TLSSocket).authorized) void serveMetrics(client, request, response);
+  else response.writeHead(401).end();
+}).listen(PORTS.addons, "127.0.0.1");

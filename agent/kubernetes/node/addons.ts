@@ -1,0 +1,137 @@
+import { createHash } from "node:crypto";
+import { readFile } from "node:fs/promises";
+import { text } from "node:stream/consumers";
+import { ADDON_NAMES } from "../../config/settings.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { PORTS } from "../box-spec.ts";
+import { collectionOf, type KubeClient, type KubeObject, type Manifest } from "./kube-client.ts";
+import type { LoopContext } from "./reconciler.ts";
+import type { Roster } from "./roster.ts";
+
+/**
+ * An add-on is a file of Kubernetes objects in `configs/addons/`. The roster determines which add-ons are enabled, the controllers' box
+ * applies their objects, and each box announces which of them work there.
+ */
+
+/** The label of an add-on's owner object and of its pods. Its value is the add-on's name. */
+export const ADDON_LABEL = "trivet.local/addon";
+const VERSION_LABEL = "trivet.local/addon-version";
+
+/** Returns the enabled add-ons. The boxes' settings take precedence over the operator's choices, and those over the defaults. */
+export function enabledAddons({ boxes, addons }: Roster, hasSiteAddress: boolean): readonly string[] {
+  const settings = Object.values(boxes).flatMap((box) => (box.addons ? [box.addons] : []));
+  if (settings.length > 0) return ADDON_NAMES.filter((name) => settings.flat().includes(name));
+  const choices: Roster["addons"] = {
+    "network-policy": true,
+    metrics: true,
+    "load-balancer": hasSiteAddress,
+    ...addons,
+  };
+  return ADDON_NAMES.filter((name) => choices[name]);
+}
+
+/** Returns the roster with the operator's choice. Throws `bad-request` if a box's setting would override that choice. */
+export function withAddon(roster: Roster, name: string, isEnabled: boolean): Roster {
+  const box = Object.values(roster.boxes).find(({ addons }) => addons);
+  if (box)
+    throw new TrivetError(
+      "bad-request",
+      `The setting \`addons\` on ${box.name} lists the add-ons. Change or remove that setting.`,
+    );
+  return { ...roster, addons: { ...roster.addons, [name]: isEnabled } };
+}
+
+/**
+ * Creates, updates or deletes the objects of an add-on. They belong to an empty ClusterRole, which is replaced whenever the add-on changes.
+ * Kubernetes' garbage collector then deletes the objects that the new version lacks.
+ */
+export async function applyAddon(client: KubeClient, name: string, isEnabled: boolean): Promise<void> {
+  const all = JSON.parse(await readFile(new URL("./addons.json", import.meta.url), "utf8"));
+  const objects: readonly Manifest[] = all[name];
+  const version = isEnabled
+    ? createHash("sha256").update(JSON.stringify(objects)).digest("hex").slice(0, 8)
+    : "none";
+  const type = { apiVersion: "rbac.authorization.k8s.io/v1", kind: "ClusterRole" };
+  const owner = {
+    ...type,
+    metadata: {
+      name: `trivet:addon:${name}:${version}`,
+      labels: { [ADDON_LABEL]: name, [VERSION_LABEL]: version },
+    },
+  };
+  if (isEnabled) {
+    const { uid } = (await client.apply(owner)).metadata;
+    const ownerReferences = [{ ...type, name: owner.metadata.name, uid }];
+    for (const object of objects)
+      await client.apply({ ...object, metadata: { ...object.metadata, ownerReferences } });
+  }
+  await client.delete(
+    `${collectionOf(owner)}?labelSelector=${encodeURIComponent(`${ADDON_LABEL}=${name},${VERSION_LABEL}!=${version}`)}`,
+  );
+}
+
+const NETWORKING = "/apis/networking.k8s.io/v1";
+/** The objects that Kubernetes accepts even if no add-on serves them. */
+const SERVED_BY = {
+  "network-policy": { kind: "NetworkPolicy", path: `${NETWORKING}/networkpolicies` },
+  "load-balancer": {
+    kind: "LoadBalancer Service",
+    path: "/api/v1/services?fieldSelector=spec.type%3DLoadBalancer",
+  },
+  ingress: { kind: "Ingress", path: `${NETWORKING}/ingresses` },
+};
+
+interface Served extends KubeObject {
+  readonly status?: { readonly loadBalancer?: { readonly ingress?: unknown } };
+}
+
+const CHECK_MS = 15_000;
+const RECHECK_MS = 500;
+const WARN_MS = 60_000;
+
+/** The state of the add-ons on this box. */
+export class LocalAddons {
+  /** The add-ons that the program `addons` reports as working. */
+  working: readonly string[] = [];
+  /** One message for each disabled add-on that some object needs. */
+  warnings: readonly string[] = [];
+  isSteady = true;
+  readonly #options: LoopContext & { readonly client: KubeClient };
+
+  constructor(options: LoopContext & { readonly client: KubeClient }) {
+    this.#options = options;
+  }
+
+  /** `inProgram` lists those of the enabled add-ons that the program `addons` implements. */
+  reconcile(enabled: readonly string[], inProgram: readonly string[]): void {
+    const { reconciler } = this.#options;
+    this.isSteady = this.working.join() === inProgram.join();
+    reconciler.ensure(
+      "check the add-ons",
+      inProgram,
+      () => this.#check(),
+      this.isSteady ? CHECK_MS : RECHECK_MS,
+    );
+    reconciler.ensure("look for objects that need an add-on", enabled, () => this.#warn(enabled), WARN_MS);
+  }
+
+  async #check(): Promise<void> {
+    const response = this.#options.client.open({ port: PORTS.addons, path: "/working" });
+    // A failure needs no report of its own: the status lists each add-on that does not work.
+    this.working = await response.then(text).then(JSON.parse, () => []);
+  }
+
+  async #warn(enabled: readonly string[]): Promise<void> {
+    const warnings: string[] = [];
+    for (const [name, { kind, path }] of Object.entries(SERVED_BY)) {
+      const objects = enabled.includes(name) ? [] : await this.#options.client.list<Served>(path);
+      // An object with an address is served by another controller.
+      const { metadata } = objects.find(({ status }) => !status?.loadBalancer?.ingress) ?? {};
+      if (metadata)
+        warnings.push(
+          `The ${kind} ${metadata.namespace}/${metadata.name} has no effect. Run: trivet addon enable ${name}`,
+        );
+    }
+    this.warnings = warnings;
+  }
+}
