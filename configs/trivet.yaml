@@ -110,6 +110,10 @@
 # (TRIVET_KUBERNETES_NAME)
 #kubernetes-name:
 
+# Log the requests of users and pods to the Kubernetes API server, in its journal. The value must be
+# one of on, off. (TRIVET_KUBERNETES_AUDIT)
+#kubernetes-audit: off
+
 # All Kubernetes add-ons to enable. If any box sets this, it replaces the defaults and the choices
 # of `trivet addon`. Each value must be one of network-policy, metrics, load-balancer, devices,
 # registry, ingress (at most 32 values), or the only value must be "none". (TRIVET_ADDONS)

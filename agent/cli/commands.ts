@@ -13,6 +13,7 @@ import {
   kubeconfigCommand,
   kubectlCommand,
   kubernetesHostCommand,
+  recoveryKeyCommand,
 } from "./commands/kubernetes.ts";
 import { leaveCommand, nodesCommand, removeCommand, transferCommand } from "./commands/nodes.ts";
 import { backupCommand, recoverCommand, restoreCommand } from "./commands/recovery.ts";
@@ -51,6 +52,7 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   kubeconfigCommand,
   imageCommand,
   addonCommand,
+  recoveryKeyCommand,
   installerCommand,
   kubernetesHostCommand,
   configCommand,

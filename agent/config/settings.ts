@@ -231,6 +231,13 @@ export const SETTINGS = {
     defaultOf: (): readonly string[] => [],
     doc: "extra name in the certificate of the Kubernetes API server, such as that of a load balancer",
   },
+  kubernetesAudit: {
+    name: "kubernetes-audit",
+    remote: "live",
+    kind: choice(["on", "off"]),
+    defaultOf: (): "on" | "off" => "off",
+    doc: "log the requests of users and pods to the Kubernetes API server, in its journal",
+  },
   addons: {
     name: "addons",
     remote: "live",

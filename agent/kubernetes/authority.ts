@@ -61,8 +61,8 @@ export interface Subject {
   readonly untilMs?: number;
 }
 
-/** The roles of `trivet kubeconfig`, and the ClusterRole of each. */
-export const ROLES = { view: "view", edit: "edit", admin: "cluster-admin" } as const;
+/** The roles of `trivet kubeconfig`, and the ClusterRole that each has in all namespaces. `edit` may also edit the namespace `default`. */
+export const ROLES = { view: "view", edit: "view", admin: "cluster-admin" } as const;
 
 export function groupOf(role: string): string {
   return `trivet:${role}`;
@@ -71,6 +71,11 @@ export function groupOf(role: string): string {
 /** Derives the hex secret from which all Kubernetes keys are derived. It reveals nothing about `key`. */
 export function deriveSecret(key: Uint8Array): string {
   return derive(key, [], ["kubernetes"], 32).toString("hex");
+}
+
+/** Names a key for Secrets without revealing it. Each encrypted Secret begins with this name. */
+export function secretKeyId(key: string): string {
+  return derive(Buffer.from(key, "hex"), [], ["secret key id"], 4).toString("hex");
 }
 
 /** Returns the key that signs service account tokens, in PEM. */

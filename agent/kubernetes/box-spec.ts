@@ -114,6 +114,9 @@ export interface BoxSpec extends BoxPlace {
   /** The secret from which `KubernetesAuthority` derives its keys, as 64 hex digits. */
   readonly secret: string;
   readonly certificates: AuthorityCertificates;
+  /** The keys for Secrets, each as 64 hex digits. The first one encrypts. */
+  readonly secretKeys: readonly string[];
+  readonly hasAuditLog: boolean;
   /** The API server's `--etcd-servers`. */
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
@@ -167,6 +170,8 @@ const BOX_SPEC = object<BoxSpec>({
     frontProxy: matching("frontProxy", CERTIFICATE),
     crossSigned: shortList(matching("crossSigned", CERTIFICATE)),
   }),
+  secretKeys: shortList(matching("secretKey", /^[0-9a-f]{64}$/)),
+  hasAuditLog: bool,
   datastore: shortList(matching("datastore", ENDPOINT)),
   nameservers: shortList(matching("nameserver", { test: isAddress })),
   hosts: shortList(matching("host", { test: isHostEntry })),

@@ -73,6 +73,8 @@ t.test("trivet image import writes nowhere that the agent can plant a link", { s
     certificates: { root: pem, frontProxy: pem, crossSigned: [] },
     datastore: [],
     nameservers: [],
+    secretKeys: [],
+    hasAuditLog: false,
     hosts: [],
     apiNames: [],
     addons: [],

@@ -56,6 +56,8 @@ export class Scene {
   static async open(shop: Shop, count: number): Promise<Scene> {
     const [first] = shop.boxes as [Box];
     await first.untilHealthy(count);
+    // The ticker writes to a host path.
+    await first.kubectl("label --overwrite namespace default pod-security.kubernetes.io/enforce=privileged");
     await first.apply(WORK);
     type Part = Record<string, string>;
     const { clusters, users } = load(await first.trivet("kubeconfig")) as {

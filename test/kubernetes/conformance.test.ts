@@ -20,6 +20,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
   for (const box of shop.boxes) box.boot();
   await one.untilHealthy(2);
   await eventually("the default service account", () => one.kubectl("get serviceaccount default"));
+  await one.kubectl("label namespace default pod-security.kubernetes.io/enforce=privileged");
   const area = (name: string, body: (t: Test) => Promise<unknown>) =>
     t.test(name, { timeout: 600_000 }, body);
   const until = (words: string, wanted: RegExp): Promise<true> =>

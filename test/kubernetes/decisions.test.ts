@@ -227,6 +227,8 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
     ...{ datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"], nameservers: ["::1"] },
     ...{ hasApiServed: true, runsControllers: true, siteAddress: "192.168.1.50", others: [place] },
     reservedPorts: [22],
+    secretKeys: [secret],
+    hasAuditLog: true,
     hosts: ["printer.shop=192.168.1.9"],
     apiNames: ["shop.example.com"],
     addons: ["metrics"],
@@ -235,7 +237,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const text = JSON.stringify(spec);
   // The end offset of each string value.
   const ends = [...text.matchAll(/"(?=[,\]}])/g)].map(({ index }) => index);
-  t.equal(ends.length, 16);
+  t.equal(ends.length, 17);
   for (const addition of [" --flag", "\\nLINE", '\\"', "$HOME", "%eth0 x"])
     t.strictSame(
       ends.filter((at) => isTaken(JSON.parse(text.slice(0, at) + addition + text.slice(at)))),

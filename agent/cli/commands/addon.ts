@@ -21,7 +21,7 @@ const ABOUT: Readonly<Record<string, string>> = {
 const TIMEOUT = durationFlag({ name: "timeout", doc: "how long to wait for all boxes", default: "3m" });
 
 /** Rejects with `command-failed` if the agent does not run Kubernetes. */
-export async function readKubernetes(apis: readonly ApiAddress[]): Promise<KubernetesReport> {
+async function readKubernetes(apis: readonly ApiAddress[]): Promise<KubernetesReport> {
   const { kubernetes } = (await firstStatus(apis)).status;
   if (!kubernetes)
     throw new TrivetError("command-failed", "Kubernetes is disabled on this box. Use a box that runs it.");

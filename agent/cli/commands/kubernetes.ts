@@ -1,6 +1,6 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, open, readFile, rename, rm } from "node:fs/promises";
+import { copyFile, open, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, join } from "node:path";
 import { dump } from "js-yaml";
@@ -20,7 +20,10 @@ import { callHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { callAgent } from "../api-client.ts";
+import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
 
@@ -54,7 +57,7 @@ export const kubeconfigCommand: Command = {
     {
       name: "role",
       placeholder: "view|edit|admin",
-      doc: "the user's role in all namespaces (default: view if --user is set, otherwise admin)",
+      doc: "view: read all but Secrets; edit: also change the namespace `default`; admin: do anything (default: view if --user is set, otherwise admin)",
     },
     DAYS_FLAG,
   ],
@@ -113,6 +116,43 @@ export const imageCommand: CommandGroup = {
   name: "image",
   summary: "load container images into Kubernetes without a registry",
   subcommands: [importImages],
+};
+
+const exportKey: Command = {
+  name: "export",
+  summary: "write the recovery key to a new file; keep that file off the boxes",
+  operands: "FILE",
+  flags: [DATA_FLAG, API_FLAG],
+  async run(args) {
+    const key = String((await callAgent(apisForAdmin(args), "/kubernetes/recovery-key/export"))["key"]);
+    await writeFile(args.operand, key, { flag: "wx", mode: 0o600, flush: true });
+    // Importing the file ends the warning in the status, and proves that the file is complete.
+    await importKey.run(args);
+  },
+};
+
+const importKey: Command = {
+  name: "import",
+  summary: "add another cluster's recovery key, so that the Secrets of its backups can be read",
+  operands: "FILE",
+  flags: [DATA_FLAG, API_FLAG],
+  async run(args) {
+    await callAgent(
+      apisForAdmin(args),
+      "/kubernetes/recovery-key/import",
+      undefined,
+      await readFile(args.operand, "utf8"),
+    );
+    process.stdout.write(
+      `The cluster has the recovery key in ${args.operand}. Keep that file in a safe place.\n`,
+    );
+  },
+};
+
+export const recoveryKeyCommand: CommandGroup = {
+  name: "recovery-key",
+  summary: "export or import the key that decrypts the Kubernetes Secrets in backups",
+  subcommands: [exportKey, importKey],
 };
 
 /** `fdName` must match `systemd/kubernetes/trivet-kubernetes.socket`. */

@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../discovery/served-networks.ts";
-import type { Subject } from "../authority.ts";
+import { type Subject, secretKeyId } from "../authority.ts";
 import {
   API_SERVICE_ADDRESS,
   type BoxSpec,
@@ -63,6 +63,50 @@ export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Recor
   };
 }
 
+const CIPHERS = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305"].map(
+  (name) => `TLS_ECDHE_ECDSA_WITH_${name}`,
+);
+const SERVER_CONFIG = "apiserver.config.k8s.io/v1";
+
+/** A namespace's labels override these defaults. `warn` tells the user at once that a Deployment's pods will be rejected. */
+const POD_SECURITY = {
+  apiVersion: SERVER_CONFIG,
+  kind: "AdmissionConfiguration",
+  plugins: [
+    {
+      name: "PodSecurity",
+      configuration: {
+        apiVersion: "pod-security.admission.config.k8s.io/v1",
+        kind: "PodSecurityConfiguration",
+        defaults: { enforce: "baseline", warn: "baseline" },
+        exemptions: { namespaces: ["kube-system"] },
+      },
+    },
+  ],
+};
+
+/** Logs who did what, without the objects. The routine requests of Trivet and Kubernetes would wear the SD card. */
+const AUDIT_POLICY = {
+  apiVersion: "audit.k8s.io/v1",
+  kind: "Policy",
+  omitStages: ["RequestReceived"],
+  rules: [
+    { level: "None", users: ["trivet-agent", "system:apiserver"] },
+    { level: "None", userGroups: ["trivet", "system:nodes"] },
+    { level: "Metadata" },
+  ],
+};
+
+/** `identity` reads Secrets that were stored unencrypted, such as by k3s. */
+function encryption(secretKeys: readonly string[]): string {
+  const keys = secretKeys.map((key) => ({
+    name: secretKeyId(key),
+    secret: Buffer.from(key, "hex").toString("base64"),
+  }));
+  const resources = [{ resources: ["secrets"], providers: [{ secretbox: { keys } }, { identity: {} }] }];
+  return JSON.stringify({ apiVersion: SERVER_CONFIG, kind: "EncryptionConfiguration", resources });
+}
+
 function apiServer(spec: BoxSpec, host: HostFacts): Program {
   const { name, address, siteAddress, subnet, certificates, datastore } = spec;
   const at = (file: string): string => `${directoryOf("kube-apiserver")}/${file}`;
@@ -95,8 +139,15 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "front-proxy.pem": { certificate: { user: "front-proxy-client" }, isFrontProxy: true },
       "front-proxy-authority.pem": certificates.frontProxy,
       "service-accounts.pem": { secret: "service account key" },
+      "encryption.json": encryption(spec.secretKeys),
+      "admission.json": JSON.stringify(POD_SECURITY),
+      "audit.json": JSON.stringify(AUDIT_POLICY),
     },
     flags: {
+      "encryption-provider-config": at("encryption.json"),
+      "admission-control-config-file": at("admission.json"),
+      ...(spec.hasAuditLog && { "audit-policy-file": at("audit.json"), "audit-log-path": "-" }),
+      "tls-cipher-suites": CIPHERS.join(),
       "etcd-servers": datastore.join(),
       ...Object.fromEntries(datastoreFlags),
       "secure-port": PORTS.api,
@@ -195,7 +246,9 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
   const configuration = {
     apiVersion: "kubelet.config.k8s.io/v1beta1",
     kind: "KubeletConfiguration",
-    authentication: { x509: { clientCAFile: at("authority.pem") } },
+    authentication: { anonymous: { enabled: false }, x509: { clientCAFile: at("authority.pem") } },
+    authorization: { mode: "Webhook" },
+    tlsCipherSuites: CIPHERS,
     tlsCertFile: at("server.pem"),
     tlsPrivateKeyFile: at("server.pem"),
     healthzPort: PORTS.kubeletHealth,

@@ -8,6 +8,7 @@ import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import type { Service, ServiceRoute } from "../../membership/view/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -56,6 +57,7 @@ import {
   withBox,
 } from "./roster.ts";
 import { routesOf } from "./routes.ts";
+import { SecretKeys } from "./secret-keys.ts";
 
 interface KubernetesBoxOptions extends Context {
   readonly nodeId: string;
@@ -66,6 +68,7 @@ interface KubernetesBoxOptions extends Context {
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
+  readonly directory: Directory;
   readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
   readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
   /** Adds a listener for SQL that requires TLS and an access token. */
@@ -102,6 +105,7 @@ export class KubernetesBox implements Service {
   /** The scope in these options closes early if the box leaves its cluster. */
   readonly #options: KubernetesBoxOptions & LoopContext;
   readonly #secrets: KnownSecrets;
+  readonly #secretKeys: SecretKeys;
   readonly #addresses = new AddressChoice();
   readonly #hostNetwork = new HostNetwork();
   readonly #rosters: ObjectMirror<Roster>;
@@ -127,7 +131,8 @@ export class KubernetesBox implements Service {
     this.#rosters = new ObjectMirror({ ...loop, kind: ROSTER_KEY.kind, limit: 1, read: parseRoster });
     this.#members = new ObjectMirror({ ...loop, kind: "node", limit: MEMBERS_MAX, read: () => true });
     for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(onChange);
-    this.routes = routesOf(options);
+    this.#secretKeys = new SecretKeys(loop);
+    this.routes = routesOf(options, this.#secretKeys);
     this.#images = new ImageShare(loop);
     scope.defer(options.bus.onPeer(onChange));
     scope.defer(serveVolumeDeletion(options.bus));
@@ -141,7 +146,10 @@ export class KubernetesBox implements Service {
 
   status(): KubernetesReport {
     const { nodeId, failover } = this.#options;
-    const warnings = this.#local?.addons.warnings ?? [];
+    const warnings = [
+      ...(this.#local?.addons.warnings ?? []),
+      ...this.#secretKeys.warnings(this.#roster ?? EMPTY_ROSTER),
+    ];
     const self = { nodeId, addons: this.#addons, problems: this.#state.problems, warnings };
     const volumes = this.#local?.storage.volumes ?? [];
     return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
@@ -255,7 +263,7 @@ export class KubernetesBox implements Service {
     return isSteady ? STEADY_MS : BUSY_MS;
   }
 
-  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has the CA key. */
+  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has its keys. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
     const { nodeId, settings, objects, reconciler, clock } = this.#options;
     const known = roster.boxes[nodeId];
@@ -281,9 +289,19 @@ export class KubernetesBox implements Service {
       );
     const active = secrets.find(roster.authority?.id);
     if (known === undefined || known.isRetired || roster.authority === null || active === null) return null;
+    const secretKeys = this.#secretKeys.reconcile(roster, active);
+    if (secretKeys.length === 0) return null;
     const { id: _, ...certificates } = roster.authority;
     const { name, subnet } = known;
-    return { name, subnet, address: addressOr(address, subnet), clusterId, secret: active, certificates };
+    return {
+      name,
+      subnet,
+      address: addressOr(address, subnet),
+      clusterId,
+      secret: active,
+      certificates,
+      secretKeys,
+    };
   }
 
   /** Starts this round's tasks for the box's programs, Node and images. Returns true if the controllers may be running on this box. */
@@ -304,6 +322,7 @@ export class KubernetesBox implements Service {
       ...installation,
       datastore,
       nameservers: settings.dnsForwarders.length > 0 ? settings.dnsForwarders : hostNetwork.nameservers,
+      hasAuditLog: settings.kubernetesAudit === "on",
       hosts: settings.dnsHosts,
       apiNames: settings.kubernetesNames,
       addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),

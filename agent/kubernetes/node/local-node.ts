@@ -26,7 +26,7 @@ import type { LoopContext } from "./reconciler.ts";
 /** The part of a `BoxSpec` that identifies the box and its cluster. Changing any of these fields restarts the box's programs. */
 export type Installation = Pick<
   BoxSpec,
-  "name" | "address" | "subnet" | "clusterId" | "secret" | "certificates"
+  "name" | "address" | "subnet" | "clusterId" | "secret" | "certificates" | "secretKeys"
 >;
 
 interface LocalNodeOptions extends LoopContext {
@@ -47,6 +47,7 @@ export interface Node extends TaintedNode {
 
 const WORKERS = ["kube-apiserver", "kubelet", "kube-proxy", "coredns"] as const;
 const CHECK_MS = 15_000;
+const SECRETS_MS = 60_000;
 /** The interval between checks while a program is not ready. */
 const RECHECK_MS = 500;
 /** A small board may need this long to start all programs. */
@@ -196,6 +197,7 @@ export class LocalNode {
       this.#health.isSteady ? CHECK_MS : RECHECK_MS,
     );
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
+    reconciler.ensure("read the Secrets", null, () => this.#checkSecrets(), SECRETS_MS);
     const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
     if (this.#unreadyReason === null) this.#lastReadyMs = clock.nowMs();
     if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
@@ -226,6 +228,17 @@ export class LocalNode {
       reconciler.ensure("label the Kubernetes node", [node, uid], () =>
         this.client.apply({ apiVersion: "v1", kind: "Node", ...node }),
       );
+  }
+
+  /** Rejects if a Secret cannot be decrypted. The selector makes the API server read all Secrets and return none. */
+  async #checkSecrets(): Promise<void> {
+    const reason = await this.client
+      .list("/api/v1/secrets?limit=500&fieldSelector=type%3Dnone")
+      .then(() => "", messageOf);
+    if (!/no matching (?:key|prefix)/.test(reason)) return;
+    const message =
+      "they are from another cluster. Run `trivet recovery-key import FILE` with its recovery key. If that is lost, see docs/security.md.";
+    throw new TrivetError("kubernetes-api", message);
   }
 
   async #checkDisk(): Promise<void> {

@@ -120,6 +120,11 @@ function baseObjects(): readonly Manifest[] {
   ];
   return [
     ...Object.entries(ROLES).map(([role, clusterRole]) => binding(clusterRole, "Group", groupOf(role))),
+    // A user who may edit kube-system can start a privileged pod there, and so become root on every box.
+    {
+      ...binding("edit", "Group", groupOf("edit")),
+      ...head(`${RBAC}/v1`, "RoleBinding", `default/${groupOf("edit")}`),
+    },
     binding("system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
     { ...head(`${RBAC}/v1`, "ClusterRole", "trivet:coredns"), rules },
     binding("trivet:coredns", "User", "coredns"),

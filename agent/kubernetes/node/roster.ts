@@ -17,6 +17,16 @@ export interface Roster {
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
   /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
   readonly addons: Readonly<Record<string, boolean>>;
+  readonly secretKeys: readonly StoredKey[];
+}
+
+/** See `SecretKeys`. */
+export interface StoredKey {
+  readonly id: string;
+  /** In base64. */
+  readonly encrypted: string;
+  /** True once an operator has the key as a recovery key. */
+  readonly isExported: boolean;
 }
 
 interface RosterBox extends BoxPlace {
@@ -27,7 +37,7 @@ interface RosterBox extends BoxPlace {
 }
 
 export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } as const;
-export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {} };
+export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {}, secretKeys: [] };
 
 const TIMEOUT_MS = 5_000;
 /** The number of cross-signed CA certificates to keep. A pod that reads its `ca.crt` only once survives this many cluster key rotations. */

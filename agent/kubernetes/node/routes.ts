@@ -5,18 +5,22 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { withAddon } from "./addons.ts";
 import { changeRoster } from "./roster.ts";
+import type { SecretKeys } from "./secret-keys.ts";
 
-const BODY_BYTES_MAX = 16 * 1024;
 const ADDON_CHOICE = json(object({ name: literal(ADDON_NAMES), isEnabled: bool }));
 
-/** The HTTP routes behind `trivet addon`. They need no API server, so they also work if an add-on has broken Kubernetes. */
-export function routesOf({
-  objects,
-  settings,
-}: {
-  readonly objects: ObjectsService;
-  readonly settings: Settings;
-}): readonly ServiceRoute[] {
+/** The HTTP routes behind `trivet addon` and `trivet recovery-key`. They need no API server, so they can repair a broken Kubernetes. */
+export function routesOf(
+  {
+    objects,
+    settings,
+  }: {
+    readonly objects: ObjectsService;
+    readonly settings: Settings;
+  },
+  secretKeys: SecretKeys,
+): readonly ServiceRoute[] {
+  const bodyBytesMax = 16 * 1024;
   const chooseAddon = async (body: Uint8Array): Promise<object> => {
     const choice = ADDON_CHOICE.tryDecode(body);
     if (!choice)
@@ -29,12 +33,15 @@ export function routesOf({
     await changeRoster(objects, (roster) => withAddon(roster, choice.name, choice.isEnabled));
     return choice;
   };
+  const importKey = (body: Uint8Array): Promise<object> =>
+    secretKeys.import(Buffer.from(body).toString()).then(() => ({}));
   return [
+    { path: "/kubernetes/addon", roles: { POST: "local" }, bodyBytesMax, handle: chooseAddon },
     {
-      path: "/kubernetes/addon",
-      roles: { POST: "local" },
-      bodyBytesMax: BODY_BYTES_MAX,
-      handle: chooseAddon,
+      path: "/kubernetes/recovery-key/export",
+      roles: { POST: "admin" },
+      handle: () => ({ key: secretKeys.export() }),
     },
+    { path: "/kubernetes/recovery-key/import", roles: { POST: "admin" }, bodyBytesMax, handle: importKey },
   ];
 }
