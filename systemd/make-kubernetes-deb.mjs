@@ -1,5 +1,6 @@
-// `npm run deb:kubernetes -- --from DIR --sums FILE`: a Debian package of upstream's Kubernetes and CoreDNS, for each architecture
-// whose archives are in DIR. FILE has upstream's checksums, as sha512sum prints them. The packages go to dist/, or --to DIR.
+// `npm run deb:kubernetes -- [--arch ARCH]... [--sources FILE] [--cache DIR] [--to DIR]`: downloads upstream's Kubernetes and CoreDNS, and
+// builds a Debian package of them for each architecture. The first download of an archive records upstream's checksum in a lock file beside
+// the sources, and later ones must match it.
 import { createHash } from "node:crypto";
 import {
   chmodSync,
@@ -7,12 +8,12 @@ import {
   createReadStream,
   existsSync,
   mkdirSync,
-  readdirSync,
   readFileSync,
   renameSync,
   statSync,
   writeFileSync,
 } from "node:fs";
+import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
 import { PROJECT, run, scratchDirectory, TO, VERSION } from "./package.mjs";
@@ -28,34 +29,32 @@ const PROGRAMS = [
 ];
 /** The flags and settings of `agent/kubernetes/host/programs.ts` are for these. 1.35 is the last one for containerd 1. */
 const RELEASES = /^v(1\.3[45]\.\d+)$/;
-/** By the number of hexadecimal digits. CoreDNS publishes only SHA-256. */
-const HASHES = { 128: "sha512", 64: "sha256" };
+const DOWNLOAD_MS = 3_600_000;
 const SOURCES = join(PROJECT, "systemd/kubernetes");
 
 try {
-  const text = { type: "string" };
-  const { values } = parseArgs({ options: { from: text, sums: text, to: TO } });
-  if (!values.from || !values.sums)
-    throw new Error("usage: npm run deb:kubernetes -- --from DIR --sums FILE [--to DIR]");
-  const found = ARCHITECTURES.filter((arch) => existsSync(join(values.from, serverArchiveOf(arch))));
-  if (found.length === 0)
-    throw new Error(`${values.from} has no ${ARCHITECTURES.map(serverArchiveOf).join(" or ")}.`);
-  for (const arch of found) await makePackage(arch, values);
+  const options = {
+    arch: { type: "string", multiple: true, default: ARCHITECTURES },
+    sources: { type: "string", default: join(PROJECT, "configs/kubernetes.json") },
+    cache: { type: "string", default: join(PROJECT, "node_modules/.cache/kubernetes") },
+    to: TO,
+  };
+  const { values } = parseArgs({ options });
+  for (const arch of values.arch) await makePackage(arch, values);
 } catch (error) {
   process.stderr.write(`${error.message}\n`);
   process.exitCode = 1;
 }
 
-function serverArchiveOf(arch) {
-  return `kubernetes-server-linux-${arch}.tar.gz`;
-}
-
-async function makePackage(arch, { from, sums, to }) {
-  const dns = readdirSync(from).filter((name) => new RegExp(`^coredns_.*_linux_${arch}\\.tgz$`).test(name));
-  if (dns.length !== 1)
-    throw new Error(`Expected one coredns_VERSION_linux_${arch}.tgz in ${from}, found ${dns.length}.`);
-  const archives = [serverArchiveOf(arch), ...dns].map((name) => join(from, name));
-  for (const path of archives) await verify(path, readFileSync(sums, "utf8"));
+async function makePackage(arch, { sources, cache, to }) {
+  if (!ARCHITECTURES.includes(arch)) throw new Error(`--arch must be ${ARCHITECTURES.join(" or ")}.`);
+  const archives = [];
+  for (const { version, url, checksum } of JSON.parse(readFileSync(sources, "utf8"))) {
+    const source = url.replaceAll("VERSION", version).replaceAll("ARCH", arch);
+    archives.push(
+      await download(source, checksum, join(cache, version), sources.replace(/(\.json)?$/, ".lock.json")),
+    );
+  }
   const unpacked = scratchDirectory();
   for (const path of archives) run("tar", "--no-same-owner", "-xzf", path, "-C", unpacked);
   const bin = join(unpacked, "kubernetes/server/bin");
@@ -91,7 +90,7 @@ async function makePackage(arch, { from, sums, to }) {
     join(control, "control"),
     template.replace(/@(\w+)@/g, (_, name) => fields[name]),
   );
-  for (const name of ["postinst", "prerm", "postrm"]) {
+  for (const name of ["preinst", "postinst", "prerm", "postrm"]) {
     cpSync(join(SOURCES, "debian", name), join(control, name));
     chmodSync(join(control, name), 0o755);
   }
@@ -102,15 +101,32 @@ async function makePackage(arch, { from, sums, to }) {
   process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 }
 
-async function verify(path, sums) {
-  const name = basename(path);
-  const lines = sums.split("\n").map((line) => line.trim().split(/\s+\*?/));
-  const [wanted = ""] = lines.find(([, listed = ""]) => basename(listed) === name) ?? [];
-  const algorithm = HASHES[wanted.length];
-  if (algorithm === undefined)
-    throw new Error(`The list of checksums has no SHA-512 or SHA-256 for ${name}.`);
-  const hash = createHash(algorithm);
-  for await (const chunk of createReadStream(path)) hash.update(chunk);
-  if (hash.digest("hex") !== wanted.toLowerCase())
-    throw new Error(`${path} does not match its checksum, so no package was built. Download the file again.`);
+/** Returns the path of the verified archive. Upstream publishes its checksum at the archive's URL, plus a dot and the algorithm's name. */
+async function download(url, algorithm, directory, lockFile) {
+  const path = join(directory, basename(url));
+  const key = `${basename(directory)}/${basename(url)}`;
+  const lock = existsSync(lockFile) ? JSON.parse(readFileSync(lockFile, "utf8")) : {};
+  const wanted = lock[key] ?? (await (await get(`${url}.${algorithm}`)).text()).trim().split(/\s/)[0];
+  const isIntact = async () => {
+    const hash = createHash(algorithm);
+    for await (const chunk of createReadStream(path)) hash.update(chunk);
+    return hash.digest("hex") === wanted;
+  };
+  if (!existsSync(path) || !(await isIntact())) {
+    mkdirSync(directory, { recursive: true });
+    await writeFile(path, (await get(url)).body);
+    const origin = key in lock ? `in ${lockFile}` : "that upstream has published";
+    if (!(await isIntact()))
+      throw new Error(`${url} does not match the checksum ${origin}, so no package was built.`);
+  }
+  writeFileSync(lockFile, `${JSON.stringify({ ...lock, [key]: wanted }, null, 2)}\n`);
+  return path;
+}
+
+async function get(url) {
+  const response = await fetch(url, { signal: AbortSignal.timeout(DOWNLOAD_MS) }).catch((error) => ({
+    status: (error.cause ?? error).message,
+  }));
+  if (!response.ok) throw new Error(`Cannot download ${url}: ${response.status}`);
+  return response;
 }

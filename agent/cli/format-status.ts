@@ -59,11 +59,16 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
   return [
     `Kubernetes: ${printable(report.health)}`,
     ...drawTable(
-      ["NODE", "STATE", "ADDRESS", "PODS", "RUNS"],
+      ["NODE", "STATE", "VERSION", "ADDRESS", "PODS", "RUNS"],
       report.boxes.map((box) =>
-        [box.name, describeBoxState(box), box.address, `${box.pods}`, formatPrograms(box) || "-"].map(
-          printable,
-        ),
+        [
+          box.name,
+          describeBoxState(box),
+          box.version || "-",
+          box.address,
+          `${box.pods}`,
+          formatPrograms(box) || "-",
+        ].map(printable),
       ),
     ),
     ...[

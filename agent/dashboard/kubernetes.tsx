@@ -16,6 +16,7 @@ export function Kubernetes({
             <tr>
               <th scope="col">Node</th>
               <th scope="col">State</th>
+              <th scope="col">Version</th>
               <th scope="col" class="number">
                 Pods
               </th>
@@ -35,6 +36,7 @@ export function Kubernetes({
                   {box.name}
                 </th>
                 <td class={box.isReady ? "" : "bad"}>{describeBoxState(box)}</td>
+                <td>{box.version || "–"}</td>
                 <td class="number">{box.isUp ? box.pods : "–"}</td>
                 <td class="rest">{formatPrograms(box) || "–"}</td>
                 <td class="rest">{box.volumes.join(", ") || "–"}</td>

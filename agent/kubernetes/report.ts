@@ -2,6 +2,8 @@ import type { ProgramName } from "./box-spec.ts";
 
 /** The state of Kubernetes that a box announces in its presence. */
 export interface BoxState {
+  /** The kubelet's version, such as `v1.34.3`. Empty until the kubelet has reported it. */
+  readonly version: string;
   /** The programs that pass their health check. */
   readonly running: readonly ProgramName[];
   /** The add-ons that work on this box. */

@@ -1,66 +1,87 @@
-import { spawnSync } from "node:child_process";
-import { appendFileSync, existsSync, readdirSync, writeFileSync } from "node:fs";
+import { execFileSync, spawnSync } from "node:child_process";
+import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { MAKE_DEB, writeArchives } from "./archives.ts";
+import { makePackages, writeArchives } from "./archives.ts";
 
 const skip = existsSync("/usr/bin/dpkg-deb") ? false : "it needs dpkg-deb";
+const SERVER = "kubernetes-server-linux-amd64.tar.gz";
 
-/**
- * Builds the packages from archives with a stand-in for each program. `change` may corrupt the archives, and returns the checksum
- * list to use.
- */
-function make(t: Test, version: string, change = (_directory: string, sums: string): string => sums) {
-  const directory = t.testdir({ out: {} });
-  const sums = ["amd64", "arm64"]
-    .map((arch) => writeArchives(directory, arch, version, () => "/bin/true"))
-    .join("");
-  writeFileSync(join(directory, "sums"), change(directory, sums));
-  const flags = ["--from", ".", "--sums", "sums", "--to", "out"];
-  const { status, stderr } = spawnSync(process.execPath, [MAKE_DEB, ...flags], {
-    cwd: directory,
-    encoding: "utf8",
-  });
-  return {
-    status,
-    stderr,
-    made: readdirSync(join(directory, "out")).map((name) => join(directory, "out", name)),
-  };
+/** Returns a directory with archives that have a stand-in for each program. */
+function upstream(t: Test, version = "v1.34.3"): string {
+  const directory = t.testdir();
+  for (const arch of ["amd64", "arm64"]) writeArchives(directory, arch, version, () => "/bin/true");
+  return directory;
 }
 
-t.test("deb:kubernetes makes a package for each architecture", { skip }, async (t) => {
-  const { status, made } = make(t, "v1.34.3");
-  t.equal(status, 0);
-  t.match(made, [/trivet-kubernetes_1\.34\.3\+.*_amd64\.deb$/, /_arm64\.deb$/]);
-  const show = (...args: readonly string[]): string =>
-    spawnSync("dpkg-deb", args, { encoding: "utf8" }).stdout;
-  t.equal(show("--field", made[1] ?? "", "Architecture"), "arm64\n");
-  t.match(
-    show("--contents", made[1] ?? ""),
-    /-rwxr-xr-x root\/root .* \.\/usr\/lib\/trivet\/kubernetes\/kubelet\n/,
-  );
-});
+function packagesIn(directory: string): readonly string[] {
+  return readdirSync(directory).flatMap((name) => (name.endsWith(".deb") ? [join(directory, name)] : []));
+}
 
-t.test("deb:kubernetes refuses an archive that does not match its checksum", { skip }, async (t) => {
-  const spoil = (directory: string, sums: string): string => {
-    appendFileSync(join(directory, "kubernetes-server-linux-amd64.tar.gz"), "x");
-    return sums;
-  };
-  t.match(make(t, "v1.34.3", spoil), {
-    status: 1,
-    stderr: /amd64.tar.gz does not match its checksum/,
-    made: { length: 0 },
+t.test(
+  "deb:kubernetes downloads the archives, locks their checksums, and makes a package for each architecture",
+  { skip },
+  async (t) => {
+    const directory = upstream(t);
+    await makePackages(directory);
+    const [, arm = ""] = packagesIn(directory);
+    t.match(packagesIn(directory), [/trivet-kubernetes_1\.34\.3\+.*_amd64\.deb$/, /_arm64\.deb$/]);
+    const show = (...args: readonly string[]): string => execFileSync("dpkg-deb", args, { encoding: "utf8" });
+    t.equal(show("--field", arm, "Architecture"), "arm64\n");
+    t.match(show("--contents", arm), /-rwxr-xr-x root\/root .* \.\/usr\/lib\/trivet\/kubernetes\/kubelet\n/);
+    const lock = JSON.parse(readFileSync(join(directory, "sources.lock.json"), "utf8"));
+    t.equal(Object.keys(lock).length, 4);
+    t.equal(lock[`1.34.3/${SERVER}`], readFileSync(join(directory, `${SERVER}.sha512`), "utf8"));
+
+    for (const name of [SERVER, `${SERVER}.sha512`, "amd64"])
+      rmSync(join(directory, name), { recursive: true });
+    await t.resolves(makePackages(directory, "--arch", "amd64"), "a second build needs no download");
+    rmSync(join(directory, "cache"), { recursive: true });
+    writeArchives(directory, "amd64", "v1.34.3", () => "/bin/false");
+    await t.rejects(
+      makePackages(directory),
+      { stderr: /does not match the checksum in sources.lock.json/ },
+      "upstream has changed both files",
+    );
+  },
+);
+
+t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next time", { skip }, async (t) => {
+  const directory = upstream(t);
+  appendFileSync(join(directory, SERVER), "x");
+  await t.rejects(makePackages(directory), {
+    code: 1,
+    stderr: /amd64.tar.gz does not match the checksum that upstream/,
   });
+  t.strictSame(packagesIn(directory), []);
+  t.notOk(existsSync(join(directory, "sources.lock.json")));
+  execFileSync("truncate", ["--size=-1", join(directory, SERVER)]);
+  await t.resolves(makePackages(directory, "--arch", "amd64"));
 });
 
-t.test("deb:kubernetes refuses an archive that is not in the list", { skip }, async (t) => {
-  const { status, stderr } = make(t, "v1.34.3", (_, sums) => sums.replace(/^.*coredns.*$/m, ""));
-  t.match(
-    { status, stderr },
-    { status: 1, stderr: /no SHA-512 or SHA-256 for coredns_1.0.0_linux_amd64.tgz/ },
-  );
+t.test("deb:kubernetes refuses an archive without a checksum", { skip }, async (t) => {
+  const directory = upstream(t);
+  rmSync(join(directory, `${SERVER}.sha512`));
+  await t.rejects(makePackages(directory), { code: 1, stderr: /Cannot download .*\.sha512: 404/ });
 });
 
 t.test("deb:kubernetes refuses a release that the agent does not know", { skip }, async (t) => {
-  t.match(make(t, "v1.36.0"), { status: 1, stderr: /v1.36.0, but it must be 1.34 or 1.35/ });
+  await t.rejects(makePackages(upstream(t, "v1.36.0")), {
+    code: 1,
+    stderr: /v1.36.0, but it must be 1.34 or 1.35/,
+  });
+});
+
+t.test("the package refuses to skip a minor version", { skip }, async (t) => {
+  const directory = upstream(t, "v1.35.0");
+  await makePackages(directory, "--arch", "amd64");
+  execFileSync("dpkg-deb", ["--control", packagesIn(directory)[0] ?? "", join(directory, "control")]);
+  const preinst = (...args: readonly string[]) =>
+    spawnSync(join(directory, "control/preinst"), args, { encoding: "utf8" });
+  t.match(preinst("upgrade", "1.33.4+0.1.0", "1.35.0+0.1.0"), {
+    status: 1,
+    stderr: /from 1.33 to 1.34 first/,
+  });
+  t.match(preinst("upgrade", "1.34.3+0.1.0", "1.35.0+0.1.0"), { status: 0 });
+  t.match(preinst("install"), { status: 0 });
 });

@@ -1,6 +1,6 @@
 import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
-import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { t } from "tap";
@@ -10,7 +10,7 @@ import { BUNDLE } from "../cluster/agent-process.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { reaches } from "../platform/long-form.ts";
-import { MAKE_DEB, writeArchives } from "./archives.ts";
+import { makePackages, writeArchives } from "./archives.ts";
 import { writeBusyboxImage } from "./images.ts";
 import { eventually, stepsOf, unlessAsked } from "./shop.ts";
 import { statefulSetOf, WEB } from "./workloads.ts";
@@ -19,21 +19,13 @@ const RELEASE = "trixie+kubernetes";
 const UNPRIVILEGED = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns"];
 
 /** Builds the Kubernetes package from this machine's binaries. Returns its path and that of the agent's package. */
-function makePackages(directory: string): readonly string[] {
+async function buildPackages(directory: string): Promise<readonly string[]> {
   const { gitVersion } = JSON.parse(
     execFileSync(requireTool("kubectl"), ["version", "--client", "-o", "json"], { encoding: "utf8" }),
   ).clientVersion;
-  const sums = join(directory, "sums");
-  writeFileSync(
-    sums,
-    writeArchives(
-      directory,
-      process.arch.replace("x64", "amd64"),
-      /^v[\d.]+/.exec(gitVersion)?.[0] ?? "",
-      requireTool,
-    ),
-  );
-  execFileSync(process.execPath, [MAKE_DEB, "--from", directory, "--sums", sums, "--to", directory]);
+  const arch = process.arch.replace("x64", "amd64");
+  writeArchives(directory, arch, /^v[\d.]+/.exec(gitVersion)?.[0] ?? "", requireTool);
+  await makePackages(directory, "--arch", arch);
   const find = (where: string, name: RegExp): string =>
     join(where, readdirSync(where).find((each) => name.test(each)) ?? "");
   return [find(dirname(BUNDLE), /^trivet_.*\.deb$/), find(directory, /\.deb$/)];
@@ -46,7 +38,7 @@ t.test(
     const obstacle = (await DebianHosts.obstacle(RELEASE)) ?? (await needPrograms({ etcd: "etcd-server" }));
     if (obstacle !== null) throw new Error(obstacle);
     const directory = mkdtempSync(join(tmpdir(), "trivet-packages-"));
-    const packages = makePackages(directory);
+    const packages = await buildPackages(directory);
     writeBusyboxImage(join(directory, "busybox.tar"));
     const machines = await DebianHosts.boot(2, RELEASE);
     t.teardown(async () => {

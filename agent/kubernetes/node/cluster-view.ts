@@ -15,6 +15,7 @@ import type { Roster } from "./roster.ts";
 export type BoxStates = ReadonlyMap<string, BoxState>;
 
 export const NOTHING_RUNS: BoxState = {
+  version: "",
   running: [],
   addons: [],
   hasControllers: false,
@@ -29,6 +30,7 @@ const NO_KUBERNETES =
 
 const BOX_STATE = lenientObject<BoxState>(
   {
+    version: text,
     running: lenientList(literal(PROGRAMS)),
     addons: list(text),
     hasControllers: bool,

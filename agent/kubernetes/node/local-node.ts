@@ -36,6 +36,7 @@ interface LocalNodeOptions extends LoopContext {
 
 export interface Node extends TaintedNode {
   readonly status: TaintedNode["status"] & {
+    readonly nodeInfo?: { readonly kubeletVersion: string };
     readonly addresses?: readonly { readonly address: string }[];
     readonly conditions?: readonly {
       readonly type: string;
@@ -172,7 +173,9 @@ export class LocalNode {
     const isReady =
       isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
     const addons = [...this.addons.working, ...this.#pods.all.flatMap(({ addon }) => addon ?? [])];
+    const version = this.#nodes.all[0]?.status.nodeInfo?.kubeletVersion ?? "";
     return {
+      version,
       running,
       addons,
       hasControllers,
