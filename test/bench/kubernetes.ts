@@ -7,15 +7,20 @@ import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
 /**
  * `npm run bench -- kubernetes`: the cost of three boxes with Kubernetes and no pods, by process. The root program is left out, because
  * under systemd it exits when it is idle. The boxes share their programs' pages here, so anonymous and file-backed memory are shown
- * separately.
+ * separately. `--addons none` shows what the default add-ons cost the other programs.
  */
 const { values } = parseArgs({
-  options: { settle: { type: "string", default: "180" }, seconds: { type: "string", default: "600" } },
+  options: {
+    settle: { type: "string", default: "180" },
+    seconds: { type: "string", default: "600" },
+    addons: { type: "string" },
+  },
 });
 const DAY_SECONDS = 86_400;
 /** USER_HZ. */
 const TICKS_A_SECOND = 100;
-const PROGRAM = /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernetes|^bash \S*\/(fence)\.sh $/;
+const PROGRAM =
+  /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernetes|^bash \S*\/(fence)\.sh $|\/(addons)\.mjs /;
 
 interface Usage {
   readonly anonymousMb: number;
@@ -30,7 +35,8 @@ if (obstacle !== null) throw new Error(`The benchmark cannot run: ${obstacle}`);
 const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
 try {
   const startMs = performance.now();
-  for (const box of shop.boxes) box.boot();
+  for (const box of shop.boxes)
+    box.boot("--site-address", "10.77.0.50/24", ...(values.addons ? ["--addons", values.addons] : []));
   await shop.boxes[0]?.untilHealthy(3);
   console.log(
     `From the first boot to three ready nodes: ${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
@@ -82,8 +88,8 @@ function usageOf(box: Box): ReadonlyMap<string, Usage> {
   for (const pid of processesOf(box)) {
     const read = (file: string): string => readFileSync(`/proc/${pid}/${file}`, "latin1");
     const command = read("cmdline").replaceAll("\0", " ");
-    const [, program, agent, fence] = PROGRAM.exec(command) ?? [];
-    const name = program ?? fence ?? (command.startsWith(process.execPath) ? agent : undefined);
+    const [, program, agent, fence, addons] = PROGRAM.exec(command) ?? [];
+    const name = program ?? fence ?? addons ?? (command.startsWith(process.execPath) ? agent : undefined);
     if (name === undefined) continue;
     const figure = (file: string, key: string): number =>
       Number(new RegExp(`^${key}:\\s*(\\d+)`, "m").exec(read(file))?.[1]);

@@ -23,12 +23,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
   await one.kubectl("label namespace default pod-security.kubernetes.io/enforce=privileged");
   const area = (name: string, body: (t: Test) => Promise<unknown>) =>
     t.test(name, { timeout: 600_000 }, body);
-  const until = (words: string, wanted: RegExp): Promise<true> =>
-    eventually(`kubectl ${words} shows ${wanted}`, async () => {
-      const shown = await one.kubectl(words);
-      if (wanted.test(shown)) return true;
-      throw new Error(shown);
-    });
+  const until = (words: string, wanted: RegExp) => one.untilShown(words, wanted);
   const shell = (pod: string, script: string) =>
     eventually(script, () => one.kubectl(`exec ${pod} -- sh -ec`, script));
   const objectOf = (apiVersion: string, kind: string, name: string, more: object = {}) => ({

@@ -67,7 +67,8 @@ export async function serveImage(
   return { image: `localhost:5000/${name}:1`, stop: () => box.run(["pkill", "-f", `${directory}$`]) };
 }
 
-function writeImage(file: string, tag: string, fill: (root: string) => void): void {
+/** `fill` writes the image's files below `root`. */
+export function writeImage(file: string, tag: string, fill: (root: string) => void): void {
   const directory = mkdtempSync(join(tmpdir(), "trivet-image-"));
   const root = join(directory, "root");
   for (const name of ["bin", "tmp"]) mkdirSync(join(root, name), { recursive: true });

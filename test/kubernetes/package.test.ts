@@ -40,7 +40,7 @@ t.test(
     writeArchives(directory, "amd64", "v1.34.3", () => "/bin/false");
     await t.rejects(
       makePackages(directory),
-      { stderr: /does not match the checksum in sources.lock.json/ },
+      { code: 1, stderr: /does not match the checksum in sources.lock.json/ },
       "upstream has changed both files",
     );
   },

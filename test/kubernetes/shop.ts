@@ -118,6 +118,8 @@ export class Shop {
 export class Box {
   readonly name: string;
   readonly directory: string;
+  /** A shell script that runs in the box at each boot, before the agent. The agent's command is in `"$@"`. */
+  bootScript = "";
   readonly #key: string;
   readonly #network: VirtualNetwork;
   readonly #nth: number;
@@ -164,7 +166,14 @@ export class Box {
     ];
     const loop =
       'while :; do until MALLOC_ARENA_MAX=1 "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done';
-    const [program = "", ...args] = [...bootCommand(this, BUNDLE), "sh", "-c", loop, "agent", ...agent];
+    const [program = "", ...args] = [
+      ...bootCommand(this, BUNDLE),
+      "sh",
+      "-c",
+      `${this.bootScript}\n${loop}`,
+      "agent",
+      ...agent,
+    ];
     const log = openSync(join(this.directory, "boot.log"), "a");
     this.#machine = spawn(program, args, { stdio: ["ignore", log, log] });
     closeSync(log);
@@ -258,6 +267,16 @@ export class Box {
       "it has stopped",
       async () => (await this.run(["find", "/run", "-maxdepth", "1", "-name", "again"])) === "",
     );
+  }
+
+  /** Waits until the output of `kubectl` matches. Resolves with that output. */
+  untilShown(words: string, wanted: RegExp, waitMs?: number): Promise<string> {
+    const poll = async (): Promise<string> => {
+      const shown = await this.kubectl(words);
+      if (wanted.test(shown)) return shown;
+      throw new Error(shown);
+    };
+    return eventually(`kubectl ${words} shows ${wanted}`, poll, waitMs);
   }
 
   /** The images that containerd lists, one per line. */
