@@ -111,7 +111,7 @@ t.test("secure defaults", { skip: await unlessAsked(), timeout: 3_000_000 }, asy
       for (const box of fresh) box.boot();
       await newOne.untilHealthy(3);
       await newOne.trivet("restore", "--yes", backup);
-      await untilStatus(newTwo, /Cannot read the Secrets: .* trivet recovery-key import/);
+      await untilStatus(newTwo, /Cannot read the Secrets: .*trivet recovery-key import/);
       const mistyped = join(shop.directory, "mistyped");
       writeFileSync(
         mistyped,

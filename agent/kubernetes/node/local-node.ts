@@ -48,7 +48,6 @@ export interface Node extends TaintedNode {
 
 const WORKERS = ["kube-apiserver", "kubelet", "kube-proxy", "coredns"] as const;
 const CHECK_MS = 15_000;
-const SECRETS_MS = 60_000;
 /** The interval between checks while a program is not ready. */
 const RECHECK_MS = 500;
 /** A small board may need this long to start all programs. */
@@ -200,7 +199,7 @@ export class LocalNode {
       this.#health.isSteady ? CHECK_MS : RECHECK_MS,
     );
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
-    reconciler.ensure("read the Secrets", null, () => this.#checkSecrets(), SECRETS_MS);
+    reconciler.ensure("read the Secrets", null, () => this.#checkSecrets(), CHECK_MS);
     const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
     if (this.#unreadyReason === null) this.#lastReadyMs = clock.nowMs();
     if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
