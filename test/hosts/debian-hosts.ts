@@ -194,8 +194,14 @@ export class DebianHost {
     // The data gets its own disk, so that a test can fill it.
     const data = join(this.#root, "var/lib/private");
     await mkdir(data, { recursive: true, mode: 0o700 });
-    await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
-    if (this.#runsContainers) {
+    if (!this.#runsContainers)
+      await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
+    else {
+      // The package trivet-kubernetes gives the agent the reserved blocks of ext4.
+      const image = join(this.#directory, "data");
+      await run("mkfs.ext4", ["-q", image, "1G"]);
+      await run("mount", ["-o", "loop", image, data]);
+      await chmod(data, 0o700);
       // containerd's overlays cannot be on top of another overlay.
       const [disk, state] = [join(this.#directory, "disk"), join(this.#root, "var/lib/trivet-kubernetes")];
       for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });

@@ -40,7 +40,8 @@ export class Customer {
 
   /** Resolves with the body of a successful response. A certificate must match the URL's host. */
   async ask(url: string, { body, tls, timeoutMs = 1_000, ...more }: Asking = {}): Promise<string> {
-    const { host, hostname, pathname, search, protocol } = new URL(url);
+    const { hostname, port, pathname, search, protocol } = new URL(url);
+    const host = `${hostname}:${port || (protocol === "https:" ? 443 : 80)}`;
     const socket = connect(this.#socketPath);
     const timer = setTimeout(() => socket.destroy(new Error(`${url}: no answer in time`)), timeoutMs);
     try {

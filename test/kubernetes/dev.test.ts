@@ -66,7 +66,31 @@ t.test(
     const [, pid] = /node-2 starting, process (\d+)/.exec(printed) ?? [];
     const inBox = `nsenter -t ${pid} -m -n -w ${process.execPath} ${BUNDLE}`;
     t.match(await sh(`${inBox} access create till && ${inBox} kubeconfig`), "current-context: node-2");
-    await t.rejects(sh(`${devArgs.join(" ")} ${directory}/other`), /--kubernetes` is already running/);
+    t.match(await sh(`${kubectl} --server=https://10.77.0.50:6443`), "node-1", "at the site address");
+
+    const other = spawn("nsenter", [...enter, ...devArgs, `${directory}/other`, "--nodes", "1"], {
+      stdio: "ignore",
+    });
+    const otherClosed = once(other, "close");
+    t.teardown(() => other.kill());
+    const otherKubectl = kubectl.replace(directory, `${directory}/other`);
+    t.ok(
+      await eventually("a second cluster runs beside it", async () =>
+        /node-1 +Ready.* 10\.77\.1\.1 /.test(await sh(`${otherKubectl} -o wide`)),
+      ),
+    );
+    other.kill("SIGINT");
+    await otherClosed;
+
+    await sh(`${kubectl} > /dev/null; kill -KILL ${pid}`);
+    t.ok(
+      await eventually(
+        "a dead box loses its cable",
+        async () => /DOWN/.test(await sh("ip -brief link show trivet-dev0-2")),
+        undefined,
+        20,
+      ),
+    );
     dev.kill("SIGINT");
     t.strictSame(await closed, [0, null]);
     t.strictSame(await state(), before);

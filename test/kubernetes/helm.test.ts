@@ -1,4 +1,4 @@
-import { cpSync, readdirSync, writeFileSync } from "node:fs";
+import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { t } from "tap";
@@ -7,7 +7,7 @@ import { requireTool } from "../../agent/kubernetes/host/run-tool.ts";
 import { SITE, SITE_FLAGS } from "../failover/scene.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { reaches } from "../platform/long-form.ts";
-import { writeBusyboxImage, writeImage } from "./images.ts";
+import { writeBusyboxImage, writeProgramImage } from "./images.ts";
 import { type Box, eventually, Shop, stepsOf, unlessAsked, WAIT_MS } from "./shop.ts";
 import { listOf, podSpecOf, workloadOf } from "./workloads.ts";
 
@@ -21,9 +21,7 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
   t.teardown(() => shop.close());
   const [one] = shop.boxes as [Box];
   // Upstream's image cannot be pulled here, so conda-forge's build of Traefik stands in for it.
-  writeImage(join(one.images, "traefik.tar"), "traefik:v3.7", (root) =>
-    cpSync(requireTool("traefik"), join(root, "bin/traefik")),
-  );
+  writeProgramImage(join(one.images, "traefik.tar"), "traefik:v3.7", requireTool("traefik"));
   for (const box of shop.boxes) box.boot(...SITE_FLAGS);
   await one.untilHealthy(3);
   const step = stepsOf(t);
@@ -35,7 +33,7 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
       "--kubeconfig=/run/trivet-kubernetes/kubeconfig",
       ...words.split(" "),
     ]);
-  const visit = () => shop.customer.ask(`http://${SITE}:80/`, { timeoutMs: 500 });
+  const visit = () => shop.customer.ask(`http://${SITE}/`, { timeoutMs: 500 });
 
   await step("an image that is pushed once reaches every box", async (t) => {
     for (const name of ["registry", "ingress"]) await one.trivet("addon", "enable", name);
@@ -78,7 +76,7 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
     await helm(`install kiosk ${CHART} --set image=${IMAGE} --wait`);
     t.match(await eventually("HTTP", visit), /^kiosk-/);
     const tls = { ca: authority.certify(authority), servername: "kiosk.shop" };
-    t.match(await eventually("TLS", () => shop.customer.ask(`https://${SITE}:443/`, { tls })), /^kiosk-/);
+    t.match(await eventually("TLS", () => shop.customer.ask(`https://${SITE}/`, { tls })), /^kiosk-/);
     t.ok(await one.untilShown("get ingress kiosk", new RegExp(SITE)));
   });
 

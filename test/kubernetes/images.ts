@@ -2,7 +2,7 @@ import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
 import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { gzipSync } from "node:zlib";
 
 /** Test images built from this machine's programs, because there is no registry here. Each is an archive in the format of `docker save`. */
@@ -19,10 +19,15 @@ export function writeBusyboxImage(file: string, tag = BUSYBOX, version = ""): vo
   });
 }
 
-/** Writes an image with the Node that runs this test, and its libraries. */
+/** Writes an image with the Node that runs this test. */
 export function writeNodeImage(file: string, tag: string): void {
+  writeProgramImage(file, tag, process.execPath);
+}
+
+/** Writes an image with the program at `path`, and the libraries that Node needs. Those include the loader and libc. */
+export function writeProgramImage(file: string, tag: string, path: string): void {
   writeImage(file, tag, (root) => {
-    cpSync(process.execPath, join(root, "bin/node"));
+    cpSync(path, join(root, "bin", basename(path)));
     const libraries = execFileSync("ldd", [process.execPath], { encoding: "utf8" }).match(/\/\S+/g) ?? [];
     for (const path of libraries) cpSync(path, join(root, path), { dereference: true });
   });
@@ -67,8 +72,7 @@ export async function serveImage(
   return { image: `localhost:5000/${name}:1`, stop: () => box.run(["pkill", "-f", `${directory}$`]) };
 }
 
-/** `fill` writes the image's files below `root`. */
-export function writeImage(file: string, tag: string, fill: (root: string) => void): void {
+function writeImage(file: string, tag: string, fill: (root: string) => void): void {
   const directory = mkdtempSync(join(tmpdir(), "trivet-image-"));
   const root = join(directory, "root");
   for (const name of ["bin", "tmp"]) mkdirSync(join(root, name), { recursive: true });

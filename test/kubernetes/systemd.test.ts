@@ -107,6 +107,26 @@ t.test(
       );
     });
 
+    await step("the agent has priority, and the disk's reserve", async (t) => {
+      const pid = await sh(one, "systemctl show --property=MainPID --value trivet");
+      t.match(
+        await sh(one, "findmnt -n -o OPTIONS /var/lib/private"),
+        `resuid=${await sh(one, `stat -c %u /proc/${pid}`)}`,
+      );
+      t.match(await sh(one, `cat /proc/${pid}/cgroup`), /cpu\b.*:\/trivet.slice|^0::\/trivet.slice/m);
+      t.equal(await sh(one, "systemctl show --property=Slice --value trivet-fence"), "trivet.slice");
+    });
+
+    await step("the add-ons work in their sandbox", async (t) => {
+      t.ok(await shows(one, "trivet kubectl top nodes", /shop-1 +\d+m/));
+      await sh(one, "trivet kubectl create -n kube-system configmap own --from-literal=zero=/dev/zero");
+      await sh(
+        one,
+        "trivet kubectl label -n kube-system configmap own trivet.local/devices=true; trivet addon enable devices",
+      );
+      t.ok(await shows(one, "trivet kubectl describe node shop-1", /trivet.local\/zero: +1/));
+    });
+
     await step("an upgrade of the agent leaves programs and pods alone", async (t) => {
       const before = await pidsOf(one);
       await sh(one, "dpkg --install /root/0.deb");

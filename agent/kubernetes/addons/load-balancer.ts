@@ -14,6 +14,8 @@ export interface Service extends KubeObject {
 
 export const startLoadBalancer: StartAddon = (context) => {
   const { siteAddress, reservedPorts, reconciler } = context;
+  if (siteAddress === null)
+    context.logger.log("error", "The add-on load-balancer needs the setting `site-address`.");
   const services = new KubeMirror({
     ...context,
     path: "/api/v1/services",

@@ -73,20 +73,21 @@ export const startNetworkPolicy: StartAddon = (context) => {
     fieldSelector: "status.phase!=Succeeded,status.phase!=Failed",
     read: toPod,
   });
+  let isEnforced = false;
   return () => {
     if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return false;
     const chains = buildChains(
       { policies: policies.all, namespaces: namespaces.all, pods: pods.all },
       context.subnet,
     );
-    return (
-      context.reconciler.ensure(
-        "update the firewall",
-        chains,
-        () => replaceTable(POLICY_TABLE, chains),
-        REPAIR_MS,
-      ) !== "failed"
+    const state = context.reconciler.ensure(
+      "update the firewall",
+      chains,
+      () => replaceTable(POLICY_TABLE, chains),
+      REPAIR_MS,
     );
+    if (state !== "running") isEnforced = state === "done";
+    return isEnforced;
   };
 };
 
