@@ -226,14 +226,12 @@ export const SETTINGS = {
   },
   kubernetesNames: {
     name: "kubernetes-name",
-    remote: "live",
     kind: stringList("NAME", "a DNS name or an IPv4 address", isHostName),
     defaultOf: (): readonly string[] => [],
     doc: "extra name in the certificate of the Kubernetes API server, such as that of a load balancer",
   },
   kubernetesAudit: {
     name: "kubernetes-audit",
-    remote: "live",
     kind: choice(["on", "off"]),
     defaultOf: (): "on" | "off" => "off",
     doc: "log the requests of users and pods to the Kubernetes API server, in its journal",

@@ -62,7 +62,7 @@ export interface Subject {
 }
 
 /** The roles of `trivet kubeconfig`, and the ClusterRole that each has in all namespaces. `edit` may also edit the namespace `default`. */
-export const ROLES = { view: "view", edit: "view", admin: "cluster-admin" } as const;
+export const CLUSTER_ROLES = { view: "view", edit: "view", admin: "cluster-admin" } as const;
 
 export function groupOf(role: string): string {
   return `trivet:${role}`;

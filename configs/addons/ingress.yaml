@@ -53,7 +53,7 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: { name: trivet-ingress, namespace: kube-system }
+metadata: { name: trivet-ingress, namespace: kube-system, labels: { trivet.local/addon: ingress } }
 spec:
   type: LoadBalancer
   # This keeps the client's address.

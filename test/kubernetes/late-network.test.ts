@@ -17,6 +17,9 @@ t.test(
     for (const box of shop.boxes) await box.untilHealthy(1);
     await three.apply(WEB);
     await three.kubectl("rollout status deployment/web");
+    await three.kubectl("create secret generic pin --from-literal=pin=1234");
+    const keysOfOne = () => one.run(["cat", "/var/lib/trivet/kubernetes-secret-keys"]);
+    const formerKey = await keysOfOne();
     t.pass("each is a cluster of its own, and runs pods without a network");
 
     for (const box of shop.boxes) box.setCable("up");
@@ -28,6 +31,8 @@ t.test(
       /web +3\/3/,
       "which has the deployment that was created on one of them",
     );
+    t.equal(atob(await one.kubectl("get secret pin -o jsonpath={.data.pin}")), "1234", "and its Secret");
+    t.match(await keysOfOne(), `${formerKey}\n`, "a box keeps the key for its former cluster's backups");
     await one.kubectl("rollout restart deployment/web");
     await one.kubectl("rollout status deployment/web");
     const pods = (await one.kubectl("get pods -o jsonpath={.items[*].status.podIP}")).split(" ");

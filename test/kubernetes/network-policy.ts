@@ -87,6 +87,8 @@ function cases(address: (name: string) => string): readonly Case[] {
           from: [
             { ipBlock: { cidr: "10.42.0.0/16", except: [`${address("far")}/32`] } },
             { ipBlock: { cidr: "fd00::/8" } },
+            { ipBlock: { cidr: "192.000.2.0/24" } },
+            { ipBlock: { cidr: "11.0.0.0/8", except: ["::ffff:11.1.0.0/112"] } },
           ],
         }),
       ],
@@ -179,6 +181,35 @@ export async function checkNetworkPolicies(t: Test, box: Box): Promise<void> {
       () => undefined,
     );
     t.strictSame(await findBlocked(), wanted, name);
+  }
+
+  const policy = {
+    apiVersion: "networking.k8s.io/v1",
+    kind: "NetworkPolicy",
+    metadata: { namespace: "shop", name: "deny" },
+    spec: DENY_EGRESS,
+  };
+  await box.apply(listOf(policy));
+  await eventually("it is in force", async () => (await findBlocked()).length > 0);
+  const command = [
+    "sh",
+    "-c",
+    `nc -w 2 ${address("bo")} 8080 -e true && echo open > /result || echo blocked > /result`,
+  ];
+  for (const [namespace, wanted] of [
+    ["office", "open"],
+    ["shop", "blocked"],
+  ]) {
+    await box.apply(
+      listOf(
+        podOf("hook", podSpecOf(script, { lifecycle: { postStart: { exec: { command } } } }), { namespace }),
+      ),
+    );
+    t.equal(
+      await eventually("the hook has run", () => box.kubectl(`exec -n ${namespace} hook -- cat /result`)),
+      wanted,
+      `a new pod in ${namespace}`,
+    );
   }
   await box.kubectl("delete namespace shop office --wait=false");
 }

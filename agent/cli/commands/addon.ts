@@ -67,12 +67,16 @@ function switchCommand(verb: "enable" | "disable"): Command {
         undefined,
         JSON.stringify({ name, isEnabled }),
       );
-      await waitUntil(`the add-on ${name}, which stays ${verb}d`, TIMEOUT.readMs(args), async () => {
-        const report = await readKubernetes(resolveApis(args));
-        return stateOf(name, report) === `${verb}d`
-          ? null
-          : [`${report.health}.`, ...report.problems].join(" ");
-      });
+      await waitUntil(
+        `the change of the add-on ${name} to take effect on all boxes`,
+        TIMEOUT.readMs(args),
+        async () => {
+          const report = await readKubernetes(resolveApis(args));
+          return stateOf(name, report) === `${verb}d`
+            ? null
+            : [`${report.health}.`, ...report.problems].join(" ");
+        },
+      );
       printLines([`The add-on ${name} is ${verb}d.`]);
     },
   };

@@ -5,7 +5,7 @@ import { constants } from "node:os";
 import { basename, join } from "node:path";
 import { dump } from "js-yaml";
 import { isArchiveName } from "../../kubernetes/archives.ts";
-import { buildKubeconfig, groupOf, KubernetesAuthority, ROLES } from "../../kubernetes/authority.ts";
+import { buildKubeconfig, CLUSTER_ROLES, groupOf, KubernetesAuthority } from "../../kubernetes/authority.ts";
 import {
   apiServerUrls,
   type BoxSpec,
@@ -22,7 +22,13 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
+import {
+  type Command,
+  type CommandGroup,
+  type ParsedArguments,
+  parseChoice,
+  UsageError,
+} from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
@@ -57,7 +63,7 @@ export const kubeconfigCommand: Command = {
     {
       name: "role",
       placeholder: "view|edit|admin",
-      doc: "view: read all but Secrets; edit: also change the namespace `default`; admin: do anything (default: view if --user is set, otherwise admin)",
+      doc: "view: read most objects; edit: also change the namespace `default`; admin: do anything (default: view if --user is set, otherwise admin)",
     },
     DAYS_FLAG,
   ],
@@ -68,7 +74,8 @@ export const kubeconfigCommand: Command = {
   },
   async run(args) {
     const user = args.text("user") ?? "admin";
-    const role = parseChoice(args, "role", Object.keys(ROLES)) ?? (args.has("user") ? "view" : "admin");
+    const role =
+      parseChoice(args, "role", Object.keys(CLUSTER_ROLES)) ?? (args.has("user") ? "view" : "admin");
     if (!/^[\w.@-]{1,60}$/.test(user))
       throw new UsageError(`--user: found ${JSON.stringify(user)}, but it must be a name such as "ana"`);
     const untilMs = readExpiryMs(args);
@@ -127,7 +134,10 @@ const exportKey: Command = {
     const key = String((await callAgent(apisForAdmin(args), "/kubernetes/recovery-key/export"))["key"]);
     await writeFile(args.operand, key, { flag: "wx", mode: 0o600, flush: true });
     // Importing the file ends the warning in the status, and proves that the file is complete.
-    await importKey.run(args);
+    await sendKey(args);
+    process.stdout.write(
+      `Wrote the recovery key to ${args.operand}. Move that file to a safe place off the boxes.\n`,
+    );
   },
 };
 
@@ -137,17 +147,17 @@ const importKey: Command = {
   operands: "FILE",
   flags: [DATA_FLAG, API_FLAG],
   async run(args) {
-    await callAgent(
-      apisForAdmin(args),
-      "/kubernetes/recovery-key/import",
-      undefined,
-      await readFile(args.operand, "utf8"),
-    );
+    await sendKey(args);
     process.stdout.write(
-      `The cluster has the recovery key in ${args.operand}. Keep that file in a safe place.\n`,
+      "Imported the recovery key. If it is new to the cluster, the API servers now restart.\n",
     );
   },
 };
+
+async function sendKey(args: ParsedArguments): Promise<void> {
+  const key = await readFile(args.operand, "utf8");
+  await callAgent(apisForAdmin(args), "/kubernetes/recovery-key/import", undefined, key);
+}
 
 export const recoveryKeyCommand: CommandGroup = {
   name: "recovery-key",

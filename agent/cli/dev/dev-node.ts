@@ -76,9 +76,10 @@ export class DevNode {
   /** Kills the process with SIGKILL to simulate a power cut, or starts it if it is down. */
   killOrStart(): void {
     this.#isKilled = true;
-    this.#options.setCable?.("down");
-    if (this.#child) this.#child.kill("SIGKILL");
-    else this.start();
+    if (this.#child) {
+      this.#options.setCable?.("down");
+      this.#child.kill("SIGKILL");
+    } else this.start();
   }
 
   /** Polls rapidly for a few seconds, because an election is shorter than the normal polling interval. */

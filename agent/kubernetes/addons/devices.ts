@@ -21,7 +21,7 @@ import type { StartAddon } from "./addon.ts";
 const DIRECTORY = "/var/lib/kubelet/device-plugins";
 const KUBELET_SOCKET = `${DIRECTORY}/kubelet.sock`;
 const CDI_DIRECTORIES = ["/etc/cdi", "/run/cdi"];
-const SCAN_MS = 4_000;
+const CDI_MS = 30_000;
 const POLL_MS = 1_000;
 const REGISTER_MS = 10_000;
 
@@ -54,14 +54,15 @@ export const startDevices: StartAddon = (context) => {
       pod.status.reason === "UnexpectedAdmissionError" && isMovable(pod) ? idOf(pod) : null,
   });
   const servers = new Map<string, Server>();
+  const cdi = new Map<string, Devices>();
   let devices: Devices = [];
   return () => {
-    const scanned = reconciler.ensure(
-      "scan for devices",
-      patterns.all,
-      async () => (devices = [...findFiles(patterns.all.flat()), ...findCdi()]),
-      SCAN_MS,
+    // Each CDI file is read on its own, so that a malformed one hides no other device.
+    const paths = CDI_DIRECTORIES.flatMap(listDirectory).filter((path) => /\.(?:json|yaml)$/.test(path));
+    const reads = paths.map((path) =>
+      reconciler.ensure(`read ${path}`, null, async () => cdi.set(path, readCdi(path)), CDI_MS),
     );
+    devices = [...findFiles(patterns.all.flat()), ...paths.flatMap((path) => cdi.get(path) ?? [])];
     reconciler.ensure("delete rejected pods", rejected.all, () => deletePods(client, rejected.all));
     // A starting kubelet deletes the plugins' sockets, and then creates its own.
     const kubelet = statSync(KUBELET_SOCKET, { throwIfNoEntry: false })?.ctimeMs;
@@ -80,7 +81,7 @@ export const startDevices: StartAddon = (context) => {
         Number.POSITIVE_INFINITY,
       ),
     );
-    return patterns.isKnown && [scanned, ...states].every((state) => state === "done");
+    return patterns.isKnown && [...reads, ...states].every((state) => state === "done");
   };
 };
 
@@ -97,21 +98,17 @@ function findFiles(patterns: readonly (readonly [name: string, value: string])[]
   );
 }
 
+interface CdiFile {
+  readonly kind: string;
+  readonly devices: readonly { readonly name: string; readonly containerEdits: object }[];
+}
+
 /** NVIDIA's file lists each GPU by its index and again by its UUID, and all GPUs together as `all`. Each GPU is offered once. */
-function findCdi(): Devices {
-  const paths = CDI_DIRECTORIES.flatMap(listDirectory).filter((path) => /\.(?:json|yaml)$/.test(path));
-  return paths.flatMap((path) => {
-    const { kind, devices } = load(readFileSync(path, "utf8"), { filename: path }) as {
-      kind: string;
-      devices: { name: string; containerEdits: object }[];
-    };
-    const distinct = new Map(
-      devices
-        .filter(({ name }) => name !== "all")
-        .map(({ name, containerEdits }) => [JSON.stringify(containerEdits), name]),
-    );
-    return [...distinct.values()].map((name) => [kind, `${kind}=${name}`] as const);
-  });
+function readCdi(path: string): Devices {
+  const { kind, devices } = load(readFileSync(path, "utf8")) as CdiFile;
+  const single = devices.filter(({ name }) => name !== "all");
+  const distinct = new Map(single.map(({ name, containerEdits }) => [JSON.stringify(containerEdits), name]));
+  return [...distinct.values()].map((name) => [kind, `${kind}=${name}`] as const);
 }
 
 function listDirectory(directory: string): readonly string[] {

@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../discovery/served-networks.ts";
-import { bridgeAddressOf, podNetworkOf } from "../box-spec.ts";
+import { type BoxSpec, bridgeAddressOf, podNetworkOf } from "../box-spec.ts";
 import { chain, POLICY_TABLE, replaceTable } from "../host/pod-network.ts";
 import { KubeMirror, type KubeObject } from "../node/kube-client.ts";
 import type { Pod as KubePod } from "../node/move-pods.ts";
@@ -78,7 +78,7 @@ export const startNetworkPolicy: StartAddon = (context) => {
     if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return false;
     const chains = buildChains(
       { policies: policies.all, namespaces: namespaces.all, pods: pods.all },
-      context.subnet,
+      context,
     );
     const state = context.reconciler.ensure(
       "update the firewall",
@@ -91,103 +91,133 @@ export const startNetworkPolicy: StartAddon = (context) => {
   };
 };
 
-function toPod({ metadata: { namespace, labels }, spec, status: { podIP: address } }: KubePod) {
+/** `address` is empty until the kubelet has published it, which it does only after the pod's `postStart` hooks have run. */
+function toPod({ metadata: { namespace, labels }, spec, status: { podIP: address = "" } }: KubePod) {
   const ports = [...spec.containers, ...(spec.initContainers ?? [])].flatMap(({ ports = [] }) => ports);
-  return address === undefined || spec.hostNetwork ? null : { namespace, labels, address, ports };
+  return spec.hostNetwork ? null : { namespace, labels, node: spec.nodeName, address, ports };
 }
 
-/** A pod whose address is not known yet gets no traffic, so a policy applies from the pod's first packet. */
-function buildChains(cluster: Cluster, subnet: number): readonly string[] {
+function buildChains(
+  cluster: Cluster,
+  { name, subnet }: Pick<BoxSpec, "name" | "subnet">,
+): readonly string[] {
   if (cluster.policies.length === 0) return [];
-  const local = cluster.pods.filter(({ address }) =>
-    address.startsWith(podNetworkOf(subnet).replace("0/24", "")),
-  );
-  const replies = "ct state established,related accept";
-  const egress = [
-    replies,
-    `iifname != ${POD_BRIDGE} accept`,
-    ...local.flatMap((pod) => rulesFor(pod, "egress", cluster)),
-    "drop",
-  ];
-  const ingress = [
-    replies,
-    ...local.flatMap((pod) => rulesFor(pod, "ingress", cluster)),
-    `ip daddr ${podNetworkOf(subnet)} drop`,
-  ];
+  const local = cluster.pods.filter(({ node }) => node === name);
+  const [egress, ingress] = [filter("egress", local, cluster), filter("ingress", local, cluster)];
+  const outgoing = [`iifname != ${POD_BRIDGE} accept`, ...egress.rules];
   // DNS is always allowed, because it has no pod that a policy could select.
   const dns = `ip daddr ${bridgeAddressOf(subnet)} meta l4proto { tcp, udp } th dport 53 accept`;
-  // These hooks come after DNAT, so a packet for a Service already has its pod's address. An `accept` ends only its own chain.
+  // These hooks come after DNAT, so a packet for a Service already has its pod's address. An `accept` ends only its own hook.
   return [
-    chain("egress", "filter hook forward priority 1", egress),
-    chain("egress_to_box", "filter hook input priority 1", [dns, ...egress]),
-    chain("ingress", "filter hook forward priority 2", ingress),
+    ...egress.chains,
+    ...ingress.chains,
+    chain("egress", ["type filter hook forward priority 1", ...outgoing]),
+    chain("egress_to_box", ["type filter hook input priority 1", dns, ...outgoing]),
+    chain("ingress", [
+      "type filter hook forward priority 2",
+      `ip daddr != ${podNetworkOf(subnet)} accept`,
+      ...ingress.rules,
+    ]),
   ];
 }
 
-/** Returns the rules that accept what `pod` may send or receive. */
-function rulesFor(pod: Pod, direction: "ingress" | "egress", cluster: Cluster): readonly string[] {
+/**
+ * Returns the nft rules for what the `local` pods send or receive, and the chains that they jump to. Each rule of a policy gets a chain for
+ * its peers and one for its ports, so the table grows with the sum of pods, peers and ports rather than with their product.
+ */
+function filter(direction: "ingress" | "egress", local: readonly Pod[], cluster: Cluster) {
   const [own, other] = direction === "ingress" ? ["ip daddr", "ip saddr"] : ["ip saddr", "ip daddr"];
-  const policies = cluster.policies.filter(
-    ({ metadata, spec }) =>
-      metadata.namespace === pod.namespace &&
-      spec.policyTypes.some((type) => type.toLowerCase() === direction) &&
-      selects(spec.podSelector, pod.labels),
-  );
-  if (policies.length === 0) return [`${own} ${pod.address} accept`];
-  const allowed = policies
-    .flatMap(({ spec }) => spec[direction] ?? [])
-    .flatMap(({ from, to, ports = [] }) => {
-      const peers = from ?? to ?? [];
-      const targets = direction === "ingress" ? [pod] : cluster.pods;
-      const byPort = ports.length > 0 ? ports.flatMap((port) => matchPort(port, targets)) : [""];
-      const byPeer = peers.length > 0 ? peers.flatMap((peer) => matchPeer(peer, other, pod, cluster)) : [""];
-      return byPeer.flatMap((peer) => byPort.map((port) => `${peer} ${port}`));
-    });
   // A pod can always reach itself, even through a Service.
-  return [`${other} ${pod.address}`, ...allowed].map((match) => `${own} ${pod.address} ${match} accept`);
+  const toItself = matchSet(
+    "ip saddr . ip daddr",
+    addressesOf(local).map((address) => `${address} . ${address}`),
+  );
+  const rules = ["ct state established,related accept", ...toItself.map((match) => `${match} accept`)];
+  const chains: string[] = [];
+  const isolated = new Set<Pod>();
+  for (const { metadata, spec } of cluster.policies) {
+    if (!spec.policyTypes.some((type) => type.toLowerCase() === direction)) continue;
+    const selected = local.filter(
+      ({ namespace, labels }) => namespace === metadata.namespace && selects(spec.podSelector, labels),
+    );
+    for (const pod of selected) isolated.add(pod);
+    for (const match of matchSet(own, addressesOf(selected)))
+      for (const { from, to, ports = [] } of spec[direction] ?? []) {
+        const [id, peers] = [`${direction}_${chains.length}`, from ?? to ?? []];
+        const byPeer =
+          peers.length > 0
+            ? peers.flatMap((peer) => matchPeer(peer, other, metadata.namespace, cluster))
+            : [""];
+        const byPort = ports.length > 0 ? ports.flatMap((port) => matchPort(port, cluster.pods)) : [""];
+        chains.push(
+          chain(
+            `${id}_ports`,
+            byPort.map((port) => `${port} accept`),
+          ),
+          chain(
+            id,
+            byPeer.map((peer) => `${peer} jump ${id}_ports`),
+          ),
+        );
+        rules.push(`${match} jump ${id}`);
+      }
+  }
+  // An unknown address is blocked, so that a policy applies from a pod's first packet. But if no policy selects any of the starting
+  // pods, unknown addresses are accepted, because those pods' hooks may need the network.
+  const starting = local.filter(({ address }) => address === "");
+  if (starting.length > 0 && !starting.some((pod) => isolated.has(pod)))
+    rules.push(
+      ...matchSet(own, addressesOf([...isolated])).map((match) => `${match} drop`),
+      "meta nfproto ipv4 accept",
+    );
+  else
+    rules.push(
+      ...matchSet(own, addressesOf(local.filter((pod) => !isolated.has(pod)))).map(
+        (match) => `${match} accept`,
+      ),
+    );
+  return { rules: [...rules, "drop"], chains };
 }
 
 /** Returns an nft expression that compares `field` with the peer's addresses, or none if there are no such addresses. */
 function matchPeer(
   { ipBlock, podSelector, namespaceSelector }: Peer,
   field: string,
-  pod: Pod,
+  home: string | undefined,
   cluster: Cluster,
 ): readonly string[] {
-  if (ipBlock?.cidr.includes(":")) return [];
-  // Kubernetes accepts leading zeros, which would make nft reject the whole table.
-  if (ipBlock)
-    return [
-      [ipBlock.cidr, ...(ipBlock.except ?? []).map((cidr) => `!= ${cidr}`)]
-        .map((test) => `${field} ${test.replace(/\b0+(?=\d)/g, "")}`)
-        .join(" "),
-    ];
+  if (ipBlock) {
+    // Kubernetes also accepts leading zeros and IPv6 notation. One address that nft rejects would block all updates of the table.
+    const blocks = [ipBlock.cidr, ...(ipBlock.except ?? [])].map((cidr) => cidr.replace(/\b0+(?=\d)/g, ""));
+    return blocks.some((cidr) => cidr.includes(":")) ? [] : [`${field} ${blocks.join(` ${field} != `)}`];
+  }
   const namespaces = namespaceSelector
     ? cluster.namespaces
         .filter(({ metadata }) => selects(namespaceSelector, metadata.labels))
         .map(({ metadata }) => metadata.name)
-    : [pod.namespace];
+    : [home];
   const peers = cluster.pods.filter(
     ({ namespace, labels }) => namespaces.includes(namespace) && selects(podSelector, labels),
   );
-  return matchSet(
-    field,
-    peers.map(({ address }) => address),
-  );
+  return matchSet(field, addressesOf(peers));
 }
 
-/** Like `matchPeer`. A named port may have a different number in each of the receiving pods, which are `targets`. */
-function matchPort({ protocol, port, endPort }: Port, targets: readonly Pod[]): readonly string[] {
+/** Like `matchPeer`. A named port may have a different number in each receiving pod. */
+function matchPort({ protocol, port, endPort }: Port, pods: readonly Pod[]): readonly string[] {
   const transport = protocol.toLowerCase();
   if (port === undefined) return [`meta l4proto ${transport}`];
   if (typeof port === "number")
     return [`${transport} dport ${endPort && endPort > port ? `${port}-${endPort}` : port}`];
-  const pairs = targets.flatMap(({ address, ports }) =>
+  const pairs = pods.flatMap(({ address, ports }) =>
     ports
-      .filter((each) => each.name === port && each.protocol === protocol)
+      .filter((each) => address && each.name === port && each.protocol === protocol)
       .map(({ containerPort }) => `${address} . ${containerPort}`),
   );
   return matchSet(`ip daddr . ${transport} dport`, pairs);
+}
+
+function addressesOf(pods: readonly Pod[]): readonly string[] {
+  return pods.flatMap(({ address }) => address || []);
 }
 
 function matchSet(field: string, values: readonly string[]): readonly string[] {

@@ -20,14 +20,20 @@ const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }: BoxSpec): Promise<void> {
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
-  for (const path of [BRIDGE_FILTER, "/proc/sys/net/ipv4/ip_forward"]) await writeFile(path, "1");
+  for (const path of [
+    BRIDGE_FILTER,
+    BRIDGE_FILTER.replace("iptables", "ip6tables"),
+    "/proc/sys/net/ipv4/ip_forward",
+  ])
+    await writeFile(path, "1");
 
   const address = bridgeAddressOf(subnet);
   const bridge = await findBridge();
   // After a boot, pods have no network until the add-on has loaded their policies.
   if (!bridge && addons.includes("network-policy"))
     await replaceTable(POLICY_TABLE, [
-      chain("boot", "filter hook forward priority 0", [
+      chain("boot", [
+        "type filter hook forward priority 0",
         `iifname ${POD_BRIDGE} drop`,
         `oifname ${POD_BRIDGE} drop`,
       ]),
@@ -101,7 +107,8 @@ export async function runIp(commands: readonly string[], flags: readonly string[
 
 /** Returns an nft chain that masquerades the packets that satisfy the expression `match`, except multicasts. */
 export function masquerade(match: string): string {
-  return chain("postrouting", "nat hook postrouting priority srcnat", [
+  return chain("postrouting", [
+    "type nat hook postrouting priority srcnat",
     `${match} ip daddr != 224.0.0.0/4 masquerade`,
   ]);
 }
@@ -111,15 +118,16 @@ export function masquerade(match: string): string {
  * a connection, and theirs have priority -100. So this chain runs earlier, and translates the destination to itself.
  */
 function exemptFromDnat(hook: string, bridgeAddress: string, ports: readonly number[]): string {
-  return chain(hook, `nat hook ${hook} priority -110`, [
+  return chain(hook, [
+    `type nat hook ${hook} priority -110`,
     `ip daddr != ${SERVICE_NETWORK} tcp dport { ${ports.join()} } dnat to ip daddr`,
     `ip daddr ${bridgeAddress} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
   ]);
 }
 
-/** Returns an nft base chain. `type` is its type, hook and priority. */
-export function chain(name: string, type: string, rules: readonly string[]): string {
-  return [`chain ${name} {`, `type ${type}`, ...rules, "}"].join("\n");
+/** Returns an nft chain. The first line of a base chain has its type, hook and priority. */
+export function chain(name: string, lines: readonly string[]): string {
+  return [`chain ${name} {`, ...lines, "}"].join("\n");
 }
 
 /** Replaces an nft table atomically, or deletes it if there are no chains. `name` begins with the address family. */

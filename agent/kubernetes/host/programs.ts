@@ -202,8 +202,9 @@ function controller(name: "kube-controller-manager" | "kube-scheduler", { datast
       "bind-address": "127.0.0.1",
       "tls-cert-file": at("server.pem"),
       "tls-private-key-file": at("server.pem"),
-      // The agents elect the controllers' box. A lease would only make a restarted controller wait for its former self. It is needed with
-      // an external datastore, where the controllers of a box can still write after its agent has been cut off.
+      // The agents elect the controllers' box. Two boxes may overlap for a moment after a partition, until the old one hears of the new
+      // one. A lease would prevent that only by making every restart and failover wait for it to expire. So leases are used only
+      // with an external datastore, where a box's controllers can still write after its agent has been cut off.
       "leader-elect": !datastore.every((url) => url.startsWith("unix:")),
       profiling: false,
     },

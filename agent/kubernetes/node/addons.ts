@@ -95,6 +95,8 @@ export class LocalAddons {
   working: readonly string[] = [];
   /** One message for each disabled add-on that some object needs. */
   warnings: readonly string[] = [];
+  /** False while Traefik's Service has no address, as when another Service has taken its ports. */
+  hasIngressAddress = false;
   isSteady = true;
   readonly #options: LoopContext & { readonly client: KubeClient };
 
@@ -105,20 +107,26 @@ export class LocalAddons {
   /** `inProgram` lists those of the enabled add-ons that the program `addons` implements. */
   reconcile(enabled: readonly string[], inProgram: readonly string[]): void {
     const { reconciler } = this.#options;
-    this.isSteady = this.working.join() === inProgram.join();
+    const hasIngress = enabled.includes("ingress");
+    this.isSteady = this.working.join() === inProgram.join() && this.hasIngressAddress === hasIngress;
     reconciler.ensure(
       "check the add-ons",
-      inProgram,
-      () => this.#check(),
+      enabled,
+      () => this.#check(hasIngress),
       this.isSteady ? CHECK_MS : RECHECK_MS,
     );
     reconciler.ensure("look for objects that need an add-on", enabled, () => this.#warn(enabled), WARN_MS);
   }
 
-  async #check(): Promise<void> {
-    const response = this.#options.client.open({ port: PORTS.addons, path: "/working" });
+  async #check(hasIngress: boolean): Promise<void> {
+    const { client } = this.#options;
+    const response = client.open({ port: PORTS.addons, path: "/working" });
     // A failure needs no report of its own: the status lists each add-on that does not work.
     this.working = await response.then(text).then(JSON.parse, () => []);
+    const service = hasIngress
+      ? await client.get<Served>("/api/v1/namespaces/kube-system/services/trivet-ingress")
+      : null;
+    this.hasIngressAddress = service?.status?.loadBalancer?.ingress !== undefined;
   }
 
   async #warn(enabled: readonly string[]): Promise<void> {

@@ -112,7 +112,7 @@ function describeAddon(addon: string, boxes: readonly BoxReport[]): readonly str
     .map(({ name }) => name);
   const log = PROGRAM_ADDONS.some((name) => name === addon)
     ? "journalctl -u trivet-kube@addons"
-    : `trivet kubectl describe pods -n kube-system -l ${ADDON_LABEL}=${addon}`;
+    : `trivet kubectl describe pods,services -n kube-system -l ${ADDON_LABEL}=${addon}`;
   return lacking.length > 0 ? [`The add-on ${addon} is not ready on ${lacking.join(", ")}. See: ${log}`] : [];
 }
 

@@ -171,7 +171,11 @@ export class LocalNode {
     });
     const isReady =
       isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
-    const addons = [...this.addons.working, ...this.#pods.all.flatMap(({ addon }) => addon ?? [])];
+    const inPods = this.#pods.all.flatMap(({ addon }) => addon ?? []);
+    const addons = [
+      ...this.addons.working,
+      ...inPods.filter((name) => name !== "ingress" || this.addons.hasIngressAddress),
+    ];
     const version = this.#nodes.all[0]?.status.nodeInfo?.kubeletVersion ?? "";
     return {
       version,
@@ -239,7 +243,7 @@ export class LocalNode {
       .then(() => "", messageOf);
     if (!/no matching (?:key|prefix)/.test(reason)) return;
     const message =
-      "they are from another cluster. Run `trivet recovery-key import FILE` with its recovery key. If that is lost, see docs/security.md.";
+      "their key is missing. Run `trivet recovery-key import FILE` with the backup's recovery key, or with kubernetes-secret-keys from an old data directory. If both are lost, see docs/security.md.";
     throw new TrivetError("kubernetes-api", message);
   }
 

@@ -21,6 +21,7 @@ export interface Pod extends KubeObject {
   readonly spec: {
     readonly containers: readonly Container[];
     readonly initContainers?: readonly Container[];
+    readonly nodeName?: string;
     readonly hostNetwork?: boolean;
     readonly tolerations?: readonly (Partial<Taint> & { readonly tolerationSeconds?: number })[];
   };

@@ -3,7 +3,7 @@ import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { groupOf, ROLES } from "../authority.ts";
+import { CLUSTER_ROLES, groupOf } from "../authority.ts";
 import {
   type AuthorityCertificates,
   type BoxPlace,
@@ -119,7 +119,9 @@ function baseObjects(): readonly Manifest[] {
     { apiGroups: ["discovery.k8s.io"], resources: ["endpointslices"], verbs: ["list", "watch"] },
   ];
   return [
-    ...Object.entries(ROLES).map(([role, clusterRole]) => binding(clusterRole, "Group", groupOf(role))),
+    ...Object.entries(CLUSTER_ROLES).map(([role, clusterRole]) =>
+      binding(clusterRole, "Group", groupOf(role)),
+    ),
     // A user who may edit kube-system can start a privileged pod there, and so become root on every box.
     {
       ...binding("edit", "Group", groupOf("edit")),

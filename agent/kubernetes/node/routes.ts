@@ -25,10 +25,14 @@ export function routesOf(
     const choice = ADDON_CHOICE.tryDecode(body);
     if (!choice)
       throw new TrivetError("bad-parameter", `Unknown add-on. Choose one of ${ADDON_NAMES.join(", ")}.`);
-    if (choice.name === "load-balancer" && choice.isEnabled && settings.siteAddress === null)
+    if (
+      ["load-balancer", "ingress"].includes(choice.name) &&
+      choice.isEnabled &&
+      settings.siteAddress === null
+    )
       throw new TrivetError(
         "bad-request",
-        "The add-on load-balancer needs the setting `site-address` on every box.",
+        `The add-on ${choice.name} needs the setting \`site-address\` on every box.`,
       );
     await changeRoster(objects, (roster) => withAddon(roster, choice.name, choice.isEnabled));
     return choice;

@@ -21,15 +21,20 @@ const FILE = "kubernetes-secret-keys";
 const KEY_BYTES = 32;
 const SALT_BYTES = 16;
 
+interface SecretKeysOptions extends LoopContext {
+  readonly objects: ObjectsService;
+  readonly directory: Directory;
+}
+
 export class SecretKeys {
-  readonly #options: LoopContext & { readonly objects: ObjectsService; readonly directory: Directory };
-  /** The keys that this box has seen, by id. */
+  readonly #options: SecretKeysOptions;
+  /** The keys that this box has ever seen, by id. Those of a former cluster stay, because its backups need them. */
   readonly #known = new Map<string, string>();
   #secret = "";
   /** The keys of the roster that this box knows. */
   #keys: readonly string[] = [];
 
-  constructor(options: LoopContext & { readonly objects: ObjectsService; readonly directory: Directory }) {
+  constructor(options: SecretKeysOptions) {
     this.#options = options;
   }
 
@@ -43,18 +48,20 @@ export class SecretKeys {
     const readable = stored.flatMap((each) => decryptKey(each, secret) ?? []);
     this.#learn(readable);
     this.#keys = stored.flatMap(({ id }) => this.#known.get(id) ?? []);
+    const known = formatKeys([...this.#known.values()]);
+    reconciler.ensure("save the keys for Secrets", known, () =>
+      replaceWholeFile(directory, FILE, Buffer.from(known)),
+    );
     // The first box makes the first key. A box also makes one if all boxes that knew the others are gone, so that Kubernetes can start.
     const make = (newest: Roster) =>
-      newest.secretKeys.length === stored.length ? [randomBytes(KEY_BYTES).toString("hex")] : [];
+      newest.secretKeys.some((each) => decryptKey(each, secret))
+        ? []
+        : [randomBytes(KEY_BYTES).toString("hex")];
     if (this.#keys.length === 0)
-      reconciler.ensure("create a key for Secrets", stored, () => this.#store(make, false));
-    else
-      reconciler.ensure("save the keys for Secrets", this.#keys, () =>
-        replaceWholeFile(directory, FILE, Buffer.from(this.export())),
-      );
-    if (readable.length < this.#keys.length)
+      reconciler.ensure("create a key for Secrets", stored, () => this.#store(make));
+    else if (readable.length < this.#keys.length)
       reconciler.ensure("encrypt the keys for Secrets", [stored, secret], () =>
-        this.#store(() => this.#keys, false),
+        this.#store(() => this.#keys),
       );
     return this.#keys;
   }
@@ -69,9 +76,8 @@ export class SecretKeys {
 
   /** Returns the recovery key. Throws `kubernetes-api` if there is none yet. */
   export(): string {
-    if (this.#keys.length === 0)
-      throw new TrivetError("kubernetes-api", "Kubernetes has not started yet. Try again later.");
-    return this.#keys.map((key) => `${secretKeyId(key)}-${key}\n`).join("");
+    this.#requireKeys();
+    return formatKeys(this.#keys);
   }
 
   /** Adds the keys of a recovery key, and records that the operator has them. Rejects with `bad-request`, or as `export` and `changeRoster` do. */
@@ -82,15 +88,20 @@ export class SecretKeys {
         "bad-request",
         "This is not a recovery key, or it has a typing error. Nothing was changed.",
       );
-    this.export();
-    await this.#store(() => keys, true);
+    this.#requireKeys();
+    await this.#store(() => keys, { isExported: true });
+  }
+
+  #requireKeys(): void {
+    if (this.#keys.length === 0)
+      throw new TrivetError("kubernetes-api", "Kubernetes has not started yet. Try again later.");
   }
 
   #learn(keys: readonly string[]): void {
     for (const key of keys) this.#known.set(secretKeyId(key), key);
   }
 
-  #store(keysFor: (newest: Roster) => readonly string[], isExported: boolean): Promise<void> {
+  #store(keysFor: (newest: Roster) => readonly string[], { isExported = false } = {}): Promise<void> {
     const secret = this.#secret;
     return changeRoster(this.#options.objects, (roster) => {
       if (roster.authority?.id !== new KubernetesAuthority(secret).id)
@@ -106,6 +117,10 @@ export class SecretKeys {
       return { ...roster, secretKeys: [...stored.values()] };
     });
   }
+}
+
+function formatKeys(keys: readonly string[]): string {
+  return keys.map((key) => `${secretKeyId(key)}-${key}\n`).join("");
 }
 
 /** Skips malformed lines. */
