@@ -180,13 +180,17 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
 
   await step("a memory hog", (t) =>
     withstand(t, () =>
-      runEverywhere("hog", "while :; do tail /dev/zero; done", async () => {
-        t.match(
-          await podsCgroup("memory", "memory.failcnt", "memory.events"),
-          /^(?:max )?[1-9]/m,
-          "the pods have reached their limit",
-        );
-      }),
+      runEverywhere(
+        "hog",
+        "for nth in 1 2 3 4; do while :; do dd if=/dev/zero of=/dev/null bs=1G; done & done; wait",
+        async () => {
+          t.match(
+            await podsCgroup("memory", "memory.failcnt", "memory.events"),
+            /^(?:max )?[1-9]/m,
+            "the pods have reached their limit",
+          );
+        },
+      ),
     ),
   );
 

@@ -68,7 +68,9 @@ export async function importImages(): Promise<void> {
   const faults: string[] = [];
   for (const { stamp, path, open } of sources) {
     const known = before[stamp];
-    const outcome = known && holds(known) ? known : await toOutcome(importArchive(open));
+    // The box's own images are small and needed by every pod, so a failure is retried at once.
+    const isSettled = known && holds(known) && !("fault" in known && stamp in OWN_IMAGES);
+    const outcome = isSettled ? known : await toOutcome(importArchive(open));
     outcomes[stamp] = outcome;
     if ("fault" in outcome)
       faults.push(`Cannot import ${path} (${outcome.fault}). Replace or remove the file.`);

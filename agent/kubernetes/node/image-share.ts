@@ -29,6 +29,8 @@ const OFFERS_MAX = 150;
 /** Each chunk costs a round trip, which on a busy box takes much longer than sending the bytes. */
 const CHUNK_BYTES = 1024 * 1024;
 const TIMEOUT_MS = 5_000;
+/** A pod that has not started after this long may lack an image. */
+const STUCK_MS = 30_000;
 const TRIES_MAX = 6;
 /** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
 const IDLE_MS = 120_000;
@@ -94,6 +96,8 @@ export class ImageShare {
   readonly #usedMs = new Map<string, number>();
   /** The backoff for failed imports, by digest. Each attempt wears the SD card. */
   readonly #backoffs = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
+  /** The last time at which no pod on this box was waiting to start. */
+  #lastUnawaitedMs = 0;
   #isFetching = false;
   /** The number of finished archive imports. */
   #imports = 0;
@@ -145,11 +149,15 @@ export class ImageShare {
   ): void {
     const { nodeId, reconciler, clock } = this.#options;
     const importAll = (): Promise<unknown> => callHost("import-images", null).finally(() => this.#imports++);
-    if (archives !== null) reconciler.ensure("import the images", archives, importAll);
+    const nowMs = clock.nowMs();
+    const awaited = pods?.flatMap((pod) => pod.awaited) ?? [];
+    if (awaited.length === 0) this.#lastUnawaitedMs = nowMs;
+    // The kubelet may delete even pinned images when the disk fills. So while pods fail to start, look for lost images often.
+    const repeatMs = nowMs > this.#lastUnawaitedMs + STUCK_MS ? STUCK_MS : undefined;
+    if (archives !== null) reconciler.ensure("import the images", archives, importAll, repeatMs);
     const all = this.#offers.all;
     if (this.#imports === 0 || pods === null || all === null) return;
     const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
-    const nowMs = clock.nowMs();
     for (const name of pods.flatMap(({ images }) => images)) this.#usedMs.set(name, nowMs);
     for (const [name, ms] of this.#usedMs) if (nowMs > ms + LINGER_MS) this.#usedMs.delete(name);
     const inUse = [...this.#usedMs.keys()].sort();
@@ -161,11 +169,7 @@ export class ImageShare {
       .slice(0, OFFERS_MAX);
     if (isListed && !isDeepStrictEqual(own, all.get(nodeId) ?? []))
       reconciler.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
-    const missing = missingImages(
-      this.#held,
-      offered,
-      pods.flatMap(({ awaited }) => awaited),
-    );
+    const missing = missingImages(this.#held, offered, awaited);
     for (const digest of this.#backoffs.keys())
       if (!missing.some((image) => image.digest === digest)) this.#backoffs.delete(digest);
     for (const image of missing) {
