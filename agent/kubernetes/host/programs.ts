@@ -272,6 +272,8 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
       "nodefs.inodesFree": "5%",
       "imagefs.available": "5%",
     },
+    // By default, a box would refuse pods, and the status ask for free space, for five minutes after the space was freed.
+    evictionPressureTransitionPeriod: "1m",
     // The kubelet limits all pods together to the rest of the box. Trivet and Kubernetes take about 500 MB, and more as objects are added.
     kubeReserved: {
       cpu: "200m",
