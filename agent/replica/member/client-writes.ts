@@ -81,7 +81,8 @@ function needsTable(sql: string): boolean {
 const DEFAULTS = [
   "(?:apiregistration.k8s.io|csinodes|events|flowschemas|ipaddresses|leases|minions)/.*",
   "(?:prioritylevelconfigurations|ranges|serviceaccounts/kube-system)/.*",
-  "(?:(?:cluster)?role(?:binding)?s(?:/kube-\\w+|/default)?|priorityclasses)/(?:system[:-]|trivet:).*",
+  "(?:(?:cluster)?role(?:binding)?s(?:/kube-\\w+)?|priorityclasses)/(?:system[:-]|trivet:).*",
+  "rolebindings/default/trivet:.*",
   "clusterrole(?:binding)?s/(?:cluster-admin|admin|edit|view)",
   "(?:configmaps|roles)/kube-system/(?:extension-apiserver|kube-apiserver)-.*",
   "configmaps/[^/]*/kube-root-ca.crt|serviceaccounts/[^/]*/default",
