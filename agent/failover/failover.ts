@@ -195,7 +195,11 @@ export class Failover implements Service {
 
   onStatus(status: AgentStatus): void {
     const { leader, electionTimeoutMs } = status.raft;
-    this.#grace.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
+    const { nodeId, clock } = this.#options;
+    const address = this.#allRecords.get(nodeId)?.record.kubelet;
+    // If all boxes get new addresses, two of them may find each other as quickly as in an ordinary election.
+    if (leader === null && address && !hasAddress(address)) this.#grace.start(clock.nowMs());
+    this.#grace.note(leader?.nodeId ?? null, electionTimeoutMs, clock.nowMs());
     if (!this.#nextRound.isSet && this.#isDetector(status)) this.#detect(new FailureDetector(probeKubelet));
   }
 
@@ -299,7 +303,11 @@ export class Failover implements Service {
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
     const observe = (nodeId: string): Observation => this.#observe(nodeId, status);
     const isAwaited = (nodeId: string): boolean => this.#grace.awaits(nodeId, clock.nowMs());
-    const changes = detector.round(this.#allRecords, observe, intervalMs, isAwaited);
+    // A leader that is cut off hears nobody. Its decisions would wait in its log, and take effect if it is elected again.
+    const voters = status.members.filter(({ role }) => role === "voter" || role === "outgoing");
+    const hasQuorum =
+      2 * voters.filter(({ nodeId }) => observe(nodeId).agent === "heard").length > voters.length;
+    const changes = hasQuorum ? detector.round(this.#allRecords, observe, intervalMs, isAwaited) : [];
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
     this.#nextRound.set(intervalMs, () => this.#detect(detector));
   }

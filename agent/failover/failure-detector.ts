@@ -87,11 +87,13 @@ export class ReconnectGrace {
     const sinceMs = this.#leaderlessSinceMs ?? nowMs;
     this.#leaderlessSinceMs = leader === null ? sinceMs : null;
     if (leader === null) return;
-    if (nowMs - sinceMs > ELECTION_MAX * electionMs) {
-      this.#endMs = nowMs + GRACE_MS;
-      this.#found.clear();
-    }
+    if (nowMs - sinceMs > ELECTION_MAX * electionMs) this.start(nowMs);
     this.#found.add(leader);
+  }
+
+  start(nowMs: number): void {
+    this.#endMs = nowMs + GRACE_MS;
+    this.#found.clear();
   }
 
   /** True while the node is within its grace period. */

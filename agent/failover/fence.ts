@@ -87,9 +87,9 @@ function findInterface(
   return { device, obstacle: null };
 }
 
-/** True if one of this box's interfaces has the site address and its link is up. */
-export function hasAddress(site: string): boolean {
-  return Object.values(networkInterfaces()).some((all) => all?.some(({ cidr }) => cidr === `${site}/32`));
+/** True if one of this box's interfaces has the address and its link is up. */
+export function hasAddress(ip: string): boolean {
+  return Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === ip));
 }
 
 function readGateways(): readonly string[] {

@@ -1,5 +1,6 @@
 import { readdirSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
 import { reaches } from "../platform/long-form.ts";
@@ -367,6 +368,19 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await one.untilHealthy(3);
     t.equal(await programs(), before);
     await three.run(["ip", "link", "delete", "modem"]);
+  });
+
+  await step("the switch drops out briefly", async (t) => {
+    const before = await readyPods(one, "web", 3);
+    // The leader is the last to notice, and it must not blame the others.
+    for (const outageMs of [2_000, 3_000, 4_000, 5_000]) {
+      for (const box of boxes) box.setCable("down");
+      await delay(outageMs);
+      for (const box of boxes) box.setCable("up");
+      await one.kubectl(`create configmap after-${outageMs}`);
+      await one.untilHealthy(3);
+    }
+    t.strictSame(await readyPods(one, "web", 3), before, "no pod was touched");
   });
 
   await step("all boxes get new addresses at once", async (t) => {
