@@ -120,8 +120,8 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
           `get pods -l app=intruder --field-selector=spec.nodeName=${witness.name} -o name`,
         );
         await t.rejects(
-          witness.kubectl(`exec ${intruder} -- wget -T 2 -qO- http://kiosk`),
-          /timed out/,
+          witness.kubectl(`exec ${intruder} -- timeout 2 wget -O- http://kiosk`),
+          /Connecting to kiosk \(10\..*exit code 143/s,
           "the policy still holds",
         );
         await witness.untilShown("top pods -l app=kiosk", /kiosk-/);
