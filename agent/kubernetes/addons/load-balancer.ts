@@ -1,4 +1,4 @@
-import { networkInterfaces } from "node:os";
+import { hasAddress } from "../../failover/fence.ts";
 import { KubeMirror, type KubeObject, warningEvent } from "../node/kube-client.ts";
 import type { AddonContext, StartAddon } from "./addon.ts";
 
@@ -23,13 +23,9 @@ export const startLoadBalancer: StartAddon = (context) => {
     // A Service with a class belongs to another controller.
     read: (service: Service) => (service.spec.loadBalancerClass ? null : service),
   });
-  // Only the holder of the address writes, so that boxes with different settings do not overwrite each other.
-  const isHolder = (): boolean =>
-    Object.values(networkInterfaces())
-      .flat()
-      .some((each) => each?.address === siteAddress);
   return () => {
-    if (services.all.length > 0 && isHolder())
+    // Only the holder of the address writes, so that boxes with different settings do not overwrite each other.
+    if (services.all.length > 0 && siteAddress !== null && hasAddress(siteAddress))
       for (const [service, conflict] of findConflicts(services.all, reservedPorts))
         reconciler.ensure(
           `update the Service ${idOf(service)}`,
