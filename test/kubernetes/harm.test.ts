@@ -254,7 +254,7 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
       /external IPs is denied/,
     );
     await eventually("the policy is bypassed", async () => {
-      await one.kubectl("delete validatingadmissionpolicybinding trivet-reserved-ports --ignore-not-found");
+      await one.kubectl("delete validatingadmissionpolicybinding trivet-workloads --ignore-not-found");
       await one.apply(broker);
       return /broker +3 +3 +3/.test(await one.kubectl("get daemonset broker"));
     });

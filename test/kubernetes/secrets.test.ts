@@ -56,6 +56,18 @@ t.test("secure defaults", { skip: await unlessAsked(), timeout: 3_000_000 }, asy
       ])
         await t.rejects(edit(words, root("kube-system")), /forbidden/i, words);
       await one.kubectl("delete -n kube-system pod root");
+      for (const [more, wanted] of [
+        [{ volumes: [{ name: "disk", fc: { wwids: ["0-part1"] } }] }, /can mount the box's own disk/],
+        [{ priorityClassName: "system-node-critical" }, /can evict the pods of all namespaces/],
+      ] as const)
+        await t.rejects(edit("create -f -", listOf(podOf("sly", podSpecOf("true", {}, more)))), wanted);
+      for (const words of ["set selector service kubernetes app=sly", "delete service kubernetes"])
+        await t.rejects(edit(words), /Only an admin/, words);
+      await one.kubectl("delete service kubernetes");
+      t.ok(
+        await one.untilShown("get service kubernetes", /10\.43\.0\.1 /),
+        "the API server can still create it",
+      );
       const audit = readFileSync(join(one.directory, "log/kube-apiserver.log"), "utf8");
       t.match(audit, /"verb":"create".*"username":"ana"/, "the audit log is on");
       t.notMatch(audit, /"username":"(?:trivet|system:node)/, "and omits routine requests");

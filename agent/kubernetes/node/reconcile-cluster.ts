@@ -48,7 +48,8 @@ export function reconcileCluster(cluster: Cluster): void {
   const objects = [
     ...apiEndpoints(boxes),
     ...baseObjects(),
-    ...portPolicy(spec.reservedPorts),
+    ...workloadPolicy(spec.reservedPorts),
+    ...API_SERVICE_POLICY,
     ...localServices(Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
@@ -108,6 +109,7 @@ async function removeBox(
 /** The rest of this file describes the objects that a cluster needs beyond Kubernetes' defaults. */
 
 const RBAC = "rbac.authorization.k8s.io";
+const ENFORCE = "pod-security.kubernetes.io/enforce";
 const NAMESPACE = "trivet";
 /** Pods reach SQL at `https://sql.trivet`. */
 export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${NAMESPACE}${end}`);
@@ -165,38 +167,69 @@ interface ServicePort {
   readonly targetPort: number;
 }
 
-/** Rejects workloads that ask for a reserved port. The firewall of each box protects these ports anyway, but it cannot tell the user. */
-function portPolicy(ports: readonly number[]): readonly Manifest[] {
-  const [apiVersion, name] = ["admissionregistration.k8s.io/v1", "trivet-reserved-ports"];
+/** Rejects workloads that could harm a box although Pod Security accepts them. */
+function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
   const resources = ["pods", "deployments", "daemonsets", "statefulsets", "jobs"];
   const variables = {
     pod: "dyn(object).spec.?template.spec.orValue(object.spec)",
     containers: "variables.pod.containers + variables.pod.?initContainers.orValue([])",
+    isPrivileged: `request.namespace == 'kube-system' || namespaceObject.metadata.?labels[?'${ENFORCE}'].orValue('') == 'privileged'`,
   };
   const isReserved = `p.protocol == 'TCP' && p.?hostPort.orValue(0) in [${ports.join()}]`;
-  const spec = {
-    matchConstraints: {
-      resourceRules: [
+  const advice = `Label the namespace ${ENFORCE}=privileged to allow this.`;
+  return policy(
+    "trivet-workloads",
+    { apiGroups: ["", "apps", "batch"], operations: ["CREATE", "UPDATE"], resources },
+    {
+      // An object that is older than the policy must still be able to lose its finalizers.
+      matchConditions: [{ name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" }],
+      variables: Object.entries(variables).map(([name, expression]) => ({ name, expression })),
+      validations: [
+        // The firewall of each box protects these ports anyway, but it cannot tell the user.
         {
-          apiGroups: ["", "apps", "batch"],
-          apiVersions: ["v1"],
-          operations: ["CREATE", "UPDATE"],
-          resources,
+          expression: `variables.containers.all(c, !c.?ports.orValue([]).exists(p, ${isReserved}))`,
+          message: `The boxes need TCP ports ${ports.join(", ")} themselves. Use another hostPort.`,
+        },
+        {
+          expression:
+            "variables.isPrivileged || !variables.pod.?volumes.orValue([]).exists(v, has(v.fc) || has(v.iscsi))",
+          message: `An fc or iscsi volume can mount the box's own disk. ${advice}`,
+        },
+        {
+          expression:
+            "variables.isPrivileged || !variables.pod.?priorityClassName.orValue('').startsWith('system-')",
+          message: `A system priority can evict the pods of all namespaces. ${advice}`,
         },
       ],
     },
-    // An object that is older than the policy must still be able to lose its finalizers.
-    matchConditions: [{ name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" }],
-    variables: Object.entries(variables).map(([name, expression]) => ({ name, expression })),
+  );
+}
+
+/** The Service `kubernetes` is in the namespace that the role `edit` may change. With a selector, it would lead to that user's pods. */
+const API_SERVICE_POLICY = policy(
+  "trivet-api-service",
+  {
+    apiGroups: [""],
+    operations: ["CREATE", "UPDATE", "DELETE"],
+    resources: ["services", "services/status"],
+    resourceNames: ["kubernetes"],
+  },
+  {
     validations: [
       {
-        expression: `variables.containers.all(c, !c.?ports.orValue([]).exists(p, ${isReserved}))`,
-        message: `The boxes need TCP ports ${ports.join(", ")} themselves. Use another hostPort.`,
+        expression: `request.namespace != 'default' || request.userInfo.groups.exists(g, g in ['system:masters', '${groupOf("admin")}'])`,
+        message: "Only an admin may change the Service of the API servers.",
       },
     ],
-  };
+  },
+);
+
+/** Returns an admission policy for the requests that match `rule`, and the binding that enforces it. */
+function policy(name: string, rule: object, spec: object): readonly Manifest[] {
+  const apiVersion = "admissionregistration.k8s.io/v1";
+  const matchConstraints = { resourceRules: [{ apiVersions: ["v1"], ...rule }] };
   return [
-    { ...head(apiVersion, "ValidatingAdmissionPolicy", name), spec },
+    { ...head(apiVersion, "ValidatingAdmissionPolicy", name), spec: { matchConstraints, ...spec } },
     {
       ...head(apiVersion, "ValidatingAdmissionPolicyBinding", name),
       spec: { policyName: name, validationActions: ["Deny"] },
