@@ -84,6 +84,8 @@ const BUSY_MS = 1_000;
 const READ_MS = STEADY_MS - BUSY_MS;
 /** The delay before the spec is reapplied if a route to another box is missing. It leaves time for a network read to see new routes. */
 const REROUTE_MS = 2 * STEADY_MS;
+/** How often the spec is reapplied otherwise, which restores a flushed firewall. The agent has no permission to read the firewall. */
+const REAPPLY_MS = 300_000;
 const MEMBERS_MAX = 1_000;
 /** Limits on the problems that a box announces, because its presence message has a maximum size. */
 const PROBLEMS_MAX = 5;
@@ -332,7 +334,7 @@ export class KubernetesBox implements Service {
       runsControllers,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
-    const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? undefined : REROUTE_MS;
+    const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? REAPPLY_MS : REROUTE_MS;
     const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
     const hasControllers = runsControllers || (this.#state.hasControllers && applied !== "done");
     // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
