@@ -165,6 +165,8 @@ t.test("add-ons", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) =
   });
 
   await step("an unprivileged pod opens a serial port and a GPU, also after a reboot", async (t) => {
+    await one.kubectl("create -n kube-system configmap typo --from-literal=typo=/dev/null/*");
+    await one.kubectl("label -n kube-system configmap typo trivet.local/devices=true");
     t.equal(await one.trivet("addon", "enable", "gpu"), "The add-on devices is enabled.");
     t.ok(
       await one.untilShown(

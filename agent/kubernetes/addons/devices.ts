@@ -1,5 +1,5 @@
 import { once } from "node:events";
-import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
+import { readdirSync, readFileSync, statSync } from "node:fs";
 import { connect } from "node:http2";
 import { createConnection, createServer, type Server } from "node:net";
 import { basename, dirname, join } from "node:path";
@@ -112,7 +112,12 @@ function readCdi(path: string): Devices {
 }
 
 function listDirectory(directory: string): readonly string[] {
-  return existsSync(directory) ? readdirSync(directory).map((name) => join(directory, name)) : [];
+  try {
+    return readdirSync(directory).map((name) => join(directory, name));
+  } catch {
+    // Most patterns are for devices that this box lacks.
+    return [];
+  }
 }
 
 function methodsFor(resource: string, ids: () => readonly string[]): ReadonlyMap<string, GrpcMethod> {

@@ -41,7 +41,11 @@ const logger = createLineLogger({
   journal: "JOURNAL_STREAM" in process.env,
   write: (line) => process.stderr.write(`${line}\n`),
 });
-const scope = new Scope(clock, (reason) => logger.log("error", "An add-on failed.", { reason }));
+// After an unexpected error, the program would keep reporting that its add-ons work. It exits instead, and is restarted.
+const scope = new Scope(clock, (reason) => {
+  logger.log("error", "An add-on failed.", { reason });
+  process.exit(1);
+});
 const onChange = (): void => rounds.wake();
 const reconciler = new Reconciler({ clock, logger }, onChange);
 const context = { ...config, scope, clock, logger, random, client, reconciler, onChange };
