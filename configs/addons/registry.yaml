@@ -22,12 +22,17 @@ data:
     while sleep 1; do
       for link in $(find /store -path '*/_manifests/tags/*/current/link'); do
         [ ! -e "$link.done" ] || [ "$link" -nt "$link.done" ] || continue
+        [ -z "$(find "$link.failed" -mmin -1 2> /dev/null)" ] || continue
         touch -r "$link" "$link.started"
-        archive "$(echo "$link" | sed 's|^/store/docker/registry/v2/repositories/||; s|/_manifests/tags/|:|; s|/current/link$||')" &&
-          mv "$link.started" "$link.done" || sleep 60
+        name=$(echo "$link" | sed 's|^/store/docker/registry/v2/repositories/||; s|/_manifests/tags/|:|; s|/current/link$||')
+        if archive "$name"; then rm -f "$link.failed"; mv "$link.started" "$link.done"; else touch "$link.failed"; fi
       done
       [ "$(find /store -cmin -60 -print -quit)" ] || rm -rf /store/docker
     done
+  check.sh: |
+    find /store -name link.failed | grep . || exit 0
+    echo "These tags could not be archived. This pod's log says why. Delete this pod to discard them."
+    exit 1
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -46,6 +51,7 @@ spec:
         - name: registry
           image: trivet.local/box:1
           command: [/bin/sh, -ec, "skopeo --version; sh /config/archive.sh & exec docker-registry serve /config/config.yml"]
+          readinessProbe: { exec: { command: [/bin/sh, /config/check.sh] }, timeoutSeconds: 10, failureThreshold: 1 }
           securityContext: { capabilities: { drop: [ALL] } }
           volumeMounts:
             - { name: usr, mountPath: /usr, readOnly: true }

@@ -44,14 +44,16 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
     await eventually("the registry", () => one.run(["curl", "-fsS", "http://localhost:32000/v2/"]));
     await helm(`package ${CHART} --destination /run`);
     await helm("push /run/kiosk-1.0.0.tgz oci://localhost:32000/charts --plain-http");
-    await one.run([
-      "skopeo",
-      "--tmpdir=/run",
-      "copy",
-      "--dest-tls-verify=false",
-      `docker-archive:${archive}`,
-      `docker://${IMAGE}`,
-    ]);
+    // The registry accepts the first name, but an OCI archive cannot have it.
+    for (const image of ["localhost:32000/a__b:1", IMAGE])
+      await one.run([
+        "skopeo",
+        "--tmpdir=/run",
+        "copy",
+        "--dest-tls-verify=false",
+        `docker-archive:${archive}`,
+        `docker://${image}`,
+      ]);
     for (const box of shop.boxes) await box.untilImage(IMAGE);
     t.strictSame(
       shop.boxes.flatMap(({ images }) => readdirSync(images).filter((name) => name.startsWith("pushed"))),
@@ -65,6 +67,15 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
       /connect/,
       "pushing needs a kubeconfig",
     );
+    await eventually("status reports the failure", async () =>
+      /The add-on registry is not ready/.test(await one.trivet("status")),
+    );
+    t.match(
+      await one.kubectl("describe pods -n kube-system -l trivet.local/addon=registry"),
+      /a__b.*could not be archived/s,
+    );
+    await one.kubectl("delete pods -n kube-system -l trivet.local/addon=registry");
+    await one.untilHealthy(3);
   });
 
   await step("its Ingress serves HTTP and TLS at the site address", async (t) => {
