@@ -45,6 +45,7 @@ export function Kubernetes({
           </tbody>
         </table>
       </div>
+      <p class="soft note">Add-ons: {report.addons.join(", ") || "none"}</p>
     </section>
   );
 }
