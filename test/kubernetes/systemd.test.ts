@@ -114,6 +114,12 @@ t.test(
         `resuid=${await sh(one, `stat -c %u /proc/${pid}`)}`,
       );
       t.match(await sh(one, `cat /proc/${pid}/cgroup`), /cpu\b.*:\/trivet.slice|^0::\/trivet.slice/m);
+      const weight = (slice: string) =>
+        sh(
+          one,
+          `cd /sys/fs/cgroup; cat cpu/${slice}.slice/cpu.shares 2> /dev/null || cat ${slice}.slice/cpu.weight`,
+        ).then(Number);
+      t.ok((await weight("trivet")) >= 5 * (await weight("kubepods")), "the kernel has the weight");
       t.equal(await sh(one, "systemctl show --property=Slice --value trivet-fence"), "trivet.slice");
     });
 
