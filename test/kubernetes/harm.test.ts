@@ -148,6 +148,9 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
       `cat /sys/fs/cgroup/${controller}/kubepods/${v1} 2> /dev/null || cat /sys/fs/cgroup/kubepods/${v2}`,
     ]);
 
+  // The boxes have the time of the next steps to restore this table, which guards their ports.
+  for (const box of shop.boxes) await box.run(["nft", "delete", "table", "ip", "trivet"]);
+
   await step("busy loops on all CPUs", (t) =>
     withstand(t, () =>
       runEverywhere(
@@ -235,6 +238,8 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
   });
 
   await step("a DaemonSet cannot take the broker's port", async (t) => {
+    for (const box of shop.boxes)
+      await eventually("the firewall is restored", () => box.run(["nft", "list", "table", "ip", "trivet"]));
     const broker = listOf(
       workloadOf(
         "DaemonSet",
