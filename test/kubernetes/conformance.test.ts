@@ -74,7 +74,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
     await one.apply(listOf(workloadOf("ReplicaSet", "owner", podSpecOf(SLEEP), { replicas: 2 })));
     await until("get pods -l app=owner -o name", /pod.*\npod/);
     await one.kubectl("delete replicaset owner");
-    t.ok(await until("get pods -l app=owner -o name", /^$/));
+    t.equal(await until("get pods -l app=owner -o name", /^$/), "");
     t.strictSame((await one.kubectl("get endpoints kubernetes")).match(/[\d.]+:6443/g)?.sort(), [
       `${one.address}:6443`,
       `${two.address}:6443`,
