@@ -170,7 +170,7 @@ export class Box {
       ...bootCommand(this, BUNDLE),
       "sh",
       "-c",
-      `${this.bootScript}\n${loop}`,
+      `${this.bootScript}\n${loop}`.trimStart(),
       "agent",
       ...agent,
     ];
