@@ -23,7 +23,7 @@ const root = join(dirname(BUNDLE), "..");
 
 /** Builds this tree with the next format in `directory`, and resolves with the path of its bundle. */
 async function buildNext(directory: string): Promise<string> {
-  for (const name of ["agent", "build.mjs", "LICENSE", "package.json", "tsconfig.json"])
+  for (const name of ["agent", "build.mjs", "configs", "LICENSE", "package.json", "tsconfig.json"])
     await cp(join(root, name), join(directory, name), { recursive: true });
   await symlink(join(root, "node_modules"), join(directory, "node_modules"));
   const path = join(directory, "agent/platform/format.ts");
