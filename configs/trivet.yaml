@@ -68,6 +68,28 @@
 # RuntimeDirectory). The value must be a path or "off". (TRIVET_APP_DIR)
 #app-dir:
 
+# URL of a file from `trivet channel publish`. The site checks it daily, and installs its releases,
+# until a box sets this to `off`. The value must be an http:// or https:// URL, or "off".
+# (TRIVET_UPDATE_CHANNEL)
+#update-channel:
+
+# Daily time window in which an update may start. Without a zone, it uses --time-zone or the box's
+# zone. If not set, updates start at any time. The value must be two different times and an optional
+# time zone, such as "02:00-05:00 Europe/Vienna", or "always". (TRIVET_UPDATE_WINDOW)
+#update-window:
+
+# Limit per second for downloading updates. The value must be a whole number of bytes from 1024 to
+# 1073741824. (TRIVET_UPDATE_RATE)
+#update-rate: 1048576
+
+# Directory with the public keys (*.pem) that may sign updates and channels. The value must be a
+# directory path. (TRIVET_ARTIFACT_KEYS)
+#artifact-keys: /etc/trivet/artifact-keys
+
+# Unix socket through which the agent asks the installer to install updates. The value must be a
+# file path. (TRIVET_INSTALLER_SOCKET)
+#installer-socket: /run/trivet-update.sock
+
 # Network address for the HTTPS API. Clients need an access token (see trivet access). The value
 # must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port 0 to 65535, where 0 picks a free
 # port), or "off". (TRIVET_HTTPS)

@@ -6,9 +6,9 @@ set -e
 mkdir -p /etc/trivet /usr/local/bin
 [ -e /etc/trivet/trivet.yaml ] || cp /opt/trivet/configs/trivet.yaml /etc/trivet/
 ln -sf /opt/trivet/program/trivet.mjs /usr/local/bin/trivet
-groupadd --system --force trivet-apps
+for group in trivet-apps trivet-update; do groupadd --system --force $group; done
 cp /opt/trivet/systemd/* /etc/systemd/system/
 systemctl daemon-reload
-systemctl enable trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path
+systemctl enable trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path trivet-update.socket
 systemctl restart trivet.service
-systemctl start trivet-fence.path trivet-firmware.socket trivet-firmware.path
+systemctl start trivet-fence.path trivet-firmware.socket trivet-firmware.path trivet-update.socket

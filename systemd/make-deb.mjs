@@ -12,7 +12,7 @@ import {
 import { join } from "node:path";
 import { parseArgs } from "node:util";
 import { gzipSync } from "node:zlib";
-import { isPackage, PROJECT, run, scratchDirectory, TO, UNITS, VERSION } from "./package.mjs";
+import { isPackage, PROJECT, run, scratchDirectory, TO, trivet, UNITS, VERSION } from "./package.mjs";
 
 const SCRIPTS = ["postinst", "prerm", "postrm"];
 const buildDate = new Date(1_000 * Number(process.env.SOURCE_DATE_EPOCH ?? Date.now() / 1_000));
@@ -101,10 +101,6 @@ function manualPage() {
     `.SH SYNOPSIS\n.B trivet\n.I COMMAND\n[\\fIFLAGS\\fR]\n.SH COMMANDS\n${literal(overview)}`,
     ...sections(overview, []),
   ].join("");
-}
-
-function trivet(...args) {
-  return run(process.execPath, join(PROJECT, "dist/trivet.mjs"), ...args);
 }
 
 function maintainer() {

@@ -28,7 +28,7 @@ const PROGRAMS = [
   "kubectl",
 ];
 /** The flags and settings of `agent/kubernetes/host/programs.ts` are for these. 1.35 is the last one for containerd 1. */
-const RELEASES = /^v(1\.3[45]\.\d+)$/;
+const RELEASES = /^v(1\.3[345]\.\d+)$/;
 const DOWNLOAD_MS = 3_600_000;
 const SOURCES = join(PROJECT, "systemd/kubernetes");
 
@@ -61,7 +61,7 @@ async function makePackage(arch, { sources, cache, to }) {
   const tag = readFileSync(join(bin, "kube-apiserver.docker_tag"), "utf8").trim();
   const release = RELEASES.exec(tag)?.[1];
   if (release === undefined)
-    throw new Error(`${archives[0]} is Kubernetes ${tag}, but it must be 1.34 or 1.35.`);
+    throw new Error(`${archives[0]} is Kubernetes ${tag}, but it must be 1.33, 1.34 or 1.35.`);
 
   const root = scratchDirectory();
   const make = (path) => mkdirSync(join(root, path), { recursive: true }) && join(root, path);

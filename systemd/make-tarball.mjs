@@ -132,7 +132,7 @@ function addAgent(home) {
   cpSync(join(PROJECT, "firmware-hooks"), hooks, {
     recursive: true,
     verbatimSymlinks: true,
-    filter: (path) => !/50-backend$|debian-packages$/.test(path),
+    filter: (path) => !/(?:50-backend|debian-packages|[/-]system)$/.test(path),
   });
   for (const name of ["README.md", "LICENSE", "docs", "examples"])
     cpSync(join(PROJECT, name), join(home, name), { recursive: true });
@@ -142,7 +142,7 @@ function addAgent(home) {
 function rewrite(file, from, to) {
   const text = readFileSync(file, "utf8");
   if (!text.includes(from)) throw new Error(`Cannot patch ${file}: ${from} not found`);
-  writeFileSync(file, text.replace(from, to));
+  writeFileSync(file, text.replaceAll(from, to));
 }
 
 /** The same bytes from the same files. The time is 1970, which no box's clock can be before. */

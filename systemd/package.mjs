@@ -20,11 +20,12 @@ export const UNITS = [
   "trivet-firmware.service",
   "trivet-firmware.socket",
   "trivet-firmware.path",
+  "trivet-update.socket",
 ];
 
 /** True for files in `dist/` that other packages are, not the program. */
 export function isPackage(path) {
-  return /\.(?:deb|xz|img|tgz|cdx\.json)$/.test(path);
+  return /\.(?:deb|xz|img|tgz|tvt|cdx\.json)$/.test(path);
 }
 
 /** An empty directory, gone when this process ends. */
@@ -45,4 +46,9 @@ export function run(program, ...args) {
     );
     process.exit(1);
   }
+}
+
+/** Runs the program that `npm run build` has made. */
+export function trivet(...args) {
+  return run(process.execPath, join(PROJECT, "dist/trivet.mjs"), ...args);
 }

@@ -1,15 +1,19 @@
 import type { FailoverReport } from "../failover/failover.ts";
-import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
+import { describeNote } from "../fleet/site/fleet-note.ts";
+import type { FleetReport, SoftwareReport } from "../fleet/site/fleet-report.ts";
+import type { FleetStatus } from "../fleet/site/fleet-service.ts";
 import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
+import type { UpdateReport } from "../update/report.ts";
 import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
 import { drawTable, printable } from "./text-table.ts";
 
 /** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
 export type StatusResponse = AgentStatus & {
-  readonly fleet?: FleetReport | null;
+  readonly fleet?: FleetStatus | null;
+  readonly update?: UpdateReport | null;
   readonly kubernetes?: KubernetesReport | null;
   readonly failover?: FailoverReport | null;
 };
@@ -28,8 +32,10 @@ export function formatStatus(status: StatusResponse): string[] {
     `log      ${raft.firstIndex} to ${raft.lastIndex}, committed ${raft.commitIndex}, applied ${raft.appliedIndex}`,
     ...snapshotLines(raft.snapshot),
     ...keyLines(status),
-    ...fleetLines(status.fleet ?? null).map((line, nth) => `${nth === 0 ? "fleet   " : "        "} ${line}`),
-    ...cluster.placement.map((why, nth) => `${nth === 0 ? "members " : "        "} ${printable(why)}`),
+    ...titled("fleet", fleetLines(status.fleet ?? null)),
+    // The fleet's report includes the software.
+    ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
+    ...titled("members", cluster.placement.map(printable)),
     "",
     ...drawTable(
       ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"],
@@ -49,6 +55,10 @@ export function formatStatus(status: StatusResponse): string[] {
       links.map(({ url, up, reason }) => [printable(url), up ? "up" : `down: ${printable(reason)}`]),
     ),
   ];
+}
+
+function titled(title: string, lines: readonly string[]): readonly string[] {
+  return lines.map((line, nth) => `${(nth === 0 ? title : "").padEnd(8)} ${line}`);
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {
@@ -84,13 +94,21 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
 /** Formats a site's fleet state and problems. Returns no lines if the cluster is not in a fleet. */
 export function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
-  const { site, state, seen, notes } = report;
+  const { site, state, seen } = report;
   const versions = `version ${seen.fleet ?? "-"}${seen.site === null ? "" : `, site version ${seen.site}`}`;
-  return [`site ${site}: ${state}, ${versions}`, ...notes.map(describeNote)].map(printable);
+  return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
 }
 
-export function describeNote({ what, node, is, why }: FleetNote): string {
-  return `${what}${node ? ` on ${node}` : ""} ${is}: ${why}`;
+function softwareLines({ software, notes }: SoftwareReport): readonly string[] {
+  const installed = describeSoftware(software);
+  return [...(installed ? [`installed: ${installed}`] : []), ...notes.map(describeNote)].map(printable);
+}
+
+/** Returns a list such as `menu 31; trivet 0.3, 0.4`. */
+export function describeSoftware(software: SoftwareReport["software"]): string {
+  return Object.entries(software)
+    .map(([name, versions]) => `${name} ${versions}`)
+    .join("; ");
 }
 
 function describeAbsence({ awayMs }: MemberStatus): string {

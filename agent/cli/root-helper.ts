@@ -19,11 +19,17 @@ export function startHelper(): { readonly logger: Logger; readonly signal: Abort
 }
 
 interface HelperSocket {
+  readonly server: Server;
   /** The `FileDescriptorName` in the socket unit. */
   readonly fdName: string;
   /** If set, the helper listens here instead of on systemd's socket. It then keeps running when idle, since nothing would restart it. */
   readonly path: string | undefined;
-  /** The flag that sets `path`, for the error message. */
+}
+
+interface Helper {
+  /** At least one of them must have a path, or be passed by systemd. */
+  readonly sockets: readonly HelperSocket[];
+  /** The flag that sets a socket's `path`, for the error message. */
   readonly flag: string;
   readonly idleMs: number;
   readonly isBusy: () => boolean;
@@ -31,16 +37,18 @@ interface HelperSocket {
 
 /** Serves until `signal` aborts or the helper is idle. After an idle exit, systemd starts the helper again on the next connection. */
 export async function serveUntilIdle(
-  server: Server,
+  { sockets, flag, idleMs, isBusy }: Helper,
   signal: AbortSignal,
-  socket: HelperSocket,
 ): Promise<void> {
-  const { fdName, path, flag, idleMs, isBusy } = socket;
-  const fd = passedFd(process.env, process.pid, fdName);
-  if (path !== undefined) await listenOnPath(server, path);
-  else if (fd !== null) await once(server.listen({ fd }), "listening");
-  else throw new UsageError(`No socket to listen on. Start this command through systemd, or pass ${flag}`);
-  const connections = promisify(server.getConnections.bind(server));
+  for (const { server, fdName, path } of sockets) {
+    const fd = passedFd(process.env, process.pid, fdName);
+    if (path !== undefined) await listenOnPath(server, path);
+    else if (fd !== null) await once(server.listen({ fd }), "listening");
+  }
+  if (!sockets.some(({ server }) => server.listening))
+    throw new UsageError(`No socket to listen on. Start this command through systemd, or pass ${flag}`);
+  const isInUse = async ({ server, path }: HelperSocket): Promise<boolean> =>
+    path !== undefined || (await promisify(server.getConnections.bind(server))()) > 0;
   do await pauseAtMost(systemClock, idleMs, signal);
-  while (!signal.aborted && (path !== undefined || (await connections()) > 0 || isBusy()));
+  while (!signal.aborted && ((await Promise.all(sockets.map(isInUse))).includes(true) || isBusy()));
 }

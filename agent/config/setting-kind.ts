@@ -73,12 +73,14 @@ export const directory: SettingKind<string> = {
 
 export const optionalDirectory: SettingKind<string | null> = directory;
 
-/** A file path, made absolute from the working directory. Null if unset. */
-export const optionalFile: SettingKind<string | null> = {
+/** A file path, made absolute from the working directory. */
+export const file: SettingKind<string> = {
   placeholder: "FILE",
   allowed: "the value must be a file path",
   parse: directory.parse,
 };
+
+export const optionalFile: SettingKind<string | null> = file;
 
 /** Accepts `false` too, because YAML 1.1 tools and many users treat it as a synonym of `off`. */
 function isOff(found: unknown): boolean {
@@ -114,6 +116,32 @@ export const optionalTimeZone: SettingKind<string | null> = {
     }
   },
 };
+
+/** A daily window, such as `02:00-05:00 Europe/Vienna`. The zone is optional, and the window may span midnight. */
+export const TIME_WINDOW = /^((?:[01]\d|2[0-3]):[0-5]\d)-((?:[01]\d|2[0-3]):[0-5]\d)(?: (\S+))?$/;
+
+/** Text that matches `TIME_WINDOW`. `always` yields null. */
+export const optionalTimeWindow: SettingKind<string | null> = {
+  placeholder: "WINDOW|always",
+  allowed:
+    'the value must be two different times and an optional time zone, such as "02:00-05:00 Europe/Vienna", or "always"',
+  parse(found) {
+    if (found === "always") return null;
+    const [window, from, to, zone = "UTC"] = TIME_WINDOW.exec(typeof found === "string" ? found : "") ?? [];
+    return from !== to && optionalTimeZone.parse(zone) ? window : undefined;
+  },
+};
+
+/** An HTTP or HTTPS URL, or the word `off`. Null if unset. */
+export const optionalWebUrl: SettingKind<string | null> = {
+  placeholder: "URL|off",
+  allowed: 'the value must be an http:// or https:// URL, or "off"',
+  parse: (found) => (isOff(found) ? "off" : isWebUrl(found) ? found : undefined),
+};
+
+export function isWebUrl(found: unknown): found is string {
+  return typeof found === "string" && /^https?:\/\//.test(found) && URL.canParse(found);
+}
 
 /** A name that needs no quoting in an MQTT topic, a file name or a DNS name. */
 export const plainName: SettingKind<string> = {

@@ -1,5 +1,6 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
+import { describeNote, type FleetNote } from "../fleet/site/fleet-note.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
@@ -60,6 +61,7 @@ function Dashboard(): preact.JSX.Element {
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />
         <Fleet report={overview.fleet} />
+        <Software report={overview.update} />
         <Events overview={overview} />
         <Load overview={overview} />
         <SqlBox />
@@ -85,6 +87,28 @@ function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.E
       </p>
     </section>
   );
+}
+
+/** The installed versions, and the updates that are under way or were rolled back. */
+function Software({ report }: { readonly report: Overview["update"] }): preact.JSX.Element | null {
+  const lines = [
+    ...Object.entries(report?.software ?? {}).map(([name, versions]) => `Installed: ${name} ${versions}`),
+    ...(report?.notes ?? []).filter(isProgress).map(describeNote),
+  ];
+  if (lines.length === 0) return null;
+  return (
+    <section class="wide">
+      <h2>Software</h2>
+      {lines.map((line) => (
+        <p key={line}>{line}</p>
+      ))}
+    </section>
+  );
+}
+
+/** True for a note that needs no action. */
+function isProgress({ is }: FleetNote): boolean {
+  return is === "updating" || is === "pending" || is === "rolled back";
 }
 
 /** Shows the write charts that have data. A rate below `LOAD_MIN` does not count, because even an idle cluster writes occasionally. */
@@ -129,7 +153,7 @@ render(<Dashboard />, document.body);
 
 /** Lists the problems from all parts of the agent, one per line. Hidden if there are none. */
 function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
-  const { status, nodes, failover, kubernetes, fleet } = overview;
+  const { status, nodes, failover, kubernetes, fleet, update } = overview;
   // `cluster.problems` lists unreachable voters but not other unreachable nodes.
   const missing = nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
   const problems = new Set([
@@ -138,9 +162,10 @@ function Attention({ overview }: { readonly overview: Overview }): preact.JSX.El
     ...(failover?.problems ?? []),
     ...(kubernetes?.problems ?? []),
     ...(kubernetes?.warnings ?? []),
-    ...(fleet?.notes ?? []).map(
-      ({ what, node, is, why }) => `Fleet: ${what} ${is}${node === undefined ? "" : ` on ${node}`}: ${why}`,
-    ),
+    // The fleet's notes include those about updates.
+    ...((fleet ?? update)?.notes ?? [])
+      .filter((note) => !isProgress(note))
+      .map((note) => `${fleet ? "Fleet" : "Updates"}: ${describeNote(note)}`),
   ]);
   if (problems.size === 0) return null;
   return (

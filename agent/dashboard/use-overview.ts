@@ -3,6 +3,7 @@ import type { Overview as CoreOverview } from "../api/observer.ts";
 import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
+import type { UpdateReport } from "../update/report.ts";
 
 const POLL_MS = 1_000;
 const TIMEOUT_MS = 5_000;
@@ -10,6 +11,7 @@ const TIMEOUT_MS = 5_000;
 /** The response of `/overview`. A service adds its field only while it runs. */
 export interface Overview extends CoreOverview {
   readonly fleet?: FleetReport | null;
+  readonly update?: UpdateReport | null;
   readonly kubernetes?: KubernetesReport;
   readonly failover?: FailoverReport;
 }

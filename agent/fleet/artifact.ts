@@ -21,7 +21,15 @@ export interface Manifest {
   /** The name of the software, such as `shop-app`. */
   readonly name: string;
   readonly version: string;
-  /** The supported boards, as named in the device tree (`raspberrypi,4-model-b`) or in `/etc/trivet/board`. Empty means any board. */
+  /** The installer's hooks install `packages` and a `system` on each box. The agent applies a `workload` to Kubernetes. */
+  readonly kind: (typeof KINDS)[number];
+  /** Orders the releases of one name. By default it is the build time, in Unix seconds. */
+  readonly number: number;
+  /** The lowest `number` that this release may be installed over. */
+  readonly after: number;
+  /** True if the pods must move to other boxes before the installation. */
+  readonly drain: boolean;
+  /** The supported boards, as `boardNames` lists them. Empty means any board. */
   readonly compatible: readonly string[];
   readonly files: readonly ArtifactFile[];
 }
@@ -34,28 +42,40 @@ interface ArtifactFile {
   readonly sha256: string;
 }
 
+export const KINDS = ["packages", "workload", "system"] as const;
 const FORMAT = 1;
 const MANIFEST_BYTES_MAX = 64 * 1024;
+/** A workload has this file, a JSON list of Kubernetes objects that the agent reads into memory. Its other files are image archives. */
+export const OBJECTS_FILE = "objects.json";
+const OBJECTS_BYTES_MAX = 16 * 1024 * 1024;
 const FILES_MAX = 64;
 /** Names end up in environment variables, paths and logs, so they must not contain characters that are special there. */
 const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
-const SHA256 = /^[0-9a-f]{64}$/;
+export const SHA256 = /^[0-9a-f]{64}$/;
 
 function isPlainName(value: unknown): value is string {
   return typeof value === "string" && PLAIN.test(value);
+}
+
+function isCount(value: unknown): value is number {
+  return Number.isSafeInteger(value) && Number(value) >= 0;
 }
 
 /** Throws `artifact-unusable`. */
 function parseManifest(bytes: Uint8Array): Manifest {
   const manifest = isUtf8(bytes) ? parseJsonObject(bytes) : null;
   if (manifest === null) throw unusable("the manifest is not a valid JSON object");
-  const { format, name, version, compatible, files } = manifest;
+  const { format, name, version, number, after, drain, compatible, files } = manifest;
   if (format !== FORMAT)
     throw unusable(
       `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
     );
   if (!isPlainName(name) || !isPlainName(version))
     throw unusable("the name or version is missing or invalid");
+  const kind = KINDS.find((each) => each === manifest["kind"]);
+  if (kind === undefined) throw unusable(`the kind must be one of ${KINDS.join(", ")}`);
+  if (!isCount(number) || !isCount(after) || typeof drain !== "boolean")
+    throw unusable("`number` and `after` must be whole numbers, and `drain` must be true or false");
   if (!Array.isArray(compatible) || !compatible.every(isPlainName))
     throw unusable("the list of compatible boards is missing or invalid");
   if (!Array.isArray(files) || files.length === 0 || files.length > FILES_MAX)
@@ -63,7 +83,7 @@ function parseManifest(bytes: Uint8Array): Manifest {
   const parsed = files.map(parseFile);
   if (new Set(parsed.map((file) => file.name)).size < parsed.length)
     throw unusable("two files have the same name");
-  return { name, version, compatible, files: parsed };
+  return { name, version, kind, number, after, drain, compatible, files: parsed };
 }
 
 function unusable(reason: string, cause?: unknown): TrivetError {
@@ -73,11 +93,12 @@ function unusable(reason: string, cause?: unknown): TrivetError {
 function parseFile(value: unknown): ArtifactFile {
   const { name, bytes, sha256 } = Object(value);
   if (!isPlainName(name)) throw unusable("the manifest contains an invalid file name");
-  if (!Number.isSafeInteger(bytes) || Number(bytes) < 0)
-    throw unusable(`the manifest has no valid size for ${name}`);
+  if (!isCount(bytes)) throw unusable(`the manifest has no valid size for ${name}`);
+  if (name === OBJECTS_FILE && bytes > OBJECTS_BYTES_MAX)
+    throw unusable(`a workload's objects must not exceed ${OBJECTS_BYTES_MAX} bytes`);
   if (typeof sha256 !== "string" || !SHA256.test(sha256))
     throw unusable(`the manifest has no valid SHA-256 for ${name}`);
-  return { name, bytes: Number(bytes), sha256 };
+  return { name, bytes, sha256 };
 }
 
 /** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
@@ -137,10 +158,15 @@ export async function openArtifact(source: Readable): Promise<OpenArtifact> {
   };
 }
 
+/** Reads all files of the artifact, which verifies their checksums. Rejects with `artifact-unusable`. */
+export async function verifyFiles(artifact: Artifact): Promise<void> {
+  for await (const { body } of artifact.files()) for await (const _ of body);
+}
+
 async function* tarEntries(source: Readable): AsyncGenerator<ParsedTarEntry, void> {
   const decoder = createTarDecoder({ strict: true });
   try {
-    yield* Readable.toWeb(source).pipeThrough(decoder);
+    yield* (Readable.toWeb(source) as ReadableStream<Uint8Array>).pipeThrough(decoder);
   } catch (error) {
     if (error instanceof TrivetError) throw error;
     throw unusable(`truncated or corrupt tar file (${messageOf(error)})`, error);
@@ -238,7 +264,12 @@ async function describeFile(path: string): Promise<ArtifactFile> {
   const name = basename(path);
   if (!isPlainName(name))
     throw unusable(`the file name of ${path} may only contain letters, digits and . _ + ~ , -`);
+  return { name, bytes: (await stat(path)).size, sha256: await hashFile(path) };
+}
+
+/** Resolves with the file's SHA-256 as 64 hex digits. */
+export async function hashFile(path: string): Promise<string> {
   const hash = createHash("sha256");
   await pipeline(createReadStream(path), hash);
-  return { name, bytes: (await stat(path)).size, sha256: hash.digest("hex") };
+  return hash.digest("hex");
 }

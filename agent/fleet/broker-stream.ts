@@ -56,10 +56,13 @@ export async function prepareBrokerStream(
   };
 }
 
-/** Connects to the broker and, with TLS, verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
+/** Connects to the broker, or to a web server if the URL is for one, and, with TLS, verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
 export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal): Promise<Socket> {
   const { hostname, port, protocol } = new URL(access.broker);
-  const target = { host: withoutBrackets(hostname), port: Number(port || BROKER_PORTS[protocol]) };
+  const target = {
+    host: withoutBrackets(hostname),
+    port: Number(port || BROKER_PORTS[protocol.replace("http", "ws")]),
+  };
   let socket: Socket | undefined;
   const until = async (pending: Socket, event: string): Promise<void> => {
     socket = pending;
@@ -75,7 +78,7 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
         ? connect({ ...target, ...EACH_ADDRESS, noDelay: true })
         : await tunnel(access.proxy, target);
     if (plain.connecting) await until(plain, "connect");
-    if (protocol !== "mqtts:" && protocol !== "wss:") return plain;
+    if (!["mqtts:", "wss:", "https:"].includes(protocol)) return plain;
     socket = plain;
     const secured = secure(plain, target, access);
     await until(secured, "secureConnect");
@@ -83,7 +86,7 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
     secured.on("error", () => undefined);
     const distrust = await whyUntrusted(secured, target.host, access.authorities);
     if (distrust !== null || secured.destroyed)
-      throw new Error(distrust ?? "the broker closed the connection");
+      throw new Error(distrust ?? "the server closed the connection");
     return secured;
   } catch (cause) {
     socket?.destroy();

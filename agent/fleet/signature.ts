@@ -5,10 +5,10 @@ import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from ".
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /**
- * The kinds of data that are signed with Ed25519 (RFC 8032). Operators sign artifacts and documents, and sites sign reports. A signature
+ * The kinds of data that are signed with Ed25519 (RFC 8032). Operators sign artifacts, channels and documents, and sites sign reports. A signature
  * for one kind is not valid for another.
  */
-type Signed = "artifact" | "document" | "report";
+type Signed = "artifact" | "channel" | "document" | "report";
 
 /** Several signatures are allowed because both the old and the new key sign during a key rotation. */
 export const SIGNATURES_MAX = 8;
@@ -43,7 +43,7 @@ export function findSigners(
   return keys.filter(hasSigned).map(idOfKey);
 }
 
-/** The id of the trusted key that has signed `bytes`. Throws `artifact-untrusted` or `document-untrusted` if there is none. */
+/** The id of the trusted key that has signed `bytes`. Throws `artifact-untrusted`, `document-untrusted` and so on if there is none. */
 export function verifySigned(
   what: Signed,
   bytes: Uint8Array,

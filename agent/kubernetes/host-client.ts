@@ -24,6 +24,10 @@ export interface HostVerbs {
   readonly "export-image": { readonly name: string; readonly omitted: readonly string[] };
   /** Imports an archive from `export-image`. */
   readonly "receive-image": Readable;
+  /** Imports a workload's archive, and keeps it in `IMAGES_DIRECTORY` under its SHA-256. */
+  readonly "store-image-archive": Readable;
+  /** Deletes the archives of `store-image-archive` whose SHA-256 is not listed, or none if the list is null. Returns the others' hashes. */
+  readonly "keep-image-archives": readonly string[] | null;
   readonly "create-volume": string;
   readonly "delete-volume": string;
 }
@@ -31,6 +35,7 @@ export interface HostVerbs {
 interface HostResults {
   readonly "keep-images": readonly Image[];
   readonly "list-blobs": readonly string[];
+  readonly "keep-image-archives": readonly string[];
 }
 
 export interface Image {

@@ -11,7 +11,7 @@ export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
 /** Where the box's API server reaches the agent, unless the setting `etcd-socket` names another path. */
 export const ETCD_SOCKET = "/run/trivet/etcd.sock";
 
-/** The directory for images, containers and volumes. It exists once Kubernetes has run on this box. */
+/** The directory for images, containers and volumes. */
 export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
 
 const MEMORY_BYTES_MIN = 2 ** 30;
@@ -33,7 +33,8 @@ export async function findKubernetesMode(
   const { settings, manager, directory } = agent;
   if (settings.kubernetes !== "auto") return settings.kubernetes;
   if (manager === null || !box.has(HOST_SOCKET)) return "absent";
-  if (box.has(STATE_DIRECTORY)) return "on";
+  // Look inside the directory, because on a flashed box it is a mount point that exists from the start.
+  if (box.has(`${STATE_DIRECTORY}/containerd`)) return "on";
   if ((await readWholeFile(directory, SMALL_FILE)) !== null) return "small";
   if (box.availableBytes() >= MEMORY_BYTES_MIN) return "on";
   await replaceWholeFile(directory, SMALL_FILE, new Uint8Array());

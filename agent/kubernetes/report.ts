@@ -19,6 +19,7 @@ export interface BoxState {
 }
 
 export interface BoxReport extends BoxState {
+  readonly nodeId: string;
   /** The name of the box's Kubernetes Node. */
   readonly name: string;
   readonly address: string;

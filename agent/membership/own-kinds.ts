@@ -2,8 +2,8 @@ import { parseJsonObject } from "../platform/codec.ts";
 import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 import type { ObjectWrite } from "../store/data/objects.ts";
 
-/** These kinds hold credentials (as hashes, or as keys wrapped per node) and the site's fleet identity. */
-const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token"];
+/** These kinds hold credentials (as hashes, or as keys wrapped per node), the site's fleet identity, and URLs that may have a password. */
+const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token", "update"];
 
 /** The cluster recreates objects of these kinds if they are lost. */
 const ROUTINE_KINDS: readonly string[] = [
@@ -37,7 +37,7 @@ export function isInternalWrite(write: ObjectWrite): boolean {
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;
-  if (ROUTINE_KINDS.includes(write.key.kind)) return true;
+  if (ROUTINE_KINDS.includes(write.key.kind) || write.key.kind === "update") return true;
   if (write.key.kind === "fleet")
     return write.key.name !== "enrolment" || (write.kind === "put" && isFromFile(write.body));
   if (write.key.kind !== "cluster") return false;

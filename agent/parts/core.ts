@@ -220,7 +220,7 @@ export function openMembership(
     },
     logRetainBytes: settings.logRetainBytes,
     etcdQuotaBytes: () => settings.etcdQuotaBytes,
-    upgradeDelayMs: 1_000 * settings.upgradeDelayS,
+    upgradeDelayMs: () => 1_000 * settings.upgradeDelayS,
     brokers: () => (settings.mqtt === null ? [] : reachableUrls(settings.mqtt.host, bus.brokerUrl)),
     data,
     storage,

@@ -9,6 +9,7 @@ import type { KubernetesMode, Settings } from "../config/settings.ts";
 import type { Failover } from "../failover/failover.ts";
 import { FleetService } from "../fleet/site/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
+import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import { Journal } from "../membership/view/journal.ts";
@@ -22,6 +23,7 @@ import type { ObjectsService } from "../replica/objects-service.ts";
 import { AccessTokens } from "../security/access-tokens.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
+import { UpdateService } from "../update/update-service.ts";
 import type { AgentContext } from "./agent-context.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { MeasuredBox, Network, OwnData } from "./core.ts";
@@ -60,11 +62,12 @@ export async function startServices(core: CoreParts): Promise<void> {
     if (service !== null) node.services.add(name, service);
     return service;
   };
-  await add("fleet", followFleet);
+  const updates = await add("update", installUpdates);
+  await add("fleet", (context) => followFleet(context, updates));
   const api = await add("api", serveApi);
   await add("etcd", serveEtcd);
   const failover = await add("failover", runFailover);
-  await add("kubernetes", (context) => runKubernetes(context, api, failover));
+  updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
   await add("kubernetes cleanup", retireKubernetes);
   await add("backups", makeBackups);
   node.services.add("time zone", new ClusterTimeZone(node));
@@ -86,11 +89,17 @@ async function contextFor(core: CoreParts): Promise<ServiceContext> {
   };
 }
 
-function followFleet(node: ServiceContext): Service {
+function installUpdates(node: ServiceContext): UpdateService {
+  const { data, membership } = node;
+  return new UpdateService({ ...node, dataPath: data.path, database: membership.database });
+}
+
+function followFleet(node: ServiceContext, updates: UpdateService): Service {
   const { settings, live, directory, membership, services } = node;
   return new FleetService({
     ...node,
     nodeName: settings.name,
+    updates,
     apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
     overridden: () => live.overridden,
     appDirectory: settings.appDirectory,
@@ -160,13 +169,15 @@ async function runKubernetes(
   node: ServiceContext,
   api: ApiServer,
   failover: Failover | null,
-): Promise<Service | null> {
+  updates: UpdateService,
+): Promise<KubernetesBox | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
   const { KubernetesBox } = await import("../kubernetes/node/kubernetes-box.ts");
   const box = new KubernetesBox({
     ...node,
     identity: node.data.identity,
     failover,
+    isCordoned: () => updates.isCordoned,
     serveSql: api.openNetwork,
     announceName: (name) => node.discovery.announceName(name),
   });

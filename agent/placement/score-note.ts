@@ -58,6 +58,7 @@ const OBSTACLES = {
   "on-battery": "is running on battery",
   "disk-nearly-full": "has a nearly full disk",
   "disk-fault": "cannot write to its disk",
+  updating: "is about to restart for an update",
 } as const;
 export type ObstacleCode = keyof typeof OBSTACLES;
 
@@ -136,6 +137,8 @@ interface ScoreCardOptions {
 
 /** Computes this node's score and the note that announces it to other nodes. */
 export class ScoreCard {
+  /** Set this to make the planner move this node's vote to another node. */
+  isUpdating = false;
   readonly #options: ScoreCardOptions;
   #obstacles: readonly Obstacle[] = [];
   #note: ScoreNote;
@@ -150,7 +153,8 @@ export class ScoreCard {
     const { measures, policy } = this.#options;
     const found = measures();
     const before = this.#obstacles.map(({ code }) => code);
-    this.#obstacles = voteObstacles(found, policy, before);
+    const updating = { code: "updating", text: "This box is installing an update." } as const;
+    this.#obstacles = [...voteObstacles(found, policy, before), ...(this.isUpdating ? [updating] : [])];
     return {
       machine: found.machine,
       ...computeScore(found),

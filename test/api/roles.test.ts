@@ -10,6 +10,7 @@ import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { AccessTokens, ROLES } from "../../agent/security/access-tokens.ts";
 import { until } from "../cluster/until.ts";
+import { NO_UPDATES } from "../fleet/sample-release.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 import { start, statusOf, talk } from "./api-fixture.ts";
@@ -58,6 +59,7 @@ t.test("a route is open only to clients with the required role", async (t) => {
     clusterId: () => "one",
     nodeName: "n1",
     apply: async () => [],
+    updates: NO_UPDATES,
     appDirectory: null,
     siteFile: null,
     bus: { peers: () => new Map() },

@@ -61,6 +61,7 @@ function enter(site: string, url: string): void {
         voters: 3,
         tolerates: 1,
         agent: "0.1.0",
+        software: {},
         failed: 0,
         health: "ok",
         problems: [],

@@ -46,6 +46,11 @@ t.test("loadSettings() has a default for everything", async (t) => {
     httpAdmin: "off",
     httpOrigins: [],
     appDirectory: null,
+    updateChannel: null,
+    updateWindow: null,
+    updateBytesPerS: 1024 * 1024,
+    artifactKeys: "/etc/trivet/artifact-keys",
+    installerSocket: "/run/trivet-update.sock",
     https: null,
     etcd: null,
     etcdSocket: null,
@@ -278,7 +283,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 6);
+  t.equal(numbers.length, 7);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {

@@ -210,7 +210,9 @@ t.test("findKubernetesMode() looks at the memory once", async (t) => {
   const [large, small] = [new MemoryDirectory(), new MemoryDirectory()];
   t.equal(await modeOf(large, 100, []), "absent");
   t.equal(await modeOf(large, 1_024), "on");
-  t.equal(await modeOf(large, 100, [HOST_SOCKET, STATE_DIRECTORY]), "on", "Kubernetes has taken the memory");
+  const used = [HOST_SOCKET, STATE_DIRECTORY, `${STATE_DIRECTORY}/containerd`];
+  t.equal(await modeOf(large, 100, used), "on", "Kubernetes has taken the memory");
+  t.equal(await modeOf(new MemoryDirectory(), 100, used.slice(0, 2)), "small", "an empty mount point");
   t.equal(await modeOf(small, 1_023), "small");
   t.equal(await modeOf(small, 2_000), "small");
   t.equal(await modeOf(small, 100, [HOST_SOCKET], "on"), "on");

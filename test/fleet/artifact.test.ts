@@ -8,6 +8,7 @@ import { type Test, t } from "tap";
 import { buildArtifact, openArtifact, writeArtifact } from "../../agent/fleet/artifact.ts";
 import { parseTrustedKey, signWith, verifySigned } from "../../agent/fleet/signature.ts";
 import { runTrivet } from "../cli/run-trivet.ts";
+import { DESCRIPTION } from "./sample-release.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const FILES = { "app.deb": "a package", "notes.txt": "", "blob.bin": "x".repeat(100_000) };
@@ -17,7 +18,7 @@ async function makeArtifact(t: Test): Promise<string> {
   const directory = t.testdir(FILES);
   const path = join(directory, "app.tvt");
   const paths = Object.keys(FILES).map((name) => join(directory, name));
-  const artifact = await buildArtifact({ name: "app", version: "1.2~rc1", compatible: [] }, paths);
+  const artifact = await buildArtifact({ ...DESCRIPTION, version: "1.2~rc1" }, paths);
   await writeArtifact(path, {
     ...artifact,
     signatures: [signWith(privateKey, "artifact", artifact.manifestBytes)],

@@ -135,9 +135,9 @@ t.test("openDocument() reports all problems at once", async (t) => {
 });
 
 t.test("unknown names from another release are noted, with a spelling suggestion", async (t) => {
-  const body = `{"fleet":"shop","version":1,"software":{},"broker":{"url":"mqtt://b","ca":""},"settings":{"log-levle":"info"}}`;
+  const body = `{"fleet":"shop","version":1,"hardware":{},"broker":{"url":"mqtt://b","ca":""},"settings":{"log-levle":"info"}}`;
   t.strictSame(openDocument(signText(body), [publicKey]).notes, [
-    'unknown field "software"',
+    'unknown field "hardware"',
     'unknown `broker` field "ca"',
     'unknown setting "log-levle"; did you mean "log-level"?',
   ]);
@@ -163,7 +163,11 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
   t.strictSame([...settings], [["backup-keep", { value: 9, origin: "fleet rule" }]]);
   const onTill = desiredState(documents, { ...HOME, node: "till-2" }).settings;
   t.strictSame(onTill.get("voter"), { value: "never", origin: "fleet rule" });
-  t.strictSame(desiredState({ fleet: null, site: null }, HOME), { settings: new Map(), apps: {} });
+  t.strictSame(desiredState({ fleet: null, site: null }, HOME), {
+    settings: new Map(),
+    apps: {},
+    software: new Map(),
+  });
 });
 
 t.test("desiredBroker() keeps the fleet's authorities for a site that names the same broker", async (t) => {

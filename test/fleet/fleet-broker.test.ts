@@ -22,6 +22,7 @@ const GOOD = {
   health: "ok",
   problems: [],
   trusts: [],
+  software: {},
 };
 
 t.test("documents() misses none on a slow connection, because publish would overwrite it", async (t) => {

@@ -14,6 +14,7 @@ import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
+import { NO_UPDATES } from "./sample-release.ts";
 
 const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
@@ -76,6 +77,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   const objects = new Objects();
   const site = new FleetSite({
     scope: scopeFor(t, clock),
+    updates: NO_UPDATES,
     ...{ objects, clusterId: () => "c", nodeName: "n1", apply, appDirectory: null, siteFile: null, clock },
     random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
     logger: { log: () => undefined },

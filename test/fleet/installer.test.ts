@@ -11,6 +11,7 @@ import { PHASES } from "../../agent/fleet/firmware/transaction.ts";
 import { signWith } from "../../agent/fleet/signature.ts";
 import { type Outcome, runTrivet, startTrivet } from "../cli/run-trivet.ts";
 import { until } from "../cluster/until.ts";
+import { DESCRIPTION } from "./sample-release.ts";
 
 const DEADLINE_MS = 30_000;
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
@@ -50,7 +51,7 @@ class Installation {
 
   /** Builds `app.tvt`, which contains one file. */
   async build(key: KeyObject, ...compatible: string[]): Promise<void> {
-    const artifact = await buildArtifact({ name: "app", version: "2", compatible }, [this.path("app.txt")]);
+    const artifact = await buildArtifact({ ...DESCRIPTION, compatible }, [this.path("app.txt")]);
     const signatures = [signWith(key, "artifact", artifact.manifestBytes)];
     await writeArtifact(this.path("app.tvt"), { ...artifact, signatures });
   }
@@ -87,8 +88,9 @@ class Installation {
   async beginUpload(): Promise<ClientRequest> {
     const bytes = await readFile(this.path("app.tvt"));
     const at = bytes.indexOf("app.txt", bytes.indexOf("manifest.sig"));
+    const path = `/artifact?id=${"0".repeat(16)}&sha256=${"0".repeat(64)}`;
     const headers = { "content-length": bytes.length };
-    const sent = request({ socketPath: this.#socket, path: "/artifact", method: "POST", headers });
+    const sent = request({ socketPath: this.#socket, path, method: "POST", headers });
     // The request fails when the installer exits.
     sent.on("error", () => undefined);
     sent.write(bytes.subarray(0, at + 512));

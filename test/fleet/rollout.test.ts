@@ -1,6 +1,8 @@
 import { spawn } from "node:child_process";
 import { generateKeyPairSync } from "node:crypto";
 import { once } from "node:events";
+import { readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import t, { type Test } from "tap";
 import { prepareRollout } from "../../agent/cli/fleet/rollout.ts";
 import { desiredState } from "../../agent/fleet/document/desired-state.ts";
@@ -35,6 +37,18 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
   // Each test has its own fleet and mostly waits, so they can run in parallel.
   t.jobs = 6;
 
+  const TILL = { from: "https://files.example/till.tvt", sha256: "2".repeat(64), bytes: 1, version: "2" };
+  /** Prepares a rollout of `TILL`. */
+  const startWithTill = async (t: Test, count: number, script: Script) => {
+    const fleet = await start(t, count, script);
+    const path = join(fleet.cwd, "fleet.yaml");
+    await writeFile(
+      path,
+      JSON.stringify({ ...JSON.parse(await readFile(path, "utf8")), software: { till: TILL } }),
+    );
+    return fleet;
+  };
+
   void t.test("is undone if four of five sites refuse", async (t) => {
     const { run, prepare, documents } = await start(t, 5, (site, document) =>
       site !== "0001" && isLastStep(document) ? REFUSED : {},
@@ -47,6 +61,47 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
       stdout: /being rolled back: 5 good/,
     });
     t.strictSame(versionsOf(documents), versions);
+  });
+
+  void t.test("waits for sites whose software waits for its window, even after the deadline", async (t) => {
+    const notes = [{ what: "software/till", is: "pending", why: "waiting for the update window" }] as const;
+    let [polls, isOpen] = [0, false];
+    const { run, prepare, documents } = await startWithTill(t, 10, (site, document) => {
+      if (site === "0001" && JSON.stringify(document).includes("share")) polls++;
+      return site === "0001" || isBase(document) || (isOpen && site !== "0010")
+        ? { software: { till: "2" } }
+        : { state: "waiting", notes };
+    });
+    const [, second] = await prepare("--pilots", "0001", "--steps", "90");
+    const rollout = run(...ROLLOUT, "--soak", "0s", "--deadline", "2s");
+    await until("the second step is polled several times", WAIT_MS, async () => polls >= 4 || null);
+    t.equal(documents.at(-1)?.version, second, "the pilot alone does not complete the step");
+    isOpen = true;
+    t.match(await rollout, {
+      code: 3,
+      stdout: /not all sites are updated: 9 good, 1 waiting \(0010\)\n {2}0010: software\/till pending/,
+    });
+  });
+
+  void t.test("stops if the new software applies to no pilot", async (t) => {
+    const { run, prepare, documents } = await startWithTill(t, 2, () => ({ software: { till: "1" } }));
+    await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s"), {
+      code: 1,
+      stderr: /1 excluded.*applies to no site in the step "pilots 0001"/s,
+    });
+    t.equal(documents.length, 1);
+  });
+
+  void t.test("does not count the failure of other software", async (t) => {
+    const notes = [{ what: "software/menu", is: "failed", why: "long ago" }] as const;
+    const { run, prepare } = await startWithTill(t, 1, () => ({
+      state: "failed",
+      notes,
+      software: { till: "2" },
+    }));
+    await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s"), { code: 0 });
   });
 
   void t.test("is undone if the pilot refuses", async (t) => {
@@ -299,16 +354,16 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
     .split("\n")
     .map((line) => line.replace(/ {2,}/g, " | "));
   t.strictSame(lines.slice(2), [
-    "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable",
-    "0006 | no writes | applied | 1000 | - | 3 | 0.1.0 | now | the leader cannot accept writes",
-    '0010 | ok | hijacked | 1000 | - | 3 | 0.1.0 | now | the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md',
-    "0005 | ok | refused | 1000 | - | 3 | 0.1.0 | now | fleet refused: it has a sealed value for another site",
-    "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | the site is not responding: check its network and power",
-    "0003 | never seen | unknown | - | - | - | - | - | the broker has no report from this site",
-    "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | now | n3 is unreachable (and 1 more)",
-    "0008 | ok | behind | 7 | - | 3 | 0.1.0 | now",
-    "0009 | ok | incomplete | 1000 | - | 3 | 0.1.0 | now | next broker unreachable: no route",
-    "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | now",
+    "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable",
+    "0006 | no writes | applied | 1000 | - | 3 | 0.1.0 | - | now | the leader cannot accept writes",
+    '0010 | ok | hijacked | 1000 | - | 3 | 0.1.0 | - | now | the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md',
+    "0005 | ok | refused | 1000 | - | 3 | 0.1.0 | - | now | fleet refused: it has a sealed value for another site",
+    "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | the site is not responding: check its network and power",
+    "0003 | never seen | unknown | - | - | - | - | - | - | the broker has no report from this site",
+    "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | - | now | n3 is unreachable (and 1 more)",
+    "0008 | ok | behind | 7 | - | 3 | 0.1.0 | - | now",
+    "0009 | ok | incomplete | 1000 | - | 3 | 0.1.0 | - | now | next broker unreachable: no route",
+    "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | - | now",
     "",
     "10 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 5 ok. Version 1000: 1 hijacked, 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
   ]);

@@ -54,6 +54,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
         problems: [],
         nodes: 3,
         agent: "0.1.0",
+        software: {},
         notes: [],
         trusts: [idOfKey(operator.publicKey)],
         ...overrides,

@@ -9,8 +9,9 @@ import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atom
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { BY_ROOT, MANIFEST } from "./sample-release.ts";
 
-const TRANSACTION = newTransaction("1", { name: "app", version: "2", compatible: [], files: [] }, "boot");
+const TRANSACTION = newTransaction(BY_ROOT, MANIFEST, {}, "boot");
 
 function loggerTo(lines: string[]): ReturnType<typeof createLineLogger> {
   return createLineLogger({ level: () => "info", journal: false, write: (line) => lines.push(line) });

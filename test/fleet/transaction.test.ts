@@ -10,8 +10,8 @@ import {
   type Step,
   type Transaction,
 } from "../../agent/fleet/firmware/transaction.ts";
+import { BY_ROOT, MANIFEST } from "./sample-release.ts";
 
-const MANIFEST = { name: "app", version: "2", compatible: [], files: [] };
 const DONE: Outcome = { kind: "done", needsReboot: false };
 const FAILED: Outcome = { kind: "failed", reason: "it broke" };
 
@@ -19,7 +19,7 @@ const FAILED: Outcome = { kind: "failed", reason: "it broke" };
 type Story = Readonly<Partial<Record<Step, Outcome | "boot">>>;
 
 function run(story: Story): { readonly steps: string; readonly last: Transaction } {
-  let transaction = newTransaction("1", MANIFEST, "boot 0");
+  let transaction = newTransaction(BY_ROOT, MANIFEST, {}, "boot 0");
   const steps: Step[] = [];
   for (let boots = 0; transaction.step !== "end"; ) {
     transaction = begin(transaction);
@@ -114,7 +114,7 @@ t.test("the sequence of steps in an installation", async (t) => {
 
 t.test("a hook that asks for a retry is retried, up to a limit", async (t) => {
   const later: Outcome = { kind: "later", reason: "a sale is open" };
-  let transaction = newTransaction("1", MANIFEST, "boot 0");
+  let transaction = newTransaction(BY_ROOT, MANIFEST, {}, "boot 0");
   for (let attempt = 1; attempt < ATTEMPTS_MAX; attempt++) {
     transaction = advance(begin(transaction), later);
     t.equal(transaction.step, "download-enter");
@@ -137,7 +137,7 @@ t.test("an installation always terminates, and never commits after a failure", a
   const worst = ATTEMPTS_MAX * 20;
   fc.assert(
     fc.property(fc.array(outcome, { minLength: worst, maxLength: worst }), (outcomes) => {
-      let transaction = newTransaction("1", MANIFEST, "0");
+      let transaction = newTransaction(BY_ROOT, MANIFEST, {}, "0");
       for (const [nth, each] of outcomes.entries()) {
         transaction = begin(transaction);
         if (each === "boot") transaction = resume(transaction, String(nth + 1));

@@ -12,6 +12,7 @@ const MORE_PACKAGES = {
   // Preinstall the dependencies of trivet-kubernetes, because the hosts cannot reach a mirror.
   "trixie+kubernetes": [
     "nodejs",
+    "dpkg-repack",
     "containerd",
     "runc",
     "containernetworking-plugins",

@@ -23,7 +23,7 @@ package() {
     (cd tree; eval "$5")
     dpkg-deb --build tree $1-$2.deb > /dev/null
 }
-phase() { FW_PHASE=$1 FW_FILE=/files/first FW_STATE_DIR=/state FW_TXN_ID=1 FW_ATTEMPT=1 FW_FAILURE= /hook >> /log 2> /errors; }
+phase() { FW_PHASE=$1 FW_KIND=packages FW_MAY_DOWNGRADE=1 FW_FILE=/files/first FW_STATE_DIR=/state FW_TXN_ID=1 FW_ATTEMPT=1 FW_FAILURE= /hook >> /log 2> /errors; }
 update() {
     rm -rf /files; mkdir -p /files /state; cp "$@" /files
     if ! phase check; then echo "rejected: $(tail -n 1 /errors)"

@@ -4,6 +4,7 @@ import { dirname, join } from "node:path";
 import { t } from "tap";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
+import { shortenVerify } from "../update/packages.ts";
 import { DebianHosts } from "./debian-hosts.ts";
 
 /** Tests firmware updates on a real system, with its units, package manager and reboots. */
@@ -62,6 +63,7 @@ t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, 
 
   await host.put(join(dist, name), "root/trivet.deb");
   await shell("apt-get install -y ./trivet.deb");
+  await shell(shortenVerify(0, 30));
   await shell(
     "trivet artifact keygen shop.key; install -D -m 644 shop.key.pem /etc/trivet/artifact-keys/shop.pem",
   );
@@ -71,7 +73,7 @@ t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, 
   await t.test("as a Debian package", async (t) => {
     t.equal(await shell("trivet firmware install till-1.tvt"), "till 1 is installed.\n");
     t.equal(await installed(), "1\n");
-    t.equal((await shell("ls /var/lib/trivet-firmware")).trim(), "hooks\nlast.json\nlock\nreserve");
+    t.equal((await shell("ls /var/lib/trivet-firmware")).trim(), "hooks\nlast.json\nlock\nprogram\nreserve");
   });
   await t.test("and restores the previous version if the new one does not work", async (t) => {
     await hook("verify/10-till", `echo the till does not start >&2; grep -q 1 ${VERSION_FILE}`);
@@ -204,15 +206,13 @@ t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, 
           dpkg-deb --build --root-owner-group agent agent-$1.deb > /dev/null; artifact trivet $1 agent-$1.deb
       }
       dpkg-deb --raw-extract trivet.deb agent; rebuild newer
-      for file in agent/usr/lib/trivet/agent-*.mjs; do echo 'throw new Error("no agent")' > "$file"; done; rebuild broken
-      # It waits for five minutes else.
-      sed 's/seq 60/seq 6/' /usr/lib/trivet/firmware-hooks/agent-answers |
-          install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/verify/90-agent`);
+      for file in agent/usr/lib/trivet/agent-*.mjs; do echo 'throw new Error("no agent")' > "$file"; done; rebuild broken`);
+    await shell(shortenVerify(10, 30));
     t.equal(await shell("trivet firmware install trivet-newer.tvt"), "trivet newer is installed.\n");
     await untilServed();
     t.match(
       await shell("trivet firmware install trivet-broken.tvt || true"),
-      /trivet broken: rolled back because the verify step failed: 90-agent: the agent can no longer query/,
+      /trivet broken: rolled back because the verify step failed: 90-agent: no longer working: .*the agent/,
     );
     await untilServed();
     t.match(await shell("dpkg-query --show trivet"), /\+newer\n$/);

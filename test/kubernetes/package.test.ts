@@ -68,7 +68,7 @@ t.test("deb:kubernetes refuses an archive without a checksum", { skip }, async (
 t.test("deb:kubernetes refuses a release that the agent does not know", { skip }, async (t) => {
   await t.rejects(makePackages(upstream(t, "v1.36.0")), {
     code: 1,
-    stderr: /v1.36.0, but it must be 1.34 or 1.35/,
+    stderr: /v1.36.0, but it must be 1.33, 1.34 or 1.35/,
   });
 });
 

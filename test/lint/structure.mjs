@@ -82,6 +82,13 @@ const FOLDERS = {
     ],
     packages: ["node:*", "modern-tar", "mqtt", "ws"],
   },
+  update: {
+    folders: [
+      ...["store/data/objects.ts", "config", "fleet", "kubernetes", "placement"],
+      ...["membership", "replica", "bus", "platform"],
+    ],
+    packages: ["node:*"],
+  },
   parts: { folders: ["*"], packages: ["node:*"] },
   cli: {
     layers: [".", "sql", "fleet", "commands", "dev", "doctor", "commands.ts", "main.ts"],

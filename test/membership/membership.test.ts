@@ -53,7 +53,7 @@ for (const { expect, state, listenersMin } of [
     const scope = testScope(clock, onFailed);
     const membership = new Membership({
       scope,
-      upgradeDelayMs: 3_600_000,
+      upgradeDelayMs: () => 3_600_000,
       node: { version: "1", name: "a", broker: null },
       services: new Services(),
       token: null,

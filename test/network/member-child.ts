@@ -125,7 +125,7 @@ function status(): AgentStatus {
 function takePart(clusterId: string, recovered: typeof opened.recovered, isFounder: boolean): void {
   member = new Member({
     scope,
-    upgradeDelayMs: 3_600_000,
+    upgradeDelayMs: () => 3_600_000,
     timing: {
       heartbeatMs: settings.heartbeatMs,
       electionMs: settings.electionTimeoutMs,

@@ -1,16 +1,11 @@
 import { generateKeyPairSync } from "node:crypto";
 import { createReadStream } from "node:fs";
 import { writeFile } from "node:fs/promises";
-import {
-  type Artifact,
-  buildArtifact,
-  type OpenArtifact,
-  openArtifact,
-  writeArtifact,
-} from "../../fleet/artifact.ts";
-import { parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
+import { type OpenArtifact, openArtifact, verifyFiles, writeArtifact } from "../../fleet/artifact.ts";
+import { parseTrustedKey, verifySigned } from "../../fleet/signature.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printResult } from "../command.ts";
+import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
 import { operatorKey, read } from "../fleet/with-broker.ts";
 
 const keygen: Command = {
@@ -34,26 +29,19 @@ const build: Command = {
   summary: "pack files into an artifact",
   operands: "ARTIFACT FILE...",
   flags: [
-    { name: "name", placeholder: "NAME", isRequired: true, doc: "the name of the software" },
-    { name: "version", placeholder: "VERSION", isRequired: true, doc: "the version of the software" },
-    {
-      name: "compatible",
-      placeholder: "BOARD",
-      isList: true,
-      doc: "a supported board, as named in /proc/device-tree/compatible; repeatable (default: any)",
-    },
+    ...BUILD_FLAGS,
     { name: "key", placeholder: "FILE", doc: "sign the artifact with this private key" },
     JSON_FLAG,
   ],
   examples: {
     "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key":
-      "packs and signs a Debian package, for trivet firmware install",
+      "packs and signs a Debian package",
+    "trivet artifact build menu-31.tvt menu.yaml images.tar --name menu --version 31 --key shop.key":
+      "packs Kubernetes manifests and their images as a workload",
   },
   async run(args) {
     const [path = "", ...files] = args.operands;
-    const [name, version] = [args.text("name") ?? "", args.text("version") ?? ""];
-    const artifact = await buildArtifact({ name, version, compatible: args.list("compatible") }, files);
-    await writeArtifact(path, args.has("key") ? signed(artifact, args) : artifact);
+    await buildFromFiles(path, files, describeBuild(files, args), args.has("key") ? operatorKey(args) : null);
     return printManifest(args);
   },
 };
@@ -67,7 +55,7 @@ const sign: Command = {
     "trivet artifact sign app-12.tvt --key shop.key": "signs it, and keeps signatures made with other keys",
   },
   async run(args) {
-    await writeArtifact(args.operand, signed(await open(args.operand), args));
+    await writeArtifact(args.operand, signed(await open(args.operand), operatorKey(args)));
     return printManifest(args);
   },
 };
@@ -87,8 +75,7 @@ const verify: Command = {
     verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
       parseTrustedKey(read(keyPath), keyPath),
     ]);
-    // Reading the files verifies their checksums.
-    for await (const { body } of artifact.files()) for await (const _ of body);
+    await verifyFiles(artifact);
     return printManifest(args);
   },
 };
@@ -112,6 +99,7 @@ async function printManifest(args: ParsedArguments): Promise<void> {
   const signedBy = signatures.map(({ keyId }) => keyId);
   const lines = [
     `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
+    `  kind ${manifest.kind}, number ${manifest.number}${manifest.after ? `, only over ${manifest.after} or later` : ""}${manifest.drain ? ", drains the box" : ""}`,
     ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
     `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
   ];
@@ -120,12 +108,6 @@ async function printManifest(args: ParsedArguments): Promise<void> {
 
 function open(path: string): Promise<OpenArtifact> {
   return openArtifact(createReadStream(path));
-}
-
-function signed<T extends Artifact>(artifact: T, args: ParsedArguments): T {
-  const signature = signWith(operatorKey(args), "artifact", artifact.manifestBytes);
-  const others = artifact.signatures.filter(({ keyId }) => keyId !== signature.keyId);
-  return { ...artifact, signatures: [...others, signature] };
 }
 
 /** Creates a signing key pair and resolves with its id. Never overwrites an existing private key. */

@@ -1,9 +1,11 @@
 import { stat } from "node:fs/promises";
-import { isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
+import { hashFile } from "../../fleet/artifact.ts";
+import { ID_BYTES, isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
+import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
-import { type ApiAddress, anonymousApi } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress, anonymousApi, resolveApis } from "../api-flags.ts";
 import {
   type Command,
   type CommandGroup,
@@ -11,13 +13,16 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  printLines,
   printResult,
   UsageError,
 } from "../command.ts";
 import { uploadFile } from "../transfer.ts";
+import { listWorking } from "../working-parts.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
-const RESPONSE_MS = 10_000;
+/** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
+const RESPONSE_MS = 60_000;
 const POLL_MS = 500;
 /** The upload may stall for hours: the installer first runs each `download-enter` hook for up to an hour, and retries for 30 minutes. */
 const STALL_MS = 6 * 3_600_000;
@@ -52,14 +57,30 @@ const status: Command = {
   flags: [SOCKET_FLAG, JSON_FLAG],
   async run(args) {
     const transaction = await fetchTransaction(installerOf(args));
-    printResult(args, transaction, describe(transaction));
+    const installed = Object.entries(transaction.installed).map(
+      ([name, { version }]) => `${name} ${version}`,
+    );
+    printResult(
+      args,
+      transaction,
+      `${describe(transaction)}\nInstalled: ${installed.join(", ") || "nothing"}`,
+    );
+  },
+};
+
+const working: Command = {
+  name: "working",
+  summary: "list the parts of this box that work; a hook compares the lists from before and after an update",
+  flags: [API_FLAG],
+  async run(args) {
+    printLines(await listWorking(resolveApis(args)));
   },
 };
 
 export const firmwareCommand: CommandGroup = {
   name: "firmware",
   summary: "install a signed update on this box, or show its progress",
-  subcommands: [install, status],
+  subcommands: [install, status, working],
 };
 
 function installerOf(args: ParsedArguments): ApiAddress {
@@ -70,10 +91,11 @@ async function send(installer: ApiAddress, path: string): Promise<Transaction> {
   const { size } = await stat(path).catch((error: unknown) => {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
   });
+  // An upload is aborted if the installer is silent for seconds, so let it start first. The upload reports any error.
+  await fetchTransaction(installer).catch(() => null);
+  const target = `/artifact?id=${randomHex(systemRandom, ID_BYTES)}&sha256=${await hashFile(path)}`;
   try {
-    return parseTransaction(
-      await uploadFile(installer, { target: "/artifact", path, size, stallMs: STALL_MS }),
-    );
+    return parseTransaction(await uploadFile(installer, { target, path, size, stallMs: STALL_MS }));
   } catch (error) {
     throw isTrivetError(error, "not-connected") ? unreachable(installer, error) : error;
   }

@@ -8,8 +8,10 @@ import {
   type ParsedArguments,
   printResult,
 } from "../command.ts";
+import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
+import { add, ENTRY_FLAGS, install } from "../fleet/install.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
@@ -69,9 +71,31 @@ const SKIP: FlagSpec = {
   doc: "ignore the reports of these sites (comma-separated)",
 };
 
+const STEP_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "pilots",
+    placeholder: "SITES",
+    doc: "the sites that get the document first (comma-separated)",
+  },
+  {
+    name: "steps",
+    placeholder: "PERCENTAGES",
+    doc: "the percentage of sites to update by each step after the pilots (default 10,50)",
+  },
+];
+const RUN_FLAGS: readonly FlagSpec[] = [
+  SOAK,
+  {
+    name: "stop-at",
+    placeholder: "PERCENT",
+    doc: "roll back if more than this percentage of sites fail (default 2)",
+  },
+  DEADLINE,
+];
+
 export const fleetCommand: CommandGroup = {
   name: "fleet",
-  summary: "configure many sites through an MQTT broker",
+  summary: "configure and update many sites through an MQTT broker",
   subcommands: [
     {
       name: "keygen",
@@ -184,21 +208,7 @@ export const fleetCommand: CommandGroup = {
       name: "prepare",
       summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
       operands: "FILE",
-      flags: [
-        KEY,
-        {
-          name: "pilots",
-          placeholder: "SITES",
-          doc: "the sites that get the document first (comma-separated)",
-        },
-        {
-          name: "steps",
-          placeholder: "PERCENTAGES",
-          doc: "the percentage of sites to update by each step after the pilots (default 10,50)",
-        },
-        SKIP,
-        ...BROKER_FLAGS,
-      ],
+      flags: [KEY, ...STEP_FLAGS, SKIP, ...BROKER_FLAGS],
       examples: {
         "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key":
           "prepares four steps: site 0007, 10% of the sites, 50%, and all",
@@ -209,17 +219,7 @@ export const fleetCommand: CommandGroup = {
       name: "rollout",
       summary: "publish a prepared rollout step by step, and roll back if sites fail",
       operands: "FILE",
-      flags: [
-        SOAK,
-        {
-          name: "stop-at",
-          placeholder: "PERCENT",
-          doc: "roll back if more than this percentage of sites fail (default 2)",
-        },
-        DEADLINE,
-        SKIP,
-        ...BROKER_FLAGS,
-      ],
+      flags: [...RUN_FLAGS, SKIP, ...BROKER_FLAGS],
       examples: {
         "trivet fleet rollout fleet.yaml.rollout --soak 30m":
           "needs no key; if it is interrupted, run it again to resume",
@@ -240,6 +240,54 @@ export const fleetCommand: CommandGroup = {
           "you can omit the file if it is the only rollout in this directory",
       },
       run: undo,
+    },
+    {
+      name: "install",
+      summary: "roll out software: build and sign an artifact, publish it in steps, and watch the sites",
+      operands: "FILE...",
+      flags: [
+        ...ENTRY_FLAGS,
+        {
+          name: "to",
+          placeholder: "DIR",
+          doc: "build the artifact in this directory, such as the one that the web server serves (default: the current one)",
+        },
+        KEY,
+        {
+          name: "artifact-key",
+          placeholder: "FILE",
+          doc: "the key that signs the artifact, unless FILE already is one (.tvt)",
+        },
+        {
+          name: "window",
+          placeholder: "WINDOW",
+          doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
+        },
+        ...STEP_FLAGS,
+        ...RUN_FLAGS,
+        SKIP,
+        ...BUILD_FLAGS,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet install trivet_0.4.0_all.deb --at https://files.example/ --pilots 0007 --key fleet.key --artifact-key shop.key":
+          "updates site 0007 first, and stops if a box has to roll back",
+      },
+      run: install,
+    },
+    {
+      name: "add",
+      summary: "write an artifact's entry into a document",
+      operands: "ARTIFACT",
+      flags: [
+        ...ENTRY_FLAGS,
+        { name: "document", placeholder: "FILE", doc: "the document to edit (default fleet.yaml)" },
+        JSON_FLAG,
+      ],
+      examples: {
+        "trivet fleet add menu-31.tvt --at https://files.example/": "edits fleet.yaml, and publishes nothing",
+      },
+      run: exclusively(add),
     },
     {
       name: "seal",

@@ -1,30 +1,31 @@
 import { execFile } from "node:child_process";
 import { join, resolve } from "node:path";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { UNIT_MS } from "../../config/duration.ts";
+import { SETTINGS } from "../../config/settings.ts";
 import { type Box, Installer } from "../../fleet/firmware/installer.ts";
 import { createInstallerServer } from "../../fleet/firmware/installer-server.ts";
+import { PROGRAM_COPY, SHIPPED_HOOKS } from "../../fleet/firmware/transaction-file.ts";
 import { lockDirectory } from "../../membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
-import { systemRandom as random } from "../../platform/random.ts";
 import type { Command, FlagSpec } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 
-/** `fdName` must match `systemd/trivet-firmware.socket`. */
-const SOCKET = { fdName: "firmware", flag: "--socket PATH", idleMs: 30_000 };
+const IDLE_MS = 30_000;
 const STOP_MS = 100;
 const REBOOT_MS = 60_000;
 const BOOT_ID = "proc/sys/kernel/random/boot_id";
-/** The built-in hooks, which are installed next to the program. */
-const SHIPPED_HOOKS = fileURLToPath(new URL("./firmware-hooks", import.meta.url));
-const SYSTEM_FILES = systemFilesAt("");
 
 const FLAGS = {
   state: { name: "state", placeholder: "DIR", doc: "state directory (default /var/lib/trivet-firmware)" },
+  program: {
+    name: "program",
+    placeholder: "DIR",
+    doc: "directory of the installed Trivet, which is copied to the state directory before each installation (default: that of this program)",
+  },
   hooks: {
     name: "hooks",
     placeholder: "DIR",
@@ -39,7 +40,12 @@ const FLAGS = {
   socket: {
     name: "socket",
     placeholder: "PATH",
-    doc: "socket to listen on, if systemd does not pass one",
+    doc: "socket for root, if systemd does not pass one",
+  },
+  agentSocket: {
+    name: "agent-socket",
+    placeholder: "PATH",
+    doc: "socket for the agent, if systemd does not pass one",
   },
   timeout: durationFlag({
     name: "hook-timeout",
@@ -72,8 +78,12 @@ export const installerCommand: Command = {
       clock,
       logger,
       signal,
+      program: args.text("program") ?? import.meta.dirname,
       places: {
-        hooks: hooks.length > 0 ? hooks : [SHIPPED_HOOKS, "/etc/trivet/firmware-hooks"],
+        hooks:
+          hooks.length > 0
+            ? hooks
+            : [join(directory.path, PROGRAM_COPY, SHIPPED_HOOKS), "/etc/trivet/firmware-hooks"],
         files: join(directory.path, "files"),
         state,
       },
@@ -82,18 +92,17 @@ export const installerCommand: Command = {
       retryMs: FLAGS.retry.readMs(args),
       onFailed: (error) => failed.abort(error),
     });
-    const server = createInstallerServer({
-      installer,
-      systemFiles: SYSTEM_FILES,
-      random,
-      logger,
-      trustedKeys: args.text("keys") ?? "/etc/trivet/artifact-keys",
-    });
-    const socket = { ...SOCKET, path: args.text("socket"), isBusy: () => installer.isRunning };
-    await serveUntilIdle(server, AbortSignal.any([signal, failed.signal]), socket);
-    server.close();
-    // Close open connections, or a slow upload could delay the shutdown indefinitely.
-    server.closeAllConnections();
+    const trustedKeys = args.text("keys") ?? SETTINGS.artifactKeys.defaultOf();
+    const serve = (who: "root" | "agent") => createInstallerServer({ installer, trustedKeys, who, logger });
+    // The names are those of `trivet-firmware.socket` and `trivet-update.socket`.
+    const sockets = [
+      { server: serve("root"), fdName: "firmware", path: args.text("socket") },
+      { server: serve("agent"), fdName: "update", path: args.text("agent-socket") },
+    ];
+    const helper = { sockets, flag: "--socket PATH", idleMs: IDLE_MS, isBusy: () => installer.isRunning };
+    await serveUntilIdle(helper, AbortSignal.any([signal, failed.signal]));
+    // Close open connections too, or a slow upload could delay the shutdown indefinitely.
+    for (const { server } of sockets) server.close().closeAllConnections();
     while (installer.isRunning && !failed.signal.aborted) await pauseAtMost(clock, STOP_MS, failed.signal);
     failed.signal.throwIfAborted();
     await lock.release();
@@ -102,7 +111,7 @@ export const installerCommand: Command = {
 
 async function thisBox(): Promise<Box> {
   return {
-    bootId: (await SYSTEM_FILES.read(BOOT_ID)) ?? "",
+    bootId: (await systemFilesAt("").read(BOOT_ID)) ?? "",
     reboot: async () => {
       await promisify(execFile)("systemctl", ["reboot", "--no-block"], { timeout: REBOOT_MS });
     },

@@ -188,7 +188,8 @@ export const kubernetesHostCommand: Command = {
     const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
     if (args.has("stop")) return stopKubernetes(host);
     const { server, isBusy } = createHostServer(host);
-    await serveUntilIdle(server, signal, { ...SOCKET, path: isStandalone ? HOST_SOCKET : undefined, isBusy });
+    const sockets = [{ server, fdName: SOCKET.fdName, path: isStandalone ? HOST_SOCKET : undefined }];
+    await serveUntilIdle({ ...SOCKET, sockets, isBusy }, signal);
   },
 };
 

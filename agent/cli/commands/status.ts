@@ -102,12 +102,21 @@ function isReached(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): b
 }
 
 /** Returns the exit code for `--check`. A healthy single box passes, although it tolerates no failure. */
-function checkCode({ unready, cluster, members, node, kubernetes, failover }: StatusResponse): number {
+function checkCode({
+  unready,
+  cluster,
+  members,
+  node,
+  kubernetes,
+  failover,
+  update,
+}: StatusResponse): number {
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&
     node.conditions.length === 0 &&
     !failover?.problems.length &&
+    !update?.notes.some(({ is }) => is === "failed" || is === "expired") &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
 }

@@ -1,10 +1,11 @@
+import { ARCHITECTURES } from "../../fleet/artifact-policy.ts";
 import {
   desiredBroker,
   desiredState,
   type Place,
   type SiteDocuments,
 } from "../../fleet/document/desired-state.ts";
-import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
+import type { FleetDocument, SoftwareEntry } from "../../fleet/document/fleet-document.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 const CHANGES_SHOWN = 20;
@@ -14,7 +15,7 @@ const VALUE_LENGTH_MAX = 40;
 /** One value that changes for one site. */
 interface PlannedChange {
   readonly site: string;
-  /** Null if the change applies to all boxes of the site. */
+  /** A box's name, or an architecture. Null if the change applies to all boxes of the site. */
   readonly node: string | null;
   /** The key that changes, such as `settings/log-level` or `apps/till`. */
   readonly what: string;
@@ -34,17 +35,20 @@ export function planChange(
     const nodes = new Set(
       [before, after].flatMap((documents) => [documents.fleet, documents.site]).flatMap(nodesIn),
     );
-    const changesFor = (node: string | null): readonly PlannedChange[] => {
-      const place = { fleet, site, node };
+    const changesFor = (box: Pick<Place, "node" | "arch">): readonly PlannedChange[] => {
+      const [place, node] = [{ fleet, site, ...box }, box.node ?? box.arch ?? null];
       const [now, then] = [flatten(before, place), flatten(after, place)];
       return [...new Set([...now.keys(), ...then.keys()])]
         .map((what) => ({ site, node, what, before: now.get(what), after: then.get(what) }))
         .filter((change) => JSON.stringify(change.before) !== JSON.stringify(change.after));
     };
-    const forAll = changesFor(null);
+    const forAll = changesFor({ node: null });
     const isSame = (one: PlannedChange, other: PlannedChange): boolean =>
       one.what === other.what && JSON.stringify(one.after) === JSON.stringify(other.after);
-    const forOne = [...nodes]
+    const forOne = [
+      ...[...nodes].map((node) => ({ node })),
+      ...ARCHITECTURES.map((arch) => ({ node: null, arch })),
+    ]
       .flatMap(changesFor)
       .filter((one) => !forAll.some((other) => isSame(one, other)));
     return [...forAll, ...forOne];
@@ -58,7 +62,7 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
 
 /** Returns the values that apply at `place`, by keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
-  const { settings, apps } = desiredState(documents, place);
+  const { settings, apps, software } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels };
   return new Map([
     ...Object.entries(members).flatMap(([member, values]) =>
@@ -66,7 +70,12 @@ function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, un
     ),
     ...[...settings].map(([name, { value }]) => [`settings/${name}`, value] as const),
     ...Object.entries(apps).map(([name, value]) => [`apps/${name}`, value] as const),
+    ...[...software].map(([name, entry]) => [`software/${name}`, describeEntry(entry)] as const),
   ]);
+}
+
+function describeEntry({ version = "", sha256, attempt }: SoftwareEntry): string {
+  return `${version} (${sha256.slice(0, 8)})${attempt ? `, attempt ${attempt}` : ""}`.trim();
 }
 
 /** Formats the changes as a table. Sites with the same change share one row. */

@@ -28,7 +28,7 @@ import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../com
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
 import { describeChanges, planChange } from "./plan-change.ts";
-import { prepareRollout } from "./rollout.ts";
+import { entriesOf, prepareRollout, type RolloutOptions } from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
 import { parseSitesFlag, publicPem, read, readConnectionOptions, withBroker } from "./with-broker.ts";
@@ -100,28 +100,69 @@ export async function seal(args: ParsedArguments): Promise<void> {
 /** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
 export async function prepare(args: ParsedArguments): Promise<void> {
   const path = args.operand;
-  const shares = (args.text("steps") ?? "10,50").split(",").map(Number);
-  if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
-    throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
-  return withBroker(args, async (broker, fleet) => {
+  const shares = parseShares(args);
+  return withBroker(args, async (broker) => {
     const { text, wanted, before, shown } = await compare(path, broker);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
         "A rollout can only update an existing fleet-wide document. Use trivet fleet publish instead",
       );
-    const signers = readSigners(args, fleet, wanted);
-    const version = nextVersion(wanted.version, before.version, false);
-    assertBased(path, wanted, before);
-    assertAcceptable({ version }, signers, await pollSites(broker, wanted, args));
-    const pilots = parseSitesFlag(args, "pilots", fleet);
-    const rollout = prepareRollout({ before, after: wanted, pilots, shares, key: signers.key, version });
     const file = `${path}.rollout`;
-    await replaceFileAt(file, toText(rollout));
-    await recordVersion(path, text, rollout.steps.at(-1)?.version ?? 0);
-    const steps = rollout.steps.map(({ label }) => label).join("; ");
-    const done = `Wrote ${file} with these signed steps: ${steps}.\nTo start, run trivet fleet rollout ${file} on any machine.`;
-    printResult(args, { file }, `${shown}\n${done}`);
+    assertBased(path, wanted, before);
+    const { version, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
+    await recordVersion(path, text, version);
+    printResult(
+      args,
+      { file },
+      `${shown}\n${summary}\nTo start, run trivet fleet rollout ${file} on any machine.`,
+    );
   });
+}
+
+export function parseShares(args: ParsedArguments): readonly number[] {
+  const shares = (args.text("steps") ?? "10,50").split(",").map(Number);
+  if (shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100)) return shares;
+  throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
+}
+
+/** Signs a rollout and writes it to `file`. Resolves with the version of its last step, and a text for the operator. */
+export async function writeRollout(
+  file: string,
+  change: Pick<RolloutOptions, "before" | "after" | "shares">,
+  broker: FleetBroker,
+  args: ParsedArguments,
+): Promise<{ readonly version: number; readonly summary: string }> {
+  const { before, after } = change;
+  const signers = readSigners(args, broker.fleet, after);
+  const version = nextVersion(after.version, before.version, false);
+  assertAcceptable({ version }, signers, await pollSites(broker, after, args));
+  const pilots = parseSitesFlag(args, "pilots", broker.fleet);
+  const rollout = prepareRollout({ ...change, pilots, key: signers.key, version });
+  await replaceFileAt(file, toText(rollout));
+  const warnings = Object.keys(rollout.software)
+    .filter((name) => entriesOf(before, name).length === 0)
+    .map(
+      (name) =>
+        `The published document has no release of ${name}. An undo removes a workload, but leaves packages installed.`,
+    );
+  const steps = rollout.steps.map(({ label }) => label).join("; ");
+  return {
+    version: rollout.steps.at(-1)?.version ?? 0,
+    summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n"),
+  };
+}
+
+/** Changes the document in a file. Top-level fields that stay the same keep their comments. */
+export async function editDocument(
+  path: string,
+  change: (document: FleetDocument) => FleetDocument,
+): Promise<void> {
+  const text = read(path);
+  const before = parseDocument(path, text);
+  const changed = Object.entries(checkDocument(change(before)).content).filter(
+    ([name, value]) => value !== Object(before)[name],
+  );
+  await replaceFileAt(path, withFields(text, Object.fromEntries(changed)));
 }
 
 /** Polls the sites that a document applies to, and returns their reports, except for the sites in `--skip`. */
@@ -132,7 +173,7 @@ async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: Par
 
 /** Writes the version into the file. Throws `conflict` if the file has been edited since `text` was read. */
 async function recordVersion(path: string, text: string, version: number): Promise<void> {
-  if (read(path) === text) return replaceFileAt(path, withVersion(text, version));
+  if (read(path) === text) return replaceFileAt(path, withFields(text, { version }));
   throw new TrivetError(
     "conflict",
     `${path} was edited while this command ran. Version ${version} does not include those edits. Set \`version: ${version}\` in the file.`,
@@ -177,13 +218,19 @@ function assertBased(path: string, { version, site }: FleetDocument, before: Fle
   );
 }
 
-/** Sets `version` by editing one line, which keeps the comments. If that is not possible, reformats the whole file. */
-function withVersion(text: string, version: number): string {
-  const line = `version: ${version}`;
-  const edited = /^version:/m.test(text)
-    ? text.replace(/^version:.*$/m, line)
-    : text.replace(/^fleet:/m, `${line}\n$&`);
-  const content = { ...(parseYaml(text) as object), version };
+/** Sets top-level fields by editing only their lines, which keeps the other comments. If that is not possible, reformats the whole file. */
+function withFields(text: string, fields: object): string {
+  let edited = text.replace(/\n?$/, "\n");
+  for (const [name, value] of Object.entries(fields)) {
+    const [block, lines] = [new RegExp(`^${name}:.*\\n(?:[ -].*\\n)*`, "m"), dump({ [name]: value })];
+    const isFirst = name === "version";
+    edited = block.test(edited)
+      ? edited.replace(block, () => lines)
+      : isFirst
+        ? edited.replace(/^fleet:/m, `${lines}$&`)
+        : edited + lines;
+  }
+  const content = { ...(parseYaml(text) as object), ...fields };
   if (isYamlOf(content, edited)) return edited;
   return parseJsonObject(text) ? toText(content) : formatYaml(content);
 }

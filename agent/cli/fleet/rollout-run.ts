@@ -7,8 +7,9 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
+import { Progress } from "../transfer.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
-import { knownFleet } from "./fleet-file.ts";
+import { type Fleet, knownFleet } from "./fleet-file.ts";
 import { parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
 import {
   describeProgress,
@@ -28,6 +29,8 @@ const POLLS_PER_DEADLINE = 10;
 const RESPONSE_MS_MAX = 30_000;
 /** A step's soak time starts once this share of its new sites has applied it. New sites are the online ones in no earlier step. */
 const SOAK_SHARE = 0.8;
+/** Software waits for each site's update window, so `--deadline` does not apply to it. A step that takes this long stops the rollout. */
+const SOFTWARE_MS = 3 * 86_400_000;
 const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
@@ -136,21 +139,36 @@ class RolloutRun {
       if ((await this.#current(broker, step)) !== step) return sites;
       await this.#save();
       const line = `${step.label}: ${describeProgress(sites)}`;
-      if (line !== logged) log(line);
+      if (process.stderr.isTTY) showProgress(line);
+      else if (line !== logged) log(line);
       logged = line;
 
       const nowMs = performance.now();
-      const online = sitesAt(sites, "good", "incomplete", "failed", "applying", "silent").length;
-      if (sitesAt(sites, "failed").length > (stopAt / 100) * online) return null;
+      const online = sites.length - sitesAt(sites, "offline", "skipped").length;
+      if (sitesAt(sites, "failed").length > (stopAt / 100) * online) {
+        // Keep the reasons on the screen, since the sites stop reporting them as failures after the undo.
+        if (process.stderr.isTTY) log(line);
+        return null;
+      }
       const isUntried = online === 0 && sitesAt(sites, "offline").length > 0;
       if (isUntried && nowMs - beganMs >= deadlineMs)
         throw stalled(`No site in the step "${step.label}" is online`);
+      if (online > 0 && sitesAt(sites, "excluded").length === online)
+        throw stalled(`The new software applies to no site in the step "${step.label}"`);
       const added = sites.filter(({ site }) => firstSteps.get(site) === step);
-      const [done, pending] = [sitesAt(added, "good", "incomplete"), sitesAt(added, "applying", "silent")];
+      const [done, pending] = [
+        sitesAt(added, "good", "incomplete"),
+        sitesAt(added, "applying", "updating", "waiting", "silent"),
+      ];
       const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
       if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
-      const isHeld = isUntried || sitesAt(sites, "applying", "silent").length > 0;
+      const isHeld = isUntried || !hasSpread || sitesAt(sites, "applying", "updating", "silent").length > 0;
       if (!isHeld && nowMs >= soakEndMs) return sites;
+      const slow = sitesAt(sites, "updating", "waiting");
+      if (isHeld && slow.length > 0 && nowMs - beganMs >= SOFTWARE_MS + soakMs)
+        throw stalled(
+          `${describeSites(slow)} did not install the software within ${describeTime(SOFTWARE_MS)}`,
+        );
       const pollMs = Math.min(soakMs / POLLS_PER_SOAK, isHeld ? deadlineMs / POLLS_PER_DEADLINE : soakMs);
       const leftMs = isHeld ? Number.POSITIVE_INFINITY : soakEndMs - nowMs;
       await delay(Math.min(Math.max(POLL_MS_MIN, pollMs), leftMs));
@@ -165,7 +183,7 @@ class RolloutRun {
       ({ version }) => version >= first.version && version === polled.report?.seen.fleet,
     );
     const isParticipant = hasApplied || this.#responded.has(site) || this.#waitingSinceMs.has(site);
-    const sent = sentDocument("fleet", step.version, bytesOf(step));
+    const sent = sentDocument("fleet", step.version, bytesOf(step), this.#options.rollout.software);
     const found = progressOf(site, polled, sent, this.#healthy.has(site));
     const progress: SiteProgress =
       found.stage === "offline" && isParticipant ? { site, stage: "silent" } : found;
@@ -253,8 +271,14 @@ class RolloutRun {
   }
 }
 
-function log(line: string): void {
+export function log(line: string): void {
+  showProgress("");
   process.stderr.write(`${line}\n`);
+}
+
+/** Replaces the current line of a terminal with as much of the text as fits. */
+function showProgress(text: string): void {
+  new Progress("").show(text.replaceAll("\n  ", "; ").slice(0, process.stderr.columns - 1));
 }
 
 function bytesOf({ document }: RolloutStep): Buffer {
@@ -264,7 +288,7 @@ function bytesOf({ document }: RolloutStep): Buffer {
 function stalled(why: string): TrivetError {
   return new TrivetError(
     "command-failed",
-    `${why}, so the rollout has stopped.\nRun it again when the sites are online, exclude them with --skip, or run trivet fleet undo.`,
+    `${why}, so the rollout has stopped.\nRun it again when the sites are ready, exclude them with --skip, or run trivet fleet undo.`,
   );
 }
 
@@ -284,20 +308,22 @@ export const DEADLINE = durationFlag({
 });
 
 /**
- * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
+ * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, waiting or excluded, or if
  * some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(args: ParsedArguments): Promise<number> {
-  const run = loadRun(args.operand, args);
+export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
+  const run = loadRun(path, args);
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
       return await withBroker(args, async (broker) => {
         retries = RETRIES_MAX;
-        const { isUndone, sites } = await run.run(broker);
+        const { isUndone, sites } = await run.run(broker).finally(() => showProgress(""));
         printResult(args, { isUndone, sites }, describeOutcome({ isUndone, sites }));
         if (isUndone) return EXIT_CODE.failed;
-        return sitesAt(sites, "failed", "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+        return sitesAt(sites, "failed", "incomplete", "waiting", "excluded").length > 0
+          ? EXIT_CODE.degraded
+          : EXIT_CODE.done;
       });
     } catch (error) {
       if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
@@ -331,7 +357,9 @@ export async function undo(args: ParsedArguments): Promise<number> {
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
     printResult(args, { isUndone, sites }, text);
     if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
-    return sitesAt(sites, "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+    return sitesAt(sites, "incomplete", "updating", "waiting").length > 0
+      ? EXIT_CODE.degraded
+      : EXIT_CODE.done;
   });
 }
 
@@ -342,10 +370,17 @@ function loadRun(path: string, args: ParsedArguments): RolloutRun {
   const fleet = knownFleet();
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
+  return new RolloutRun({ ...parseRunFlags(args, fleet), rollout, statePath: `${path}.sites` });
+}
+
+/** Throws a `UsageError` if a flag is invalid. */
+export function parseRunFlags(
+  args: ParsedArguments,
+  fleet: Fleet,
+): Omit<RunOptions, "rollout" | "statePath"> {
   const soakMs = SOAK.readMs(args);
   const deadlineMs = DEADLINE.readMs(args);
   const stopAt = Number(args.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  const skipped = parseSitesFlag(args, "skip", fleet);
-  return new RolloutRun({ rollout, soakMs, deadlineMs, stopAt, skipped, statePath: `${path}.sites` });
+  return { soakMs, deadlineMs, stopAt, skipped: parseSitesFlag(args, "skip", fleet) };
 }

@@ -1,4 +1,6 @@
 import type { KeyObject } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
+import { SETTINGS } from "../../config/settings.ts";
 import {
   type DesiredConfig,
   type FleetDocument,
@@ -13,6 +15,8 @@ export interface Rollout {
   readonly fleet: string;
   /** The version that the sites have before the first step. */
   readonly base: number;
+  /** The software that the rollout changes, by name, with the versions that it introduces. */
+  readonly software: Readonly<Record<string, readonly string[]>>;
   readonly steps: readonly RolloutStep[];
   /** The step that restores the content from before the rollout. Its version is higher than that of every other step. */
   readonly undo: RolloutStep;
@@ -28,7 +32,7 @@ export interface RolloutStep {
   readonly document: string;
 }
 
-interface RolloutOptions {
+export interface RolloutOptions {
   readonly before: FleetDocument;
   readonly after: FleetDocument;
   readonly pilots: readonly string[];
@@ -39,14 +43,20 @@ interface RolloutOptions {
   readonly version: number;
 }
 
-/** Throws `document-refused` if `before` and `after` differ in their rules or broker. */
-export function prepareRollout({ before, after, pilots, shares, key, version }: RolloutOptions): Rollout {
-  const fixedOf = ({ rules = [], broker }: FleetDocument): string => JSON.stringify([rules, broker]);
-  if (fixedOf(before) !== fixedOf(after))
+/** How long a downgrade stays possible after a rollout of software. A shorter `upgrade-delay` would let a new agent change the data's format. */
+const DOWNGRADE_DAYS = 14;
+
+/** Throws `document-refused` if `before` and `after` differ in their broker, or in their rules apart from software. */
+export function prepareRollout({ pilots, shares, key, version, ...documents }: RolloutOptions): Rollout {
+  if (fixedPartOf(documents.before) !== fixedPartOf(documents.after))
     throw new TrivetError(
       "document-refused",
-      "A rollout can only change `settings` and `apps`. Publish changes to `rules` or `broker` first, with trivet fleet publish.",
+      "A rollout can only change `settings`, `apps` and `software`. Publish other changes to `rules` or `broker` first, with trivet fleet publish.",
     );
+  const { before } = documents;
+  const changed = changedSoftware(before, documents.after);
+  const [after, undone] =
+    changed.length > 0 ? [withLongDelay(documents.after), withLongDelay(before)] : [documents.after, before];
   const set: DesiredConfig = {
     settings: patchFrom(before.settings ?? {}, after.settings ?? {}, false),
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
@@ -69,10 +79,77 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
     const rules: readonly Rule[] = [
       ...group.for.map((each) => ({ for: each, set })),
       ...(before.rules ?? []),
+      ...group.for.flatMap((each) => softwareRules(after, changed, each)),
     ];
     return sign(group, nth, group.for.length === 0 ? after : { ...before, rules });
   });
-  return { fleet: before.fleet, base: before.version, steps, undo: sign(everyone, steps.length, before) };
+  const software = Object.fromEntries(changed.map((name) => [name, newVersions(name, before, after)]));
+  const undo = sign(everyone, steps.length, undone);
+  return { fleet: before.fleet, base: before.version, software, steps, undo };
+}
+
+function fixedPartOf({ rules = [], broker }: FleetDocument): string {
+  const others = rules.map(({ set: { software: _, ...set }, ...rule }) => ({ ...rule, set }));
+  return JSON.stringify([others.filter(({ set }) => Object.keys(set).length > 0), broker]);
+}
+
+/** Returns the document's own configuration as a rule for all sites, followed by its rules. */
+function layersOf(document: FleetDocument): readonly Rule[] {
+  return [{ for: {}, set: document }, ...(document.rules ?? [])];
+}
+
+/** Returns the conditions and entries under which a document names this software, in order. */
+export function entriesOf(document: FleetDocument, name: string) {
+  return layersOf(document).flatMap(({ for: condition, set: { software = {} } }) =>
+    Object.hasOwn(software, name) ? [{ condition, entry: software[name] ?? null }] : [],
+  );
+}
+
+function newVersions(name: string, before: FleetDocument, after: FleetDocument): readonly string[] {
+  const old = entriesOf(before, name).map(({ entry }) => entry?.sha256);
+  return entriesOf(after, name).flatMap(({ entry }) =>
+    old.includes(entry?.sha256) ? [] : (entry?.version ?? []),
+  );
+}
+
+function changedSoftware(before: FleetDocument, after: FleetDocument): readonly string[] {
+  const names = [before, after].flatMap(layersOf).flatMap(({ set }) => Object.keys(set.software ?? {}));
+  return [...new Set(names)].filter(
+    (name) => !isDeepStrictEqual(entriesOf(before, name), entriesOf(after, name)),
+  );
+}
+
+/** Returns rules that give the sites in `group` the named software exactly as `after` would, whatever earlier rules say. */
+function softwareRules(after: FleetDocument, names: readonly string[], group: JsonObject): readonly Rule[] {
+  return names.flatMap((name) =>
+    [{ condition: {}, entry: null }, ...entriesOf(after, name)].map(({ condition, entry }) => ({
+      for: both(condition, group),
+      set: { software: { [name]: entry } },
+    })),
+  );
+}
+
+/** Returns the condition that holds where both of these do. */
+function both(one: JsonObject, other: JsonObject): JsonObject {
+  const common = Object.keys(one)
+    .filter((name) => name in other)
+    .map((name) => {
+      const [ours, theirs] = [[one[name]].flat(), [other[name]].flat()];
+      return [
+        name,
+        name === "share"
+          ? Math.min(Number(one[name]), Number(other[name]))
+          : ours.filter((each) => theirs.includes(each)),
+      ];
+    });
+  return { ...one, ...other, ...Object.fromEntries(common) };
+}
+
+function withLongDelay(document: FleetDocument): FleetDocument {
+  const { name, kind } = SETTINGS.upgradeDelayS;
+  const delay = `${DOWNGRADE_DAYS}d`;
+  const isLong = (kind.parse(document.settings?.[name]) ?? 0) >= (kind.parse(delay) ?? 0);
+  return isLong ? document : { ...document, settings: { ...document.settings, [name]: delay } };
 }
 
 /** Returns the JSON Merge Patch (RFC 7396) from `before` to `after`. Nested objects are diffed if `isDeep`, or else replaced whole. */

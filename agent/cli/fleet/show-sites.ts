@@ -1,8 +1,9 @@
+import { describeNote } from "../../fleet/site/fleet-note.ts";
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../command.ts";
-import { describeNote, fleetLines } from "../format-status.ts";
+import { describeSoftware, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
@@ -19,6 +20,7 @@ const STATES = [
   "refused",
   "behind",
   "applying",
+  "waiting",
   "incomplete",
   "unknown",
   "applied",
@@ -101,14 +103,24 @@ function rankOf({ health, state }: SiteStatus): number {
   return 2 * STATES.length * worst + STATES.indexOf(state);
 }
 
-const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGENT", "LAST SEEN"];
+const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGENT", "SOFTWARE", "LAST SEEN"];
 
 /** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
 function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
   const lastSeen =
     report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
-  const { seen, nodes, agent } = report ?? {};
-  const cells = [site, health, state, seen?.fleet, seen?.site, nodes, agent, lastSeen];
+  const { seen, nodes, agent, software = {} } = report ?? {};
+  const cells = [
+    site,
+    health,
+    state,
+    seen?.fleet,
+    seen?.site,
+    nodes,
+    agent,
+    describeSoftware(software) || "-",
+    lastSeen,
+  ];
   return cells.map((cell) => printable(String(cell ?? "-")));
 }
 

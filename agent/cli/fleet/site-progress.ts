@@ -1,15 +1,32 @@
+import { basename } from "node:path";
+import { describeNote } from "../../fleet/site/fleet-note.ts";
 import { hashDocument, isGap } from "../../fleet/site/fleet-report.ts";
-import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
 import type { PolledSite } from "./fleet-broker.ts";
+import type { Rollout } from "./rollout.ts";
 
 /** The stages of a site's progress with a document, in display order. */
-const STAGES = ["good", "failed", "applying", "silent", "incomplete", "offline", "skipped"] as const;
+const STAGES = [
+  "good",
+  "failed",
+  "applying",
+  "updating",
+  "waiting",
+  "silent",
+  "incomplete",
+  "excluded",
+  "offline",
+  "skipped",
+] as const;
 const NAMES_MAX = 10;
 
 export interface SiteProgress {
   readonly site: string;
-  /** A `silent` site was participating and has stopped responding. An `offline` site never participated. */
+  /**
+   * A site is `updating` while it downloads or installs software, and `waiting` while that software waits for a window or a turn. A `silent`
+   * site was participating and has stopped responding. An `offline` site never participated. An `excluded` site has the
+   * document, but the new software does not apply to it.
+   */
   readonly stage: (typeof STAGES)[number];
   /** Why the site is not `good`, according to its report. For a `good` site, this may name a setting that one of its boxes overrides. */
   readonly reason?: string | undefined;
@@ -17,9 +34,14 @@ export interface SiteProgress {
 
 type SentDocument = ReturnType<typeof sentDocument>;
 
-/** Identifies a document that is on the broker. */
-export function sentDocument(name: "fleet" | "site", version: number, bytes: Uint8Array) {
-  return { name, version, digest: hashDocument(bytes) } as const;
+/** Identifies a document that is on the broker. With `software`, a site's other software does not count: see `Rollout`. */
+export function sentDocument(
+  name: "fleet" | "site",
+  version: number,
+  bytes: Uint8Array,
+  software?: Rollout["software"],
+) {
+  return { name, version, digest: hashDocument(bytes), software } as const;
 }
 
 /**
@@ -33,7 +55,11 @@ export function progressOf(
   wasHealthy = false,
 ): SiteProgress {
   if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
-  const { seen, state, notes, health, problems } = polled.report;
+  const { seen, state, notes: all, health, problems, software: installed } = polled.report;
+  const notes = all.filter(
+    ({ what }) =>
+      !what.startsWith("software/") || !sent.software || Object.hasOwn(sent.software, basename(what)),
+  );
   // Compare the digest, because the site may still be reporting that it refused an earlier document.
   const refusal = notes.find(
     ({ is, what, digest = sent.digest }) => is === "refused" && what === sent.name && digest === sent.digest,
@@ -41,11 +67,22 @@ export function progressOf(
   if (refusal) return { site, stage: "failed", reason: refusal.why };
   if (seen[sent.name] !== sent.version) return { site, stage: "applying" };
   const failure = notes.find(({ is }) => is === "failed");
-  if (failure || state === "failed")
+  if (failure || (state === "failed" && notes.length === all.length))
     return { site, stage: "failed", reason: failure && describeNote(failure) };
   if (health === "no quorum" || health === "no writes" || (wasHealthy && health !== "ok"))
     return { site, stage: "applying", reason: problems[0] };
-  if (state === "applying") return { site, stage: "applying", reason: notes.map(describeNote)[0] };
+  const busy = notes.find(({ is }) => is === "updating") ?? notes.find(({ is }) => is === "pending");
+  if (busy)
+    return { site, stage: busy.is === "updating" ? "updating" : "waiting", reason: describeNote(busy) };
+  if (state === "applying" && !all.some(({ is }) => is === "updating"))
+    return { site, stage: "applying", reason: notes.map(describeNote)[0] };
+  for (const [name, versions] of Object.entries(sent.software ?? {}))
+    if (versions.length > 0 && !versions.some((each) => `${installed[name]}`.split(", ").includes(each)))
+      return {
+        site,
+        stage: "excluded",
+        reason: `${name} ${versions[0]} is for another architecture, or a rule overrides it`,
+      };
   const note = notes.find(isGap) ?? notes.find(({ is }) => is === "overridden");
   return { site, stage: note && isGap(note) ? "incomplete" : "good", reason: note && describeNote(note) };
 }

@@ -72,8 +72,8 @@ export function parseSitesFlag(args: ParsedArguments, flag: string, fleet: Fleet
   return names.filter(Boolean).map((site) => knownSite(fleet, site));
 }
 
-export function operatorKey(args: ParsedArguments): KeyObject {
-  const path = args.text("key") ?? "";
+export function operatorKey(args: ParsedArguments, flag = "key"): KeyObject {
+  const path = args.text(flag) ?? "";
   return parseSigningKey(read(path), path);
 }
 

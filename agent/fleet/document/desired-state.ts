@@ -8,9 +8,12 @@ import {
   isSealedValue,
   type NextBroker,
   type Rule,
+  type SoftwareEntry,
 } from "./fleet-document.ts";
 
 export interface SiteDocuments {
+  /** The document of the update channel. It has only `software` and `rules`. */
+  readonly channel?: FleetDocument | null;
   /** The fleet-wide document, or null if the site has none yet. */
   readonly fleet: FleetDocument | null;
   readonly site: FleetDocument | null;
@@ -22,17 +25,20 @@ export interface Place {
   readonly site: string;
   /** Null when the desired state is computed for the site as a whole rather than for one node. */
   readonly node: string | null;
+  /** The node's CPU architecture, as Debian names it. */
+  readonly arch?: string;
 }
 
 export interface DesiredState {
   readonly settings: ReadonlyMap<string, { readonly value: unknown; readonly origin: Origin }>;
   readonly apps: JsonObject;
+  readonly software: ReadonlyMap<string, SoftwareEntry>;
 }
 
 /**
- * Computes the desired state by merging, in order: the fleet's document, its matching rules, the site's document, and its matching rules.
+ * Computes the desired state by merging the channel's, the fleet's and the site's document, each followed by its matching rules.
  */
-export function desiredState({ fleet, site }: SiteDocuments, place: Place): DesiredState {
+export function desiredState({ channel = null, fleet, site }: SiteDocuments, place: Place): DesiredState {
   const labels = site?.labels ?? {};
   const listLayers = (document: FleetDocument | null, origin: "fleet" | "site") => {
     if (document === null) return [];
@@ -44,14 +50,23 @@ export function desiredState({ fleet, site }: SiteDocuments, place: Place): Desi
   };
   const settings = new Map<string, { readonly value: unknown; readonly origin: Origin }>();
   let apps: JsonObject = {};
-  for (const { origin, wanted } of [...listLayers(fleet, "fleet"), ...listLayers(site, "site")]) {
+  const software = new Map<string, SoftwareEntry>();
+  for (const { origin, wanted } of [
+    ...listLayers(channel, "fleet"),
+    ...listLayers(fleet, "fleet"),
+    ...listLayers(site, "site"),
+  ]) {
+    for (const [name, entry] of Object.entries(wanted.software ?? {})) {
+      if (entry === null) software.delete(name);
+      else software.set(name, entry);
+    }
     for (const [name, value] of Object.entries(wanted.settings ?? {})) {
       if (value === null) settings.delete(name);
       else settings.set(name, { value, origin });
     }
     apps = mergePatch(apps, wanted.apps ?? {}) as JsonObject;
   }
-  return { settings, apps };
+  return { settings, apps, software };
 }
 
 /** Returns the broker that the site should use, or null if no document names one. The URL is normalized, and the site's document wins. */
@@ -64,15 +79,15 @@ export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null
 }
 
 /**
- * True if the rule applies to this site or node. Each key of `for` is a site label, `site`, `node` or `share`, and a list matches any of
- * its values. `share` selects a percentage of the sites, and raising that percentage never deselects a site.
+ * True if the rule applies to this site or node. Each key of `for` is a site label, `site`, `node`, `arch` or `share`, and a list matches
+ * any of its values. `share` selects a percentage of the sites, and raising that percentage never deselects a site.
  */
 export function ruleMatches(
   { for: condition }: Rule,
-  { fleet, site, node }: Place,
+  { fleet, site, node, arch }: Place,
   labels: JsonObject,
 ): boolean {
-  const known: JsonObject = { ...labels, site, node };
+  const known: JsonObject = { ...labels, site, node, arch };
   return Object.entries(condition).every(([name, wanted]) =>
     name === "share"
       ? sitePercentile(fleet, site) < Number(wanted)

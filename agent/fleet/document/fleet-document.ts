@@ -1,12 +1,13 @@
 import type { KeyObject } from "node:crypto";
 import { didYouMean } from "../../config/config-error.ts";
-import { plainName } from "../../config/setting-kind.ts";
+import { isWebUrl, plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { decryptWith, encryptFor } from "../../security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
+import { SHA256 } from "../artifact.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
 
@@ -16,6 +17,19 @@ export interface DesiredConfig {
   readonly settings?: JsonObject;
   /** The configuration of the site's applications: arbitrary JSON, by application name. */
   readonly apps?: JsonObject;
+  /** The artifacts to install, by name. An entry replaces the earlier one as a whole. */
+  readonly software?: Readonly<Record<string, SoftwareEntry | null>>;
+}
+
+export interface SoftwareEntry {
+  /** The URL of the artifact's file. */
+  readonly from: string;
+  readonly sha256: string;
+  readonly bytes: number;
+  /** The artifact's version, for display only. */
+  readonly version?: string;
+  /** A site does not retry an artifact that has failed there, until this number changes. */
+  readonly attempt?: number;
 }
 
 export interface Rule {
@@ -64,7 +78,16 @@ const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 /** The number of apps is limited because they are all written in one log entry. */
 const APPS_MAX = 100;
-const PARTS: readonly string[] = ["settings", "apps"] satisfies (keyof DesiredConfig)[];
+/** Each node announces its progress with every entry, in a presence message of limited size. */
+const SOFTWARE_MAX = 20;
+const ENTRY_FIELDS: readonly string[] = [
+  "from",
+  "sha256",
+  "bytes",
+  "version",
+  "attempt",
+] satisfies (keyof SoftwareEntry)[];
+const PARTS: readonly string[] = ["settings", "apps", "software"] satisfies (keyof DesiredConfig)[];
 const MEMBERS: readonly string[] = [
   "fleet",
   "site",
@@ -76,7 +99,7 @@ const MEMBERS: readonly string[] = [
   ...PARTS,
 ];
 /** The reserved keys in a rule's `for`, which cannot be label names. */
-const PLACES: readonly string[] = ["site", "node", "share"];
+const PLACES: readonly string[] = ["site", "node", "arch", "share"];
 
 /** Validates and signs a document. Throws `document-refused` if sites would reject it. */
 export function signDocument(content: FleetDocument, keys: readonly KeyObject[]): Buffer {
@@ -120,7 +143,7 @@ export function checkDocument(content: unknown): CheckedDocument {
   expect(labels === undefined || site !== undefined, "`labels` is only allowed in a per-site document");
   expect(
     labels === undefined || areLabels(labels),
-    "`labels` must be strings (numbers need quotes), and the names `site`, `node` and `share` are reserved",
+    "`labels` must be strings (numbers need quotes), and the names `site`, `node`, `arch` and `share` are reserved",
   );
   expect(keys === undefined || site === undefined, "`keys` is only allowed in the fleet-wide document");
   expect(keys === undefined || areKeys(keys), "`keys` must be a list of Ed25519 public keys in PEM format");
@@ -147,14 +170,22 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
   );
   if (!areWords)
     faults.push("each value in a rule's `for` must be a string or a list of strings (numbers need quotes)");
-  if (node !== undefined && ("apps" in set || "time-zone" in Object(set["settings"])))
-    faults.push("a rule for a `node` cannot set `apps` or `time-zone`, which apply to the whole site");
+  if (
+    (node !== undefined || "arch" in condition) &&
+    ("apps" in set || "time-zone" in Object(set["settings"]))
+  )
+    faults.push(
+      "a rule for a `node` or an `arch` cannot set `apps` or `time-zone`, which apply to the whole site",
+    );
   notes.push(...unknownMembers(set, PARTS, "field"));
   checkConfig(set, faults, notes);
 }
 
 function checkConfig(config: JsonObject, faults: string[], notes: string[]): void {
-  const { settings = {}, apps = {} } = config;
+  const { settings = {}, apps = {}, software = {} } = config;
+  if (!isJsonObject(software) || Object.keys(software).length > SOFTWARE_MAX)
+    faults.push(`\`software\` must be an object with at most ${SOFTWARE_MAX} entries`);
+  else for (const [name, entry] of Object.entries(software)) checkEntry(name, entry, faults, notes);
   if (!isJsonObject(settings)) faults.push("`settings` must be an object");
   else checkSettings(settings, faults, notes);
   if (!isJsonObject(apps)) faults.push("`apps` must be an object");
@@ -162,6 +193,19 @@ function checkConfig(config: JsonObject, faults: string[], notes: string[]): voi
   else
     for (const name of Object.keys(apps))
       if (plainName.parse(name) === undefined) faults.push(`invalid app name ${JSON.stringify(name)}`);
+}
+
+function checkEntry(name: string, entry: unknown, faults: string[], notes: string[]): void {
+  if (plainName.parse(name) === undefined) faults.push(`invalid software name ${JSON.stringify(name)}`);
+  if (entry === null) return;
+  const fields = isJsonObject(entry) ? entry : {};
+  const { from, sha256, bytes, version = "", attempt = 1 } = fields;
+  const areCounts = [bytes, attempt].every((count) => Number.isSafeInteger(count) && Number(count) > 0);
+  if (!isWebUrl(from) || !isText(sha256) || !SHA256.test(sha256) || !areCounts || !isText(version))
+    faults.push(
+      `software/${name} must have \`from\` (a URL), \`sha256\` and \`bytes\`, as trivet fleet add writes them`,
+    );
+  notes.push(...unknownMembers(fields, ENTRY_FIELDS, `software/${name} field`));
 }
 
 function checkSettings(settings: JsonObject, faults: string[], notes: string[]): void {

@@ -176,26 +176,43 @@ function toOutcome(phase: Phase, hook: Hook, { exitCode, how, stderr }: HookEnd)
 
 /** Describes the transaction to a hook, both as environment variables and as JSON for standard input. */
 function describe(
-  { id, manifest, step, attempt, failure }: Transaction,
+  { id, manifest, installed, isUnattended, step, attempt, failure }: Transaction,
   places: HookPlaces,
 ): { readonly env: Readonly<Record<string, string>>; readonly input: string } {
   const files = manifest.files.map((file) => ({ ...file, path: `${places.files}/${file.name}` }));
   const [first] = files;
+  const { name, version, kind, number } = manifest;
+  // If the software was installed by other means, it has no `number`, so only a hook can tell whether the artifact is older.
+  const mayDowngrade = !isUnattended || Object.hasOwn(installed, name);
   const env = {
     PATH: "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     LANG: "C.UTF-8",
     FW_PHASE: step,
     FW_TXN_ID: id,
-    FW_NAME: manifest.name,
-    FW_VERSION: manifest.version,
+    FW_NAME: name,
+    FW_VERSION: version,
+    FW_KIND: kind,
+    FW_NUMBER: String(number),
+    FW_MAY_DOWNGRADE: mayDowngrade ? "1" : "",
     FW_FILE: first?.path ?? "",
     FW_SHA256: first?.sha256 ?? "",
     FW_STATE_DIR: places.state,
     FW_ATTEMPT: String(attempt),
     FW_FAILURE: failure?.result ?? "",
   };
-  const { name, version } = manifest;
-  const input = { phase: step, id, name, version, files, stateDirectory: places.state, attempt, failure };
+  const input = {
+    phase: step,
+    id,
+    name,
+    version,
+    kind,
+    number,
+    mayDowngrade,
+    files,
+    stateDirectory: places.state,
+    attempt,
+    failure,
+  };
   return { env, input: `${JSON.stringify(input)}\n` };
 }
 

@@ -8,10 +8,12 @@ import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest, OpenArtifact } from "../artifact.ts";
+import { checkOrder } from "../artifact-policy.ts";
 import { checkHooks, findHooks, type HookOptions, runPhase } from "./hooks.ts";
 import {
   advance,
   begin,
+  type InstallRequest,
   isPhase,
   newTransaction,
   type Outcome,
@@ -19,10 +21,13 @@ import {
   type Step,
   type Transaction,
 } from "./transaction.ts";
-import { readTransaction, reserveSpace, writeTransaction } from "./transaction-file.ts";
-
-/** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
-const LEFT_FREE_BYTES = 128 * 1024 * 1024;
+import {
+  LEFT_FREE_BYTES,
+  readTransaction,
+  reserveSpace,
+  saveProgram,
+  writeTransaction,
+} from "./transaction-file.ts";
 
 export interface Box {
   readonly bootId: string;
@@ -33,6 +38,8 @@ export interface Box {
 interface Options extends HookOptions {
   /** Holds the record of the installation. It must be on the same file system as `places.files`. */
   readonly directory: Directory;
+  /** The directory of the installed Trivet program and its hooks. See `saveProgram`. */
+  readonly program: string;
   readonly box: Box;
   readonly retryMs: number;
   /** Stops the installer after the current step. If that step does not succeed, it is retried after the next start. */
@@ -76,15 +83,16 @@ export class Installer {
 
   /**
    * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed. The
-   * remaining steps run in the background. If it rejects with `installation-running`, `hook-unusable`, `no-install-hook` or `no-space`,
-   * nothing has changed.
+   * remaining steps run in the background. If it rejects with `installation-running`, `wrong-release`, `hook-unusable`,
+   * `no-install-hook` or `no-space`, nothing has changed.
    */
-  async install(artifact: OpenArtifact, id: string): Promise<Transaction> {
-    const { directory, logger } = this.#options;
-    this.#claim(id, artifact.manifest);
+  async install(artifact: OpenArtifact, request: InstallRequest): Promise<Transaction> {
+    const { directory, program, logger } = this.#options;
+    this.#claim(request, artifact.manifest);
     try {
-      await this.#checkHooks(artifact.manifest);
       await reserveSpace(directory);
+      await saveProgram(directory, program);
+      await this.#checkHooks(artifact.manifest);
     } catch (error) {
       this.#transaction = await readTransaction(directory, logger);
       throw error;
@@ -108,7 +116,7 @@ export class Installer {
   }
 
   /** Claims the installer synchronously, so that one of two concurrent uploads is rejected. */
-  #claim(id: string, manifest: Manifest): void {
+  #claim(request: InstallRequest, manifest: Manifest): void {
     const { box, signal } = this.#options;
     const running = this.#transaction;
     if (signal.aborted)
@@ -118,7 +126,9 @@ export class Installer {
         "installation-running",
         `${running.manifest.name} ${running.manifest.version} is being installed (${running.step}). Wait for it to finish: see trivet firmware status.`,
       );
-    this.#transaction = newTransaction(id, manifest, box.bootId);
+    const installed = running?.installed ?? {};
+    if (request.isUnattended) checkOrder(manifest, installed[manifest.name]);
+    this.#transaction = newTransaction(request, manifest, installed, box.bootId);
   }
 
   async #checkHooks({ name }: Manifest): Promise<void> {

@@ -1,3 +1,5 @@
+import { cp, mkdir, open, readdir, rm } from "node:fs/promises";
+import { join } from "node:path";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import { type Directory, isDiskFullError } from "../../platform/files/directory.ts";
@@ -9,6 +11,8 @@ import { isTransaction, type Transaction } from "./transaction.ts";
 const OPEN_FILE = "transaction.json";
 const LAST_FILE = "last.json";
 const FORMAT = 1;
+/** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
+export const LEFT_FREE_BYTES = 128 * 1024 * 1024;
 /** Reserves disk space, so that an installation that has filled the disk can still record its next step and clean up. */
 const RESERVE_FILE = "reserve";
 const RESERVE = Buffer.alloc(64 * 1024, 1);
@@ -35,15 +39,35 @@ export async function writeTransaction(directory: Directory, transaction: Transa
 }
 
 /** Creates the reserve file. Call this before an installation starts. Rejects with `no-space` if the disk is full. */
-export async function reserveSpace(directory: Directory): Promise<void> {
-  try {
-    await replaceWholeFile(directory, RESERVE_FILE, RESERVE);
-  } catch (cause) {
-    if (!isDiskFullError(cause)) throw cause;
-    throw new TrivetError("no-space", "Disk full. Free some space on this box, then install again.", {
-      cause,
-    });
+export function reserveSpace(directory: Directory): Promise<void> {
+  return replaceWholeFile(directory, RESERVE_FILE, RESERVE).catch(explainDiskFull);
+}
+
+/** The names of the installer's copy in the state directory, and of the hooks within the program. `trivet-firmware.service` uses the former. */
+export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
+
+/**
+ * Durably copies the installer's code and its built-in hooks from the directory `program`. systemd runs this copy while a transaction is
+ * open, so an update that breaks the program can still be rolled back after a power cut. Rejects with `no-space` if the disk is full.
+ */
+export async function saveProgram(directory: Directory, program: string): Promise<void> {
+  const copy = join(directory.path, PROGRAM_COPY);
+  await rm(copy, { recursive: true, force: true });
+  await mkdir(copy).catch(explainDiskFull);
+  for (const name of await readdir(program))
+    if (name.endsWith(".mjs") || name === SHIPPED_HOOKS)
+      await cp(join(program, name), join(copy, name), { recursive: true, verbatimSymlinks: true }).catch(
+        explainDiskFull,
+      );
+  for (const name of [...(await readdir(copy, { recursive: true })), "."]) {
+    const file = await open(join(copy, name));
+    await file.sync().finally(() => file.close());
   }
+}
+
+function explainDiskFull(cause: unknown): never {
+  if (!isDiskFullError(cause)) throw cause;
+  throw new TrivetError("no-space", "Disk full. Free some space on this box, then install again.", { cause });
 }
 
 async function closeRecord(directory: Directory): Promise<void> {

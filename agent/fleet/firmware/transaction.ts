@@ -1,4 +1,5 @@
 import type { Manifest } from "../artifact.ts";
+import { type Installed, releaseAfter } from "../artifact-policy.ts";
 
 /**
  * The state of one installation. Only the functions in this file change it, and it is stored durably before each step. After a power cut
@@ -8,10 +9,10 @@ import type { Manifest } from "../artifact.ts";
  *   commit, commit-leave, cleanup, end.
  * - After a failure: rollback, [rollback-reboot, reboot-back], failure, cleanup, end. A failure before `install` skips the rollback.
  */
-export interface Transaction {
-  /** 16 hex digits. */
-  readonly id: string;
+export interface Transaction extends InstallRequest {
   readonly manifest: Manifest;
+  /** What the box has installed. Each transaction inherits this from the previous one, and adds its own release at the commit. */
+  readonly installed: Installed;
   readonly step: Step;
   /** How many times this step has been started. */
   readonly attempt: number;
@@ -25,9 +26,25 @@ export interface Transaction {
   readonly failure: Failure | null;
 }
 
+export const ID_BYTES = 8;
+
+export interface InstallRequest {
+  /** `ID_BYTES` random bytes, in hex. */
+  readonly id: string;
+  /** The hash of the artifact's file, according to the caller. */
+  readonly sha256: string;
+  /** True if the agent has asked for the installation, and false if root has. */
+  readonly isUnattended: boolean;
+}
+
 interface Failure {
-  /** `rejected`: a check hook declined the artifact. `not rolled back`: there is no rollback hook. `broken`: the rollback failed. */
-  readonly result: "rejected" | "aborted" | "rolled back" | "not rolled back" | "broken";
+  /**
+   * - `postponed`: nothing was changed, and the agent should ask again later.
+   * - `rejected`: a check hook declined the artifact.
+   * - `not rolled back`: there is no rollback hook.
+   * - `broken`: the rollback failed.
+   */
+  readonly result: "postponed" | "rejected" | "aborted" | "rolled back" | "not rolled back" | "broken";
   readonly step: Step;
   readonly reason: string;
 }
@@ -93,9 +110,24 @@ export function isTransaction(value: unknown): value is Transaction {
   );
 }
 
-export function newTransaction(id: string, manifest: Manifest, bootId: string): Transaction {
+export function newTransaction(
+  request: InstallRequest,
+  manifest: Manifest,
+  installed: Installed,
+  bootId: string,
+): Transaction {
   const step = "download-enter";
-  return { id, manifest, step, attempt: 0, needsReboot: false, bootId, boots: 0, failure: null };
+  return {
+    ...request,
+    manifest,
+    installed,
+    step,
+    attempt: 0,
+    needsReboot: false,
+    bootId,
+    boots: 0,
+    failure: null,
+  };
 }
 
 /** Returns the transaction with its attempt count increased. Store it before running the step. */
@@ -105,11 +137,28 @@ export function begin(transaction: Transaction): Transaction {
 
 /** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
-  const { step, attempt } = transaction;
+  const { step, attempt, isUnattended, manifest, sha256, installed } = transaction;
+  // The agent must not keep the site's turn while it waits. It has verified the artifact, so a failed download is not the artifact's fault.
+  const mayWait = outcome.kind === "later" || (outcome.kind === "failed" && step === "download");
+  if (isUnattended && mayWait && STEPS[step].onFailure === "abort")
+    return fail(transaction, outcome.reason, "postponed");
   // Retry a rollback whatever the reason for its failure, since a box stuck between two versions is useless.
   const isRepeated = outcome.kind === "later" || (outcome.kind !== "done" && step === "rollback");
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
-  if (outcome.kind !== "done") return fail(transaction, outcome.reason, outcome.kind === "rejected");
+  if (outcome.kind !== "done")
+    return fail(transaction, outcome.reason, outcome.kind === "rejected" ? "rejected" : "aborted");
+  if (step === "commit") {
+    const release = releaseAfter(installed[manifest.name], manifest, sha256);
+    // A system brings its own agent, so the record of the agent's package would be out of date.
+    const { trivet: _, ...withoutAgent } = installed;
+    return goTo(
+      {
+        ...transaction,
+        installed: { ...(manifest.kind === "system" ? withoutAgent : installed), [manifest.name]: release },
+      },
+      STEPS[step].next,
+    );
+  }
   const needsReboot = transaction.needsReboot || outcome.needsReboot;
   const hasNoRollback = step === "rollback" && outcome.isIdle === true;
   const failure = transaction.failure && {
@@ -122,8 +171,10 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
 /** Returns the state from which to continue after the installer has restarted or the box has rebooted. */
 export function resume(transaction: Transaction, bootId: string): Transaction {
   const { step, attempt } = transaction;
-  if (step === "download-enter" || step === "download")
-    return fail(transaction, "the installer was interrupted while receiving the artifact");
+  if (step === "download-enter" || step === "download") {
+    const reason = "the installer was interrupted while receiving the artifact";
+    return fail(transaction, reason, transaction.isUnattended ? "postponed" : "aborted");
+  }
   if (attempt >= ATTEMPTS_MAX)
     return fail(transaction, `the installer stopped during this step, after ${attempt} attempts`);
   if (bootId === transaction.bootId) return transaction;
@@ -135,7 +186,12 @@ export function resume(transaction: Transaction, bootId: string): Transaction {
   return started;
 }
 
-function fail(transaction: Transaction, reason: string, isRejected = false): Transaction {
+/** `ifUnchanged` is the result if the step fails before anything has changed. */
+function fail(
+  transaction: Transaction,
+  reason: string,
+  ifUnchanged: Failure["result"] = "aborted",
+): Transaction {
   const { step, needsReboot, boots, failure } = transaction;
   const failed = (result: Failure["result"], why = reason): Transaction => ({
     ...transaction,
@@ -145,7 +201,7 @@ function fail(transaction: Transaction, reason: string, isRejected = false): Tra
     return goTo(failed("broken", `${reason}; original failure: ${failure?.reason}`), "failure");
   switch (STEPS[step].onFailure) {
     case "abort":
-      return goTo(failed(isRejected ? "rejected" : "aborted"), "failure");
+      return goTo(failed(ifUnchanged), "failure");
     case "roll back":
       // If the box never booted into the new version, the rollback needs no reboot.
       return goTo({ ...failed("rolled back"), needsReboot: needsReboot && boots > 0 }, "rollback");

@@ -7,8 +7,8 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { openSealedValues, refused } from "../document/fleet-document.ts";
 import type { Enrolment } from "./enrolment.ts";
+import type { FleetNote } from "./fleet-note.ts";
 import { APP_KIND } from "./fleet-objects.ts";
-import type { FleetNote } from "./fleet-report.ts";
 
 /** The limit for one site, after merging all documents and rules. */
 const APPS_MAX = 100;

@@ -4,29 +4,12 @@ import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { announcedConditions, CONDITIONS, type Condition } from "../../membership/view/conditions.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
+import type { FleetNote } from "./fleet-note.ts";
 
 /** Worst first. */
 const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
 /** A report must fit into one message, on a metered link. */
 const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
-
-export interface FleetNote {
-  readonly what: string;
-  /** The node's name, if the note concerns only one node. */
-  readonly node?: string;
-  readonly is:
-    | "refused"
-    | "failed"
-    | "waiting"
-    | "partly ignored"
-    | "unreachable"
-    | "revoked"
-    | "overridden"
-    | "not confirmed";
-  readonly why: string;
-  /** What the note refers to: the `hashDocument` of a refused document (absent if unreadable), or the `etag` of documents that failed. */
-  readonly digest?: string;
-}
 
 /** The fleet status that each node announces in its presence. */
 export interface NodeFleetStatus {
@@ -54,15 +37,22 @@ export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
   readonly statuses: ReadonlyMap<string, NodeFleetStatus | null>;
 }
 
+/** The state of the software that the documents ask for, across the site. */
+export interface SoftwareReport {
+  /** The installed versions by name, such as `0.4`, or `0.3, 0.4` while boxes differ. */
+  readonly software: Readonly<Record<string, string>>;
+  readonly notes: readonly FleetNote[];
+}
+
 export interface FleetReport {
   readonly site: string;
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
   /**
    * If several states apply, the first one listed here wins. So `refused` implies that the site has finished applying the documents that it
-   * did accept. `isGap` defines `incomplete`.
+   * did accept. A site is `waiting` while software is `pending`. `isGap` defines `incomplete`.
    */
-  readonly state: "failed" | "applying" | "refused" | "incomplete" | "applied";
+  readonly state: "failed" | "applying" | "waiting" | "refused" | "incomplete" | "applied";
   /** The health of the cluster, which is independent of the documents. */
   readonly health: (typeof HEALTHS)[number];
   /** The reasons why `health` is not `ok`, worst first. */
@@ -77,6 +67,8 @@ export interface FleetReport {
   readonly voters: number;
   readonly tolerates: number;
   readonly agent: string;
+  /** See `SoftwareReport`. */
+  readonly software: SoftwareReport["software"];
   /** The number of failure notes, for monitoring tools that handle only numbers. */
   readonly failed: number;
   readonly notes: readonly FleetNote[];
@@ -84,8 +76,9 @@ export interface FleetReport {
 
 /** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { seen, notes, health, problems, trusts, ...rest } = found;
-  const isValid = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
+  const { seen, notes, health, problems, trusts, software, ...rest } = found;
+  const isValid =
+    typeof rest["state"] === "string" && [rest, seen, software].every(isFlat) && areNotes(notes);
   if (!isValid) return null;
   // Treat an unknown health value as degraded.
   return {
@@ -140,17 +133,19 @@ export function buildReport(input: {
   readonly health: SiteHealth;
   /** See `appHealthNotes`. */
   readonly apps: readonly FleetNote[];
+  /** Null if the site has never been asked to install anything. */
+  readonly updates: SoftwareReport | null;
   /** True if the documents name a broker or CA certificates that the site is not using yet. */
   readonly isMoving: boolean;
 }): FleetReport {
-  const { site, atS: at, etag, trusts, documents, health } = input;
+  const { site, atS: at, etag, trusts, documents, health, updates } = input;
   const { voters, tolerates, agent, statuses } = health;
   const all = [...statuses.values()];
   // Sort failures first, so that the limit drops other notes before them.
   const apps = input.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
     // Drop failures that concern older documents. A node's presence may still report a failure that the current documents have fixed.
-    ...all
+    ...[updates, ...all]
       .flatMap((status) => status?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),
     ...apps,
@@ -164,10 +159,15 @@ export function buildReport(input: {
   ];
   const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
   const failed = notes.filter(({ is }) => is === "failed").length;
-  const isRefused = notes.some(({ is }) => is === "refused");
-  const isApplying = apps.length > 0 || all.some((status) => status?.etag !== etag);
-  const settled = isRefused ? "refused" : notes.some(isGap) ? "incomplete" : "applied";
-  const state = failed > 0 ? "failed" : isApplying ? "applying" : settled;
+  const has = (wanted: FleetNote["is"]): boolean => notes.some(({ is }) => is === wanted);
+  const states = [
+    ["failed", failed > 0],
+    ["applying", apps.length > 0 || has("updating") || all.some((status) => status?.etag !== etag)],
+    ["waiting", has("pending")],
+    ["refused", has("refused")],
+    ["incomplete", notes.some(isGap)],
+  ] as const;
+  const [state = "applied"] = states.find(([, applies]) => applies) ?? [];
   return {
     site,
     at,
@@ -181,6 +181,7 @@ export function buildReport(input: {
     voters,
     tolerates,
     agent,
+    software: updates?.software ?? {},
     failed,
     notes,
   };

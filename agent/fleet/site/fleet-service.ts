@@ -10,6 +10,9 @@ import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet
 import type { FleetReport, NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 
+/** The site's report, and whether any of its nodes is connected to the broker. */
+export type FleetStatus = FleetReport & { readonly isLinked: boolean };
+
 interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {
   readonly bus: Pick<Bus, "peers">;
 }
@@ -35,7 +38,7 @@ export class FleetService implements Service {
 
   constructor(options: FleetServiceOptions) {
     this.#options = options;
-    const { siteFile, scope, logger } = options;
+    const { siteFile, updates, scope, logger } = options;
     this.#watching = scope.child();
     const mirror = new ObjectMirror({
       ...options,
@@ -44,8 +47,8 @@ export class FleetService implements Service {
       read: () => true,
     });
     mirror.onChanged(() => {
-      if (siteFile === null && !mirror.all?.has(ENROLMENT)) return;
-      this.#load().catch((reason: unknown) => {
+      const isInFleet = siteFile !== null || mirror.all?.has(ENROLMENT);
+      (isInFleet ? this.#load() : updates.follow(null)).catch((reason: unknown) => {
         if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
       });
     });
@@ -55,8 +58,9 @@ export class FleetService implements Service {
     return this.#site?.nodeStatus ?? null;
   }
 
-  status(): FleetReport | null {
-    return this.#site?.report ?? null;
+  status(): FleetStatus | null {
+    const site = this.#site;
+    return site?.report ? { ...site.report, isLinked: site.isLinked } : null;
   }
 
   onStatus(status: AgentStatus, conditions: readonly Condition[]): void {

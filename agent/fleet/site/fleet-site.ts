@@ -7,7 +7,8 @@ import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { type DesiredState, desiredState } from "../document/desired-state.ts";
+import { ARCHITECTURE } from "../artifact-policy.ts";
+import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { idOfKey } from "../signature.ts";
 import {
   type Admission,
@@ -27,7 +28,7 @@ import {
   storeApps,
   writeAppFiles,
 } from "./apps.ts";
-import { parseEnrolment } from "./enrolment.ts";
+import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 import {
   assessSiteHealth,
@@ -36,6 +37,7 @@ import {
   type NodeFleetStatus,
   type SiteHealth,
   type SiteView,
+  type SoftwareReport,
 } from "./fleet-report.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 
@@ -49,11 +51,24 @@ const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
 const FAULT_LENGTH_MAX = 300;
 const RESTART = "takes effect when the agent restarts";
 
+/** The documents of an enrolled site. */
+export interface SiteFleet {
+  readonly enrolment: Enrolment;
+  readonly documents: SiteDocuments;
+  readonly etag: string;
+}
+
 export interface FleetSiteOptions extends LinkOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
   /** Applies the settings that this box does not override. Resolves with the names of those that need a restart. Rejects on failure. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
+  /** The part of the agent that installs software. */
+  readonly updates: {
+    /** Receives the documents, or null if the site is not enrolled. Resolves once `status` takes them into account. */
+    follow(fleet: SiteFleet | null): Promise<void>;
+    status(): SoftwareReport | null;
+  };
   /** See `LiveSettings.overridden`. */
   readonly overridden?: () => ReadonlyMap<string, string>;
   /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
@@ -130,7 +145,23 @@ export class FleetSite {
     const apps = appHealthNotes(this.#appHealth, () => desiredApps(known), this.#outdatedHealth);
     const trusts = enrolment.operators.map(idOfKey);
     const isMoving = findNextBroker(known) !== null;
-    return buildReport({ site: enrolment.site, atS, etag, trusts, documents, health, apps, isMoving });
+    const updates = this.#options.updates.status();
+    return buildReport({
+      site: enrolment.site,
+      atS,
+      etag,
+      trusts,
+      documents,
+      health,
+      apps,
+      updates,
+      isMoving,
+    });
+  }
+
+  /** True if some node of the site is connected to the broker. */
+  get isLinked(): boolean {
+    return [...(this.#health?.statuses.values() ?? [])].some((status) => status?.isLinked);
   }
 
   /**
@@ -213,7 +244,7 @@ export class FleetSite {
   }
 
   async #applyDocuments(): Promise<void> {
-    const { nodeName, apply, appDirectory, logger } = this.#options;
+    const { nodeName, apply, updates, appDirectory, logger } = this.#options;
     try {
       const before = this.#known;
       const known = this.readStore();
@@ -224,13 +255,15 @@ export class FleetSite {
         this.#applied = null;
         await this.#link.drop(true);
       }
-      if (known === null) return;
+      if (known === null) return await (this.#mirror.all ? updates.follow(null) : undefined);
       this.#appHealth ??= new ObjectMirror({ ...this.#options, ...APP_HEALTH_OBJECTS });
       if (known.fault !== null) throw new Error(known.fault);
       if (known.etag !== this.#applied) {
         const { enrolment, etag } = known;
         const documents = documentContents(known);
-        this.#waiting = await apply(desiredState(documents, { ...enrolment, node: nodeName }).settings);
+        const { settings } = desiredState(documents, { ...enrolment, node: nodeName, arch: ARCHITECTURE });
+        // Software comes after the settings, which may set the update window. A box with the turn must go on even if they fail.
+        this.#waiting = await apply(settings).finally(() => updates.follow({ enrolment, documents, etag }));
         if (appDirectory !== null)
           await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
         this.#applied = etag;

@@ -13,13 +13,8 @@ import {
   type StoredFleet,
 } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
-import {
-  type FleetNote,
-  type FleetReport,
-  hashDocument,
-  type NodeFleetStatus,
-  type SiteHealth,
-} from "./fleet-report.ts";
+import type { FleetNote } from "./fleet-note.ts";
+import { type FleetReport, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
 import { Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */

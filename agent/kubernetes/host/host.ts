@@ -33,9 +33,11 @@ import {
   ctr,
   exportImage,
   importImages,
+  keepArchives,
   keepImages,
   listBlobs,
   receiveImage,
+  storeArchive,
   tryImage,
 } from "./images.ts";
 import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
@@ -225,6 +227,8 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "export-image": async (request, response) =>
       pipeline(await exportImage(await readArgument(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),
+    "store-image-archive": (request) => images.run(() => storeArchive(request)),
+    "keep-image-archives": withLock(images, keepArchives),
     "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
     "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
   };

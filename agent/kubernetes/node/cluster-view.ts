@@ -80,7 +80,15 @@ export function buildReport(
       const claims = claimsOn((each) => each === nodeId);
       const outage = takeovers.outageOf(nodeId);
       const out = outage && `${outage.mark.reason}.${describeMoves(outage)}`;
-      return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), out, volumes: claims };
+      return {
+        nodeId,
+        name,
+        address,
+        isUp: state !== undefined,
+        ...(state ?? NOTHING_RUNS),
+        out,
+        volumes: claims,
+      };
     })
     .sort((a, b) => a.name.localeCompare(b.name));
   const problems = [

@@ -1,11 +1,10 @@
-import { randomUUID } from "node:crypto";
 import { statfs } from "node:fs/promises";
 import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../bus/bus.ts";
-import type { Timeout } from "../../platform/async/scope.ts";
+import { Transfers } from "../../bus/requests/transfer.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { callHost, type Image, openHost } from "../host-client.ts";
@@ -17,8 +16,7 @@ import type { LoopContext } from "./reconciler.ts";
  * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
  * object in the replicated store. Each box fetches the images that it lacks, one at a time, and keeps them while any box offers them.
  *
- * The receiver calls `kubernetes/image` with a `ChunkRequest`. The source returns the next chunk of an archive, or an empty chunk at the
- * end. The archive has only the layers that the receiver lacks, and is never written to a file. containerd checks each layer's digest.
+ * A transfer's archive has only the layers that the receiver lacks, and is never written to a file. containerd checks each layer's digest.
  */
 
 const KIND = "kubernetes-images";
@@ -26,14 +24,9 @@ const METHOD = "kubernetes/image";
 const BOXES_MAX = 1_000;
 /** The maximum number of images that one box offers. */
 const OFFERS_MAX = 150;
-/** Each chunk costs a round trip, which on a busy box takes much longer than sending the bytes. */
-const CHUNK_BYTES = 1024 * 1024;
 const TIMEOUT_MS = 5_000;
 /** A pod that has not started after this long may lack an image. */
 const STUCK_MS = 30_000;
-const TRIES_MAX = 6;
-/** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
-const IDLE_MS = 120_000;
 /** How long an image is still offered after its last pod has ended. This is over a day, so that the image of a daily job stays on offer. */
 const LINGER_MS = 25 * 3_600_000;
 /** Disk usage as a multiple of an image's size, since it is stored both compressed and unpacked. */
@@ -69,26 +62,15 @@ interface ImageShareOptions extends LoopContext {
   readonly bus: Pick<Bus, "request" | "handle">;
 }
 
-interface ChunkRequest extends Pick<Image, "name" | "digest"> {
-  readonly transfer: string;
-  readonly offset: number;
-  /** The blobs that the receiver has. Only the first request of a transfer lists them. */
+interface ImageRequest extends Pick<Image, "name" | "digest"> {
+  /** The blobs that the receiver has. */
   readonly omitted: readonly string[];
-}
-
-/** An image that is being sent to another box. The last chunk is kept so that it can be resent if the response is lost. */
-interface Export {
-  readonly transfer: string;
-  readonly stream: Promise<Readable>;
-  last: { readonly offset: number; readonly chunk: Promise<Buffer> } | null;
-  readonly idle: Timeout;
 }
 
 export class ImageShare {
   readonly #options: ImageShareOptions;
   readonly #offers: ObjectMirror<readonly Image[]>;
-  /** The exports in progress, by the receiver's node id. A receiver fetches one image at a time. */
-  readonly #exports = new Map<string, Export>();
+  readonly #transfers: Transfers<ImageRequest>;
   #held: readonly Image[] = [];
   /** The names of the images that other boxes offer. */
   #kept: readonly string[] = [];
@@ -114,12 +96,9 @@ export class ImageShare {
       },
     });
     this.#offers.onChanged(options.onChange);
-    const { scope, bus } = options;
-    scope.defer(
-      bus.handle(METHOD, (from, body) => this.#serve(from, JSON.parse(Buffer.from(body).toString()))),
-    );
-    scope.defer(() => {
-      for (const from of this.#exports.keys()) this.#endExport(from);
+    this.#transfers = new Transfers(options, METHOD, async ({ name, digest, omitted }) => {
+      if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
+      return openHost("export-image", { name, omitted });
     });
   }
 
@@ -219,21 +198,11 @@ export class ImageShare {
   }
 
   async #fetchFrom(source: string, { name, digest }: Image): Promise<true> {
-    const transfer = randomUUID();
-    const blobs = await callHost("list-blobs", null);
-    const fetchChunk = (offset: number): Promise<Uint8Array> =>
-      this.#requestChunk(source, { transfer, name, digest, offset, omitted: offset === 0 ? blobs : [] });
-    // Fetch the first chunk up front, so that a source without the image fails before the import starts.
-    const first = await fetchChunk(0);
-    async function* chunks(): AsyncIterable<Uint8Array> {
-      for (let [chunk, offset] = [first, 0]; chunk.length > 0; chunk = await fetchChunk(offset)) {
-        yield chunk;
-        offset += chunk.length;
-      }
-    }
+    const omitted = await callHost("list-blobs", null);
+    const chunks = await this.#transfers.fetch(source, { name, digest, omitted });
     const { clock, logger } = this.#options;
     try {
-      await callHost("receive-image", Readable.from(chunks(), { objectMode: false }));
+      await callHost("receive-image", Readable.from(chunks, { objectMode: false }));
       await this.#list();
       if (!this.#has(name, digest))
         throw new TrivetError("bad-image", "the received image does not match the requested digest.");
@@ -245,48 +214,6 @@ export class ImageShare {
     logger.log("info", "Fetched an image from another box.", { name, from: source });
     return true;
   }
-
-  async #requestChunk(source: string, request: ChunkRequest): Promise<Uint8Array> {
-    const { bus, scope } = this.#options;
-    const body = Buffer.from(JSON.stringify(request));
-    for (let tries = 1; ; tries++) {
-      try {
-        return await bus.request(source, METHOD, body, { timeoutMs: TIMEOUT_MS, signal: scope.signal });
-      } catch (error) {
-        if (tries === TRIES_MAX || !isTrivetError(error, "request-timeout")) throw error;
-      }
-    }
-  }
-
-  #serve(from: string, { transfer, name, digest, offset, omitted }: ChunkRequest): Promise<Buffer> {
-    if (offset === 0 && this.#exports.get(from)?.transfer !== transfer) {
-      if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
-      this.#endExport(from);
-      this.#exports.set(from, {
-        transfer,
-        stream: openHost("export-image", { name, omitted }),
-        last: null,
-        idle: this.#options.scope.timeout(),
-      });
-    }
-    const running = this.#exports.get(from);
-    if (running?.transfer !== transfer || offset < (running.last?.offset ?? 0))
-      throw new TrivetError("not-found", "the other box aborted the transfer.");
-    running.idle.set(IDLE_MS, () => this.#endExport(from));
-    if (running.last?.offset !== offset) running.last = { offset, chunk: running.stream.then(nextChunk) };
-    return running.last.chunk;
-  }
-
-  #endExport(from: string): void {
-    const running = this.#exports.get(from);
-    this.#exports.delete(from);
-    running?.idle.cancel();
-    // Ignore a failure to open the stream, since that error has already been sent to the receiver.
-    running?.stream.then(
-      (stream) => stream.destroy(),
-      () => undefined,
-    );
-  }
 }
 
 /** Deletes the offers of a box that is being removed. */
@@ -296,16 +223,4 @@ export async function withdrawOffers(objects: ObjectsService, nodeId: string): P
 
 function keyOf(nodeId: string) {
   return { kind: KIND, namespace: "", name: nodeId };
-}
-
-/** Returns an empty buffer at the end of the stream. */
-async function nextChunk(stream: Readable): Promise<Buffer> {
-  const parts: Buffer[] = [];
-  let bytes = 0;
-  for await (const part of stream.iterator({ destroyOnReturn: false })) {
-    parts.push(part);
-    bytes += part.length;
-    if (bytes >= CHUNK_BYTES) break;
-  }
-  return Buffer.concat(parts);
 }

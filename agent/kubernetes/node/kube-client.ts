@@ -23,7 +23,11 @@ export interface KubeObject {
     readonly deletionTimestamp?: string;
     readonly annotations?: Readonly<Record<string, string>>;
     readonly labels?: Readonly<Record<string, string>>;
-    readonly ownerReferences?: readonly { readonly kind: string; readonly controller?: boolean }[];
+    readonly ownerReferences?: readonly {
+      readonly kind: string;
+      readonly uid?: string;
+      readonly controller?: boolean;
+    }[];
   };
 }
 
@@ -74,9 +78,14 @@ const REQUEST_MS = 10_000;
 const WATCH_S = 1_800;
 const RETRY_MS = 1_000;
 const PAGE = 100;
-const CODES: Readonly<Record<number, ErrorCode>> = { 404: "not-found", 409: "conflict" };
+const CODES: Readonly<Record<number, ErrorCode>> = {
+  400: "invalid-object",
+  404: "not-found",
+  409: "conflict",
+  422: "invalid-object",
+};
 
-/** Requests reject with `not-found`, `conflict` or `kubernetes-api`. */
+/** Requests reject with `not-found`, `conflict`, `invalid-object` or `kubernetes-api`. */
 export class KubeClient {
   readonly #agent: Agent;
   readonly #closing = new AbortController();
@@ -116,8 +125,12 @@ export class KubeClient {
   }
 
   /** Uses server-side apply to create the object or update our fields. Nothing is written if they already match. */
-  async apply(object: Manifest): Promise<KubeObject> {
-    const path = `${collectionOf(object)}/${object.metadata.name}?fieldManager=trivet&force=true`;
+  async apply(
+    object: Manifest,
+    { collection = collectionOf(object), isDryRun = false } = {},
+  ): Promise<KubeObject> {
+    const query = `fieldManager=trivet&force=true${isDryRun ? "&dryRun=All" : ""}`;
+    const path = `${collection}/${encodeURIComponent(object.metadata.name)}?${query}`;
     return JSON.parse(await this.request("PATCH", path, object, "application/apply-patch+yaml"));
   }
 

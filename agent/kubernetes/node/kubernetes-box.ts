@@ -40,6 +40,7 @@ import {
 } from "./cluster-view.ts";
 import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
+import type { KubeClient } from "./kube-client.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { serveVolumeDeletion } from "./local-path.ts";
 import { deletePods, drain } from "./move-pods.ts";
@@ -75,6 +76,8 @@ interface KubernetesBoxOptions extends Context {
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** Announces `NAME.local` by multicast DNS. */
   readonly announceName: (name: string) => void;
+  /** True while an update keeps pods off this box, and null until that is known. */
+  readonly isCordoned: () => boolean | null;
 }
 
 /** The interval between reconcile rounds while the box is healthy. Otherwise `BUSY_MS` applies. Events start a round immediately. */
@@ -187,14 +190,11 @@ export class KubernetesBox implements Service {
    * `leave`. After a rejection, the box accepts pods again.
    */
   async leaveWith(leave: () => Promise<void>): Promise<void> {
-    const { scope, clock, logger } = this.#options;
-    const local = this.#local;
+    const { scope, logger } = this.#options;
     try {
       this.#leave = "draining";
-      this.reconcileSoon();
-      const hasOthers = this.#roster === null || this.#others(this.#roster).length > 0;
-      if (hasOthers && !local?.isServing) notDrained("the API server is not ready");
-      if (hasOthers && local) await drain(local.client, local.installation.name, clock).catch(notDrained);
+      if (this.#roster === null || this.#others(this.#roster).length > 0)
+        await this.drain().catch(notDrained);
       this.#leave = "leaving";
       await leave();
     } finally {
@@ -204,6 +204,19 @@ export class KubernetesBox implements Service {
     await callHost("stop", null).catch((reason: unknown) =>
       logger.log("error", "Cannot stop Kubernetes. Reboot this box.", { reason }),
     );
+  }
+
+  /** The client for this box's API server, while this box runs the controllers. Otherwise null. */
+  get controlling(): KubeClient | null {
+    return this.#state.hasControllers && this.#local?.isServing ? this.#local.client : null;
+  }
+
+  /** Evicts this box's pods. `isCordoned` must be true. Rejects as `drain` does. */
+  async drain(): Promise<void> {
+    const local = this.#local;
+    if (!local?.isServing) throw new TrivetError("not-drained", "the API server is not ready");
+    this.reconcileSoon();
+    await drain(local.client, local.installation.name, this.#options.clock);
   }
 
   /** Schedules a reconcile round. Several calls in one turn of the event loop cause only one round. */
@@ -344,7 +357,8 @@ export class KubernetesBox implements Service {
     const own = failover.takeovers.outageOf(nodeId)?.mark;
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
     local.reconcile(runsControllers, lease);
-    if (this.#leave !== "leaving") local.reconcileNode(settings.labels, this.#leave === "draining");
+    const isCordoned = this.#leave === "draining" || this.#options.isCordoned();
+    if (this.#leave !== "leaving" && isCordoned !== null) local.reconcileNode(settings.labels, isCordoned);
     if (local.isServing) local.addons.reconcile(addons, spec.addons);
     this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
     const host = bridgeAddressOf(installation.subnet);

@@ -217,8 +217,8 @@ export class LocalNode {
   }
 
   /**
-   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. A cordon set by the
-   * agent ends when the agent restarts, because server-side apply removes fields that it no longer sets. An operator's cordon stays.
+   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Once `isCordoned` is
+   * false, server-side apply removes the agent's cordon. An operator's cordon stays.
    */
   reconcileNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { reconciler, nodeId, clock } = this.#options;

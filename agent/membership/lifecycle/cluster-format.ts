@@ -8,14 +8,14 @@ import { allMembers } from "../member-sets.ts";
 import { announcedFormat, peersIn } from "../view/presence.ts";
 
 const TICKS_PER_DELAY = 60;
-const TICK_MS_MIN = 1_000;
+const [TICK_MS_MIN, TICK_MS_MAX] = [1_000, 60_000];
 const TIMEOUT_MS = 10_000;
 
 interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId" | "memberId">, Context {
   readonly replica: Pick<Replica, "raft" | "leadership" | "proposer">;
   readonly bus: Pick<Bus, "peers">;
   /** How long all nodes must have announced `FORMAT` before the upgrade. This leaves time to downgrade even the last box of a rollout. */
-  readonly upgradeDelayMs: number;
+  readonly upgradeDelayMs: () => number;
 }
 
 /** Raises the cluster's format to `FORMAT` once all nodes support it, in the same way as etcd raises its cluster version. */
@@ -25,8 +25,9 @@ export function upgradeFormatWhenAgreed(options: ClusterFormatOptions): void {
   const tick = (agreedSinceMs: number | null): void => {
     if (store.format >= FORMAT) return;
     const sinceMs = doAllAgree(options) ? (agreedSinceMs ?? clock.nowMs()) : null;
-    nextTick.set(Math.max(TICK_MS_MIN, upgradeDelayMs / TICKS_PER_DELAY), () => tick(sinceMs));
-    const isDue = sinceMs !== null && clock.nowMs() - sinceMs >= upgradeDelayMs;
+    const tickMs = Math.min(Math.max(TICK_MS_MIN, upgradeDelayMs() / TICKS_PER_DELAY), TICK_MS_MAX);
+    nextTick.set(tickMs, () => tick(sinceMs));
+    const isDue = sinceMs !== null && clock.nowMs() - sinceMs >= upgradeDelayMs();
     if (isDue && replica.leadership.isLeader) void upgrade(options);
   };
   tick(null);

@@ -219,7 +219,7 @@ class FoundingProcess implements MemberStorage {
     const scope = new Scope(clock, onFailed);
     this.#membership = new Membership({
       scope,
-      upgradeDelayMs: 3_600_000,
+      upgradeDelayMs: () => 3_600_000,
       node: { version: "1", name: `n${number}`, broker: null },
       services: new Services(),
       ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },

@@ -220,7 +220,7 @@ export class SimProcess {
       raftLimits: env.mix.raftLimits,
       isFounder,
       logRetainBytes: env.mix.logRetainBytes,
-      upgradeDelayMs: 5_000,
+      upgradeDelayMs: () => 5_000,
       feedLimits: env.mix.objects.limits,
       diskWatch,
       placement: policy && { self: () => this.#self(), policy },

@@ -1,0 +1,81 @@
+import { readdir, readFile } from "node:fs/promises";
+import { join } from "node:path";
+import { plainName } from "../../config/setting-kind.ts";
+import { type ChannelDocument, parseChannel } from "../../fleet/document/channel-document.ts";
+import { signJson } from "../../fleet/signature.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
+import { KUBERNETES_PACKAGE, minorOf } from "../../update/readiness.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
+import { conditionFor, type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
+import { operatorKey } from "../fleet/with-broker.ts";
+
+const EXPIRES = durationFlag({
+  name: "expires",
+  doc: "sites report a problem unless you publish again within this time",
+  default: "90d",
+});
+
+const publish: Command = {
+  name: "publish",
+  summary: "sign a channel file that offers the newest artifacts in a directory",
+  operands: "DIR",
+  flags: [
+    { name: "key", placeholder: "FILE", isRequired: true, doc: "the private artifact key" },
+    { name: "name", placeholder: "NAME", doc: "the channel's name (default stable)" },
+    { name: "share", placeholder: "PERCENT", doc: "offer the newest releases to only so many sites" },
+    EXPIRES,
+    JSON_FLAG,
+  ],
+  examples: {
+    "trivet channel publish www --key shop.key":
+      "writes www/stable.json; serve the directory with any web server",
+  },
+  async run(args) {
+    const [directory, channel] = [args.operand, args.text("name") ?? "stable"];
+    const share = Number(args.text("share") ?? 100);
+    if (plainName.parse(channel) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
+    if (!(share >= 0 && share <= 100)) throw new UsageError("--share must be a percentage from 0 to 100");
+    const path = join(directory, `${channel}.json`);
+    const before: Partial<ChannelDocument> =
+      parseJsonObject((await unlessMissing(readFile(path))) ?? "") ?? {};
+    const version = Math.max(Math.floor(Date.now() / 1_000), (before.version ?? 0) + 1);
+    const expires = new Date(Date.now() + EXPIRES.readMs(args)).toISOString();
+    let document: ChannelDocument = { channel, version, expires };
+    const phase = share < 100 && { share };
+    for (const each of await listDirectory(directory))
+      document = withSoftware(document, each, { ...conditionFor(each.manifest), ...phase });
+    // The other sites keep what was last offered to all. A release that only a share has tried may be broken.
+    const rules = (before.rules ?? []).filter((rule) => !("share" in rule.for)).concat(document.rules ?? []);
+    if (phase) document = { ...document, software: before.software ?? {}, rules };
+    const file = signJson("channel", document, [operatorKey(args)]).toString();
+    // Make sure that sites will accept it.
+    parseChannel({ file, url: `https://localhost/${channel}.json` });
+    await replaceFileAt(path, file);
+    printResult(args, document, `Wrote ${path} for ${share} % of the sites. It expires on ${expires}.`);
+  },
+};
+
+export const channelCommand: CommandGroup = {
+  name: "channel",
+  summary: "offer updates to sites that follow a URL",
+  subcommands: [publish],
+};
+
+/** Returns the artifacts in the directory, oldest first. */
+async function listDirectory(directory: string): Promise<readonly Listed[]> {
+  const artifacts: Listed[] = [];
+  for (const name of (await unlessMissing(readdir(directory))) ?? [])
+    if (name.endsWith(".tvt"))
+      artifacts.push(await listArtifact(join(directory, name), encodeURIComponent(name)));
+  if (artifacts.length === 0)
+    throw new UsageError(`${directory} has no artifacts (*.tvt). Create them with trivet artifact build`);
+  const kubernetes = artifacts.filter(({ manifest }) => manifest.name === KUBERNETES_PACKAGE);
+  if (new Set(kubernetes.map(({ manifest }) => minorOf(manifest.version))).size > 1)
+    throw new UsageError(
+      `${directory} has several minor versions of Kubernetes. Give each minor version its own channel and directory`,
+    );
+  return artifacts.sort((one, other) => one.manifest.number - other.manifest.number);
+}

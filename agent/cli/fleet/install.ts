@@ -1,0 +1,112 @@
+import type { KeyObject } from "node:crypto";
+import { basename, join } from "node:path";
+import { isWebUrl, optionalTimeWindow } from "../../config/setting-kind.ts";
+import { type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { showUrl } from "../../update/web.ts";
+import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../command.ts";
+import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
+import type { FleetBroker } from "./fleet-broker.ts";
+import { exclusively, knownFleet } from "./fleet-file.ts";
+import { editDocument, parseShares, writeRollout } from "./publish.ts";
+import { log, parseRunFlags, rollOut } from "./rollout-run.ts";
+import { nextVersion, readSigners } from "./signers.ts";
+import { operatorKey, parseSitesFlag, withBroker } from "./with-broker.ts";
+
+export const ENTRY_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "at",
+    placeholder: "URL",
+    isRequired: true,
+    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt",
+  },
+  {
+    name: "attempt",
+    placeholder: "N",
+    doc: "make sites retry an artifact that has failed there, with a number that you have not used for it",
+  },
+];
+
+/** Writes an artifact's entry into a document's file. */
+export async function add(args: ParsedArguments): Promise<void> {
+  const path = args.text("document") ?? "fleet.yaml";
+  const listed = await listAt(args.operand, args);
+  await editDocument(path, (document) => withSoftware(document, listed));
+  const { manifest, entry } = listed;
+  printResult(
+    args,
+    entry,
+    `Added ${manifest.name} ${manifest.version} to ${path}. Upload the artifact to ${showUrl(entry.from)}, then prepare a rollout.`,
+  );
+}
+
+/** Builds an artifact unless it is given one, and rolls it out on top of the published document. Resolves as `rollOut` does. */
+export async function install(args: ParsedArguments): Promise<number> {
+  // Check all flags first, because building may take long.
+  const [shares, window] = [parseShares(args), args.text("window")];
+  if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
+    throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
+  const fleet = knownFleet();
+  const { key } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
+  parseSitesFlag(args, "pilots", fleet);
+  parseRunFlags(args, fleet);
+  urlOf("", args);
+
+  const path = args.operands.length === 1 && args.operand.endsWith(".tvt") ? args.operand : await build(args);
+  const listed = await listAt(path, args);
+  log(`The sites will download ${path} from ${showUrl(listed.entry.from)}. They wait until it is there.`);
+  const file = basename(path).replace(/\.tvt$/, ".rollout");
+  const prepare = async (broker: FleetBroker): Promise<void> => {
+    const before = (await broker.documents([""])).get("") ?? (await publishEmpty(broker, key));
+    const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
+    const { summary } = await writeRollout(
+      file,
+      { before, after: { ...withSoftware(before, listed), ...settings }, shares },
+      broker,
+      args,
+    );
+    log(`${summary}\nIf this command is interrupted, continue with trivet fleet rollout ${file}.`);
+  };
+  await exclusively(() => withBroker(args, prepare))(args);
+  return rollOut(args, file);
+}
+
+/** Builds and signs an artifact in the directory of `--to`, and resolves with its path. */
+async function build(args: ParsedArguments): Promise<string> {
+  const [directory, { operands }] = [args.text("to"), args];
+  if (!args.has("artifact-key")) throw new UsageError("Pass --artifact-key, to sign the artifact");
+  const description = describeBuild(operands, args);
+  // The number makes the name unique. Sites may still need an earlier build of the same version.
+  const path = join(directory ?? ".", `${description.name}_${description.version}_${description.number}.tvt`);
+  await buildFromFiles(path, operands, description, operatorKey(args, "artifact-key"));
+  return path;
+}
+
+function urlOf(path: string, args: ParsedArguments): string {
+  const at = args.text("at");
+  if (!isWebUrl(at)) throw new UsageError("--at must be an http:// or https:// URL");
+  return new URL(at).pathname.endsWith(".tvt")
+    ? at
+    : `${at.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
+}
+
+async function listAt(path: string, args: ParsedArguments): Promise<Listed> {
+  const { manifest, entry } = await listArtifact(path, urlOf(path, args));
+  return {
+    manifest,
+    entry: { ...entry, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
+  };
+}
+
+/** A rollout changes a published document, so a new fleet first gets an empty one. */
+async function publishEmpty(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
+  const reports = [...(await broker.reports({})).values()];
+  if (reports.some(({ report }) => report?.seen.fleet))
+    throw new TrivetError(
+      "conflict",
+      "The broker has lost the fleet's document, which the sites still have. Publish it again first.",
+    );
+  const document = { fleet: broker.fleet.fleet, version: nextVersion(0, 0, false) };
+  await broker.publish("", signDocument(document, [key]));
+  return document;
+}

@@ -1,0 +1,30 @@
+import { getApi } from "./api-client.ts";
+import type { ApiAddress } from "./api-flags.ts";
+import { parseStatus } from "./format-status.ts";
+
+const TIMEOUT_MS = 15_000;
+
+/** Returns one phrase for each part of this box that works now, or none if the agent does not respond. */
+export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly string[]> {
+  const status = await getApi(apis, "/status", TIMEOUT_MS)
+    .then(parseStatus)
+    .catch(() => null);
+  if (status === null) return [];
+  const { node, raft, unready, fleet, update, kubernetes } = status;
+  const canQuery = await getApi(apis, "/db/query?level=linearizable&q=SELECT%201", TIMEOUT_MS).then(
+    ({ text }) => text.includes('"values"'),
+    () => false,
+  );
+  const hasReplica =
+    raft.role === "spare" || (raft.replicaFault === null && unready.store === null && !raft.isStuck);
+  const parts = {
+    "the agent": true,
+    "access to the cluster": canQuery,
+    // A box that has lost its data rejoins as a new member.
+    [`the replica ${node.memberId}`]: hasReplica,
+    "the Kubernetes node": kubernetes?.boxes.some(({ nodeId, isReady }) => nodeId === node.id && isReady),
+    "the site's uplink": fleet?.isLinked,
+    "the update service": Boolean(update),
+  };
+  return Object.entries(parts).flatMap(([part, works]) => (works ? [part] : []));
+}

@@ -1,0 +1,50 @@
+import { once } from "node:events";
+import { createReadStream } from "node:fs";
+import { request } from "node:http";
+import { pipeline } from "node:stream";
+import { text } from "node:stream/consumers";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { type InstallRequest, isTransaction, type Transaction } from "./transaction.ts";
+
+/** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
+const RESPONSE_MS = 120_000;
+/** The installer reads an upload only after the `download-enter` hooks, and each of those may run for an hour. */
+const UPLOAD_MS = 6 * 3_600_000;
+
+/** The agent's client for `createInstallerServer`. Methods reject with the installer's error, or with `installer-unreachable`. */
+export interface InstallerClient {
+  /** Resolves with the current installation, or else the last one, or null. */
+  transaction(): Promise<Transaction | null>;
+  /** Uploads the artifact at `path`. The installation continues in the background. */
+  install(path: string, request: Pick<InstallRequest, "id" | "sha256">): Promise<unknown>;
+}
+
+export function installerAt(socketPath: string): InstallerClient {
+  return {
+    transaction: () =>
+      call(socketPath, "/transaction").catch((error: unknown) => {
+        if (isTrivetError(error, "not-found")) return null;
+        throw error;
+      }),
+    install: (path, { id, sha256 }) => call(socketPath, `/artifact?id=${id}&sha256=${sha256}`, path),
+  };
+}
+
+async function call(socketPath: string, path: string, upload?: string): Promise<Transaction> {
+  const signal = AbortSignal.timeout(upload ? UPLOAD_MS : RESPONSE_MS);
+  // A connection that stayed open would keep the installer running.
+  const sent = request({ socketPath, path, method: upload ? "POST" : "GET", agent: false, signal });
+  // Errors here can be ignored, since they also make the request or its response fail.
+  if (upload) pipeline(createReadStream(upload), sent, () => undefined);
+  else sent.on("error", () => undefined).end();
+  const body = await once(sent, "response")
+    .then(([response]) => text(response))
+    .then(parseJsonObject, (cause: unknown) => {
+      const message = `cannot reach the installer (${messageOf(cause)}). See: systemctl status trivet-update.socket`;
+      throw new TrivetError("installer-unreachable", message, { cause });
+    });
+  if (isTransaction(body)) return body;
+  throw new TrivetError(parseErrorCode(String(body?.["code"])), String(body?.["error"]));
+}

@@ -1,0 +1,97 @@
+import { isDeepStrictEqual } from "node:util";
+import type { InstalledRelease } from "../fleet/artifact-policy.ts";
+import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
+import { parseJsonObject } from "../platform/codec.ts";
+import { type ObjectsService, retryConflict } from "../replica/objects-service.ts";
+
+/** All that a site knows about its updates. It is one object in the store, which boxes change by compare-and-swap. */
+export interface SiteState {
+  /** Null while no box has the turn. */
+  readonly turn: Turn | null;
+  /** Oldest first. */
+  readonly failures: readonly Failure[];
+  readonly workloads: Readonly<Record<string, Workload>>;
+  /** The newest signed file of the site's channel, and the URL that it came from. */
+  readonly channel: { readonly url: string; readonly file: string } | null;
+}
+
+/** A document's entry, with the entry's name. */
+export interface Wanted extends SoftwareEntry {
+  readonly name: string;
+}
+
+/** An entry whose artifact has been read. */
+export interface Release extends Wanted {
+  readonly version: string;
+  readonly number: number;
+}
+
+export interface Turn {
+  /** Also the id of the installer's transaction. */
+  readonly id: string;
+  readonly nodeId: string;
+  /** The holder's name. */
+  readonly node: string;
+  readonly release: Release;
+  /** True if the holder's Kubernetes node is cordoned for as long as the turn lasts. */
+  readonly drain: boolean;
+  readonly step: "preparing" | "installing";
+}
+
+export interface Failure {
+  readonly release: Release;
+  /** The name of the box on which it failed. Absent for a workload. */
+  readonly node?: string;
+  readonly why: string;
+}
+
+export interface Workload {
+  /** The last release that became ready. */
+  readonly good: (Release & InstalledRelease) | null;
+  /** True if Kubernetes may have objects of another release than `good`. */
+  readonly isMixed: boolean;
+  /** The API paths of all objects that the workload may have created, except those that are never deleted. */
+  readonly objects: readonly string[];
+}
+
+export type StateStore = Pick<ObjectsService, "get" | "write">;
+
+const KEY = { kind: "update", namespace: "", name: "state" };
+const TIMEOUT_MS = 10_000;
+/** Older failures are forgotten. A site that still wants such a release tries it again. */
+const [FAILURES_MAX, WHY_LENGTH_MAX] = [20, 400];
+
+/** Keeps unknown fields, unlike a codec. During an update, old and new agents write this object in turns. */
+export function parseState(body: Uint8Array | undefined): SiteState {
+  return { turn: null, failures: [], workloads: {}, channel: null, ...parseJsonObject(body ?? "") };
+}
+
+/** Reads the current state. This and the next two functions reject as `ObjectsService` does. */
+export async function readState(objects: StateStore): Promise<{ state: SiteState; revision: number }> {
+  const { object } = await objects.get(KEY, { level: "linearizable", timeoutMs: TIMEOUT_MS });
+  return { state: parseState(object?.body), revision: object?.revision ?? 0 };
+}
+
+/** Replaces the state if it is still at `revision`, and resolves with the new revision. */
+export async function writeState(objects: StateStore, state: SiteState, revision: number): Promise<number> {
+  const write = { kind: "put", key: KEY, revision, body: Buffer.from(JSON.stringify(state)) } as const;
+  return (await objects.write([write], { timeoutMs: TIMEOUT_MS })).revision;
+}
+
+/** Writes what `change` returns for the current state, unless that is the same. */
+export function changeState(objects: StateStore, change: (state: SiteState) => SiteState): Promise<void> {
+  return retryConflict(async () => {
+    const { state, revision } = await readState(objects);
+    const next = change(state);
+    if (!isDeepStrictEqual(next, state)) await writeState(objects, next, revision);
+  });
+}
+
+export function findFailure({ failures }: SiteState, { sha256, attempt = 1 }: Wanted): Failure | undefined {
+  return failures.find(({ release }) => release.sha256 === sha256 && (release.attempt ?? 1) === attempt);
+}
+
+export function withFailure(state: SiteState, failure: Failure): SiteState {
+  const shortened = { ...failure, why: failure.why.slice(0, WHY_LENGTH_MAX) };
+  return { ...state, failures: [...state.failures, shortened].slice(-FAILURES_MAX) };
+}

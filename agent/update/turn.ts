@@ -1,0 +1,160 @@
+import type { Installed } from "../fleet/artifact-policy.ts";
+import type { InstallerClient } from "../fleet/firmware/installer-client.ts";
+import { ID_BYTES, type Transaction } from "../fleet/firmware/transaction.ts";
+import type { Context } from "../platform/async/context.ts";
+import { Backoff } from "../platform/async/retry.ts";
+import { errorTraits } from "../platform/errors.ts";
+import { randomHex } from "../platform/random.ts";
+import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import {
+  findFailure,
+  type Release,
+  readState,
+  type SiteState,
+  type StateStore,
+  type Turn,
+  withFailure,
+  writeState,
+} from "./site-state.ts";
+
+/**
+ * The turn lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in
+ * Zincati's FleetLock. No leader is involved, and a box keeps nothing about its turn in memory: the installation restarts the agent.
+ *
+ * 1. A box starts the installer only after writing `installing` to a turn that it holds. That write also defeats any write that would give
+ *    the turn back and is still in flight, such as one from the agent's previous process.
+ * 2. It gives the turn back only when the installer says that the installation has ended, or has never begun.
+ * 3. A turn never expires, since its holder may have been broken by the update. Another box frees it only after the holder has been
+ *    removed from the cluster, and records a failure.
+ */
+
+export interface Candidate extends Pick<Turn, "release" | "drain"> {
+  /** The artifact's file. */
+  readonly path: string;
+}
+
+export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"> {
+  readonly nodeId: string;
+  readonly nodeName: string;
+  readonly objects: StateStore;
+  readonly installer: InstallerClient;
+  /** The releases that this box wants and has verified, in the order of installation. */
+  readonly candidates: () => readonly Candidate[];
+  /** False while other boxes should go first. */
+  readonly isNext: () => boolean;
+  /** Why this box must not restart now, or null. */
+  readonly obstacle: () => string | null;
+  /** Moves the box's vote and pods away, as far as needed. A rejection postpones the installation. */
+  readonly prepare: (turn: Turn) => Promise<void>;
+  readonly isMember: (nodeId: string) => Promise<boolean>;
+}
+
+/** The delays after which a postponed installation is tried again. */
+const POSTPONE_MS = { min: 60_000, max: 1_800_000 };
+
+type Outcome =
+  | { readonly kind: "done" | "cancelled" }
+  | { readonly kind: "failed" | "postponed"; readonly why: string };
+const REMOVED: Outcome = { kind: "failed", why: "the box was removed from the cluster during its turn" };
+type Stored = Awaited<ReturnType<typeof readState>>;
+
+export class Turns {
+  /** What the installer has last reported. */
+  installed: Installed = {};
+  readonly #options: TurnOptions;
+  readonly #backoff: Backoff;
+  #postponed = { why: "", untilMs: Number.NEGATIVE_INFINITY };
+
+  constructor(options: TurnOptions) {
+    this.#options = options;
+    this.#backoff = new Backoff(POSTPONE_MS.min, POSTPONE_MS.max, options.random);
+  }
+
+  /** Why the last attempt was postponed. Null once the next one is due. */
+  get postponement(): string | null {
+    return this.#options.clock.nowMs() < this.#postponed.untilMs ? this.#postponed.why : null;
+  }
+
+  /** Updates `installed`, and resolves with the installer's latest transaction. Rejects as `InstallerClient` does. */
+  async askInstaller(): Promise<Transaction | null> {
+    const transaction = await this.#options.installer.transaction();
+    this.installed = transaction?.installed ?? {};
+    return transaction;
+  }
+
+  /** Takes one step with the turn. Call it repeatedly, and never concurrently. Rejects as the store and the installer do. */
+  async advance(): Promise<void> {
+    const { nodeId, objects, isMember } = this.#options;
+    const stored = await readState(objects);
+    const { turn } = stored.state;
+    if (turn === null) await this.#take(stored);
+    else if (turn.nodeId === nodeId) await this.#hold(stored, turn);
+    else if (!(await isMember(turn.nodeId))) await this.#giveBack(stored, turn, REMOVED);
+  }
+
+  async #take({ state, revision }: Stored): Promise<void> {
+    const { nodeId, nodeName: node, objects, isNext, obstacle, random } = this.#options;
+    const transaction = await this.askInstaller();
+    if (transaction && transaction.step !== "end")
+      return this.#postpone(`${transaction.manifest.name} is being installed by hand`);
+    const [next] = this.#wanted(state);
+    if (next === undefined || !isNext() || (this.postponement ?? obstacle()) !== null) return;
+    const { release, drain } = next;
+    const id = randomHex(random, ID_BYTES);
+    const turn: Turn = { id, nodeId, node, release, drain, step: "preparing" };
+    await writeState(objects, { ...state, turn }, revision);
+  }
+
+  async #hold(stored: Stored, turn: Turn): Promise<void> {
+    const transaction = await this.askInstaller();
+    if (transaction?.id === turn.id) {
+      if (transaction.step === "end") await this.#giveBack(stored, turn, outcomeOf(transaction));
+      return;
+    }
+    const { name, version, sha256 } = turn.release;
+    const candidate = this.#wanted(stored.state).find(({ release }) => release.sha256 === sha256);
+    if (candidate === undefined) return this.#giveBack(stored, turn, { kind: "cancelled" });
+    const { objects, installer, obstacle, prepare, logger } = this.#options;
+    // Check for obstacles after the drain as well, since it can take minutes.
+    const why = this.postponement ?? obstacle() ?? (await prepare(turn).then(obstacle, messageOf));
+    if (why !== null) return this.#giveBack(stored, turn, { kind: "postponed", why });
+    const state = { ...stored.state, turn: { ...turn, step: "installing" } } as const;
+    const revision = await writeState(objects, state, stored.revision);
+    logger.log("info", "Installing an update.", { name, version });
+    try {
+      await installer.install(candidate.path, { id: turn.id, sha256 });
+    } catch (error) {
+      // After any other error, the installation may have begun. The next step asks the installer, and gives the turn back if it has not.
+      const isRefused = isTrivetError(error) && errorTraits(error.code).outcome === "refused";
+      if (!isRefused) return this.#postpone(messageOf(error));
+      await this.#giveBack({ state, revision }, turn, { kind: "failed", why: messageOf(error) });
+    }
+  }
+
+  #wanted(state: SiteState): readonly Candidate[] {
+    const isDue = (release: Release): boolean =>
+      this.installed[release.name]?.sha256 !== release.sha256 && findFailure(state, release) === undefined;
+    return this.#options.candidates().filter(({ release }) => isDue(release));
+  }
+
+  async #giveBack({ state, revision }: Stored, { release, node }: Turn, outcome: Outcome): Promise<void> {
+    const { objects, logger } = this.#options;
+    if (outcome.kind !== "postponed") this.#backoff.reset();
+    else if (this.postponement === null) this.#postpone(outcome.why);
+    const next = outcome.kind === "failed" ? withFailure(state, { release, node, why: outcome.why }) : state;
+    await writeState(objects, { ...next, turn: null }, revision);
+    const fields = { box: node, name: release.name, version: release.version, ...outcome };
+    logger.log(outcome.kind === "failed" ? "warn" : "info", "The update turn has ended.", fields);
+  }
+
+  #postpone(why: string): void {
+    this.#postponed = { why, untilMs: this.#options.clock.nowMs() + this.#backoff.nextMs() };
+  }
+}
+
+function outcomeOf({ failure }: Transaction): Outcome {
+  if (failure === null) return { kind: "done" };
+  const { result, step, reason } = failure;
+  if (result === "postponed") return { kind: "postponed", why: reason };
+  return { kind: "failed", why: `${result} because the ${step} step failed: ${reason}` };
+}

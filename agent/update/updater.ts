@@ -1,0 +1,278 @@
+import { mkdir, rename, rm } from "node:fs/promises";
+import { join } from "node:path";
+import type { Bus } from "../bus/bus.ts";
+import type { Settings } from "../config/settings.ts";
+import type { InstalledRelease } from "../fleet/artifact-policy.ts";
+import { installerAt } from "../fleet/firmware/installer-client.ts";
+import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import type { SiteFleet } from "../fleet/site/fleet-site.ts";
+import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
+import { ClusterNodes } from "../membership/controller/cluster-nodes.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import { peersIn } from "../membership/view/presence.ts";
+import type { ScoreCard } from "../placement/score-note.ts";
+import type { Context } from "../platform/async/context.ts";
+import { AGAIN, Backoff, retry } from "../platform/async/retry.ts";
+import type { Task } from "../platform/async/scope.ts";
+import type { MetricsText } from "../platform/metrics-text.ts";
+import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import type { DatabaseService } from "../replica/sql-service.ts";
+import { ArtifactCache } from "./artifact-cache.ts";
+import { pollChannel } from "./channel.ts";
+import { findGoal, type Goal, type Plan, planUpdates } from "./plan.ts";
+import { mustMoveVote, planMinorUpgrade, whyNeeded, whyOutsideWindow } from "./readiness.ts";
+import { addUpdateMetrics, buildUpdateReport, NO_UPDATES, type UpdateReport } from "./report.ts";
+import { parseState, type Turn } from "./site-state.ts";
+import { Staging } from "./staging.ts";
+import { Turns } from "./turn.ts";
+import type { Workloads } from "./workloads.ts";
+
+export interface UpdaterOptions extends Context {
+  readonly nodeId: string;
+  readonly settings: Settings;
+  readonly dataPath: string;
+  readonly clusterId: () => string | null;
+  readonly status: () => AgentStatus;
+  readonly objects: ObjectsService;
+  readonly database: Pick<DatabaseService, "backUp">;
+  readonly bus: Pick<Bus, "peers" | "request" | "handle">;
+  readonly scoreCard: Pick<ScoreCard, "isUpdating">;
+  /** Returns null if this box does not run Kubernetes. */
+  readonly kubernetes: () => KubernetesBox | null;
+}
+
+const TICK_MS = 2_000;
+const DAY_MS = 86_400_000;
+/** A box takes the turn only after nothing has stood in its way for this long, which lets the cluster settle after the previous box. */
+const CALM_MS = 10_000;
+/** How long to wait for the vote to move. The planner needs a minute, and longer if the standby has just restarted. */
+const VOTE_MS = 300_000;
+/** The first wait before the installer or the channel is asked again after a failure. */
+const RETRY_MS = 10_000;
+/** Limits on the notes that a box announces, because its presence message has a maximum size. */
+const [NOTES_MAX, NOTE_LENGTH_MAX] = [6, 400];
+const BACKUP = { format: "database", level: "linearizable", timeoutMs: 30_000 } as const;
+const BACKUP_FILE = "before-kubernetes-upgrade.db";
+
+/**
+ * Brings this box to the software that the site's documents and its channel ask for. `planUpdates` decides once a second. `Staging` fetches
+ * and verifies each artifact. Then `Turns` has the installer install it, or `Workloads` applies it to Kubernetes.
+ */
+export class Updater {
+  presence = NO_UPDATES;
+  report: UpdateReport = { turn: null, software: {}, notes: [] };
+  readonly #options: UpdaterOptions;
+  readonly #cache: ArtifactCache;
+  readonly #staging: Staging;
+  readonly #turns: Turns;
+  readonly #channelPolls: Task;
+  readonly #installerPolls: Task;
+  #workloads: Workloads | null = null;
+  #fleet: SiteFleet | null = null;
+  /** Both are null until the documents and the site's state are known. */
+  #goal: Goal | null = null;
+  #plan: Plan | null = null;
+  #channelUrl: string | null = null;
+  /** The error of the last attempt, or null if it succeeded. Undefined before the first has ended. */
+  readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
+  /** Since when this box could have taken the turn. */
+  #calmSinceMs = Number.POSITIVE_INFINITY;
+
+  constructor(options: UpdaterOptions) {
+    this.#options = options;
+    const { settings, dataPath, status, objects, scope } = options;
+    const context = { ...options, access: () => this.#fleet?.enrolment ?? null };
+    const directory = join(dataPath, "artifacts");
+    this.#cache = new ArtifactCache({ ...options, directory, peers: () => this.#peers });
+    this.#staging = new Staging({ ...context, cache: this.#cache });
+    this.#turns = new Turns({
+      ...options,
+      nodeName: settings.name,
+      installer: installerAt(settings.installerSocket),
+      candidates: () => this.#plan?.candidates ?? [],
+      isNext: () => this.#isNext(),
+      obstacle: () => this.#obstacle(status()),
+      prepare: (turn) => this.#prepare(turn),
+      isMember: async (id) =>
+        status().members.some(({ nodeId }) => nodeId === id) ||
+        (await new ClusterNodes(objects).get(id)) !== null,
+    });
+    this.#channelPolls = this.#daily("channel", () => pollChannel(context));
+    // The daily repetition notices what root has installed by hand.
+    this.#installerPolls = this.#daily("installer", () => this.#turns.askInstaller());
+    this.#installerPolls.wake();
+    scope.every(TICK_MS, () => this.#tendTurn());
+    scope.every(TICK_MS, () => this.#tendWorkloads());
+  }
+
+  /** True while this box has a turn that keeps pods off it. Null until that is known. */
+  get isCordoned(): boolean | null {
+    const turn = this.#goal?.state.turn;
+    return turn === undefined ? null : turn?.nodeId === this.#options.nodeId && turn.drain;
+  }
+
+  /** Call this whenever the fleet's documents or the stored `SiteState` change. */
+  follow(fleet: SiteFleet | null, state: Uint8Array | undefined): void {
+    const { settings, status } = this.#options;
+    if (this.#channelUrl !== settings.updateChannel) this.#channelPolls.wake();
+    [this.#fleet, this.#channelUrl] = [fleet, settings.updateChannel];
+    this.#goal = null;
+    this.#guarded(() => {
+      this.#goal = findGoal(parseState(state), fleet, status());
+      this.#replan(this.#goal, status());
+    });
+  }
+
+  onStatus(status: AgentStatus): void {
+    this.#guarded(() => this.#goal && this.#replan(this.#goal, status));
+  }
+
+  addMetrics(text: MetricsText): void {
+    addUpdateMetrics(text, this.#options.settings.name, this.presence, this.report);
+  }
+
+  /** A broken release on another box may store or announce anything. That must stop the updates, but not this agent. */
+  #guarded(act: () => unknown): void {
+    try {
+      act();
+    } catch (error) {
+      const notes = [{ what: "software", is: "pending", why: messageOf(error) } as const];
+      this.#plan = null;
+      this.presence = { ...NO_UPDATES, notes };
+      this.report = { ...this.report, notes };
+    }
+  }
+
+  #replan(goal: Goal, status: AgentStatus): void {
+    const { nodeId, kubernetes, scoreCard, bus, clock } = this.#options;
+    const { turn } = goal.state;
+    const { installer } = this.#faults;
+    const plan = planUpdates({
+      ...goal,
+      node: status.node,
+      packages: this.#turns.installed,
+      jobOf: (wanted) => this.#staging.jobOf(wanted),
+      files: this.#cache.files,
+      boxes: kubernetes()?.status().boxes ?? [],
+      obstacle: installer ? messageOf(installer) : (this.#turns.postponement ?? this.#obstacle(status)),
+    });
+    this.#plan = plan;
+    // Until the installer has responded, it is unknown what the box lacks.
+    if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
+    // In a site of two, a standby that has the turn must not become the voter either.
+    scoreCard.isUpdating =
+      turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
+    const isCalm = turn === null && plan.isQueued && plan.candidates.length > 0;
+    this.#calmSinceMs = isCalm ? Math.min(this.#calmSinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
+    const notes = [...plan.notes, ...this.#otherNotes(goal)].sort((one, other) =>
+      one.is.localeCompare(other.is),
+    );
+    const digest = this.#fleet && { digest: this.#fleet.etag };
+    this.presence = {
+      installed: Object.entries(plan.installed).map(toAnnounced),
+      files: this.#cache.files,
+      imported: this.#workloads?.imported ?? [],
+      isQueued: plan.isQueued,
+      notes: notes.slice(0, NOTES_MAX).map((note) => ({
+        ...note,
+        why: note.why.slice(0, NOTE_LENGTH_MAX),
+        ...(note.is === "failed" && digest),
+      })),
+    };
+    this.report = buildUpdateReport([this.presence, ...this.#peers.values()], goal.state);
+  }
+
+  *#otherNotes({ channelExpiresMs }: Goal): Iterable<FleetNote> {
+    const { settings, clock } = this.#options;
+    const [node, { channel }] = [settings.name, this.#faults];
+    for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
+    const is = isTrivetError(channel, "document-refused", "channel-untrusted") ? "refused" : "unreachable";
+    if (channel) yield { what: "channel", node, is, why: messageOf(channel) };
+    if (channelExpiresMs === null || clock.wallMs() < channelExpiresMs) return;
+    const why = `its newest file was valid until ${new Date(channelExpiresMs).toISOString()}, so updates may be missing`;
+    yield { what: "channel", is: "expired", why };
+  }
+
+  /** What the other reachable boxes announce, by node id. */
+  get #peers() {
+    const { bus, clusterId } = this.#options;
+    const peers = peersIn(bus.peers(), clusterId() ?? "");
+    return new Map<string, typeof NO_UPDATES>(
+      peers.map(({ nodeId, presence }) => [nodeId, { ...NO_UPDATES, ...Object(presence.extra?.["update"]) }]),
+    );
+  }
+
+  #obstacle(status: AgentStatus): string | null {
+    const { settings, bus, clock } = this.#options;
+    return whyOutsideWindow(settings, clock.wallMs()) ?? whyNeeded(status, bus.peers());
+  }
+
+  /** The leader goes last, so that leadership has to move only once. */
+  #isNext(): boolean {
+    const { clock, status } = this.#options;
+    if (clock.nowMs() < this.#calmSinceMs + CALM_MS) return false;
+    return status().raft.role !== "leader" || ![...this.#peers.values()].some(({ isQueued }) => isQueued);
+  }
+
+  /** Runs `attempt` once a day, and sooner after a failure. */
+  #daily(name: "installer" | "channel", attempt: () => Promise<unknown>): Task {
+    const backoff = new Backoff(RETRY_MS, DAY_MS / 24, this.#options.random);
+    return this.#options.scope.every(DAY_MS, async () => {
+      this.#faults[name] = await attempt().then(
+        () => null,
+        (error: unknown) => error,
+      );
+      if (this.#faults[name] !== null) return backoff.nextMs();
+      backoff.reset();
+      return DAY_MS;
+    });
+  }
+
+  /** An idle box asks neither the store nor the installer. */
+  async #tendTurn(): Promise<void> {
+    const { nodeId, bus, logger } = this.#options;
+    const turn = this.#goal?.state.turn;
+    if (!(turn ? turn.nodeId === nodeId || !bus.peers().get(turn.nodeId)?.up : this.#isNext())) return;
+    await this.#turns.advance().catch((reason: unknown) => {
+      if (isTrivetError(reason, "installer-unreachable")) this.#installerPolls.wake();
+      logger.log("debug", "Cannot continue with the update turn yet.", { reason });
+    });
+  }
+
+  async #tendWorkloads(): Promise<void> {
+    const [box, targets, site] = [this.#options.kubernetes(), this.#plan?.workloads, this.#goal?.site];
+    if (!box || !targets || !site || (targets.length === 0 && this.#workloads === null)) return;
+    const { Workloads } = await import("./workloads.ts");
+    this.#workloads ??= new Workloads({ ...this.#options, box, peers: () => this.#peers });
+    this.#workloads.reconcile(targets, site.apps, this.#fleet);
+  }
+
+  /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
+  async #prepare({ release, drain }: Turn): Promise<void> {
+    const { nodeId, status, bus, kubernetes, database, dataPath, scope, clock } = this.#options;
+    const endMs = clock.nowMs() + VOTE_MS;
+    await retry(scope, TICK_MS, async () => {
+      const why = mustMoveVote(status(), bus.peers())
+        ? "the standby has not taken over the vote"
+        : whyNeeded(status(), bus.peers());
+      if (why !== null && clock.nowMs() >= endMs) throw new TrivetError("timeout", why);
+      return why === null ? null : AGAIN;
+    });
+    if (planMinorUpgrade(release, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
+      // Work in a directory, so that the next attempt can delete whatever a crash has left.
+      const [path, unfinished] = [join(dataPath, BACKUP_FILE), join(dataPath, `${BACKUP_FILE}.part`)];
+      await rm(unfinished, { recursive: true, force: true });
+      await mkdir(unfinished);
+      await database.backUp(join(unfinished, BACKUP_FILE), BACKUP);
+      await rename(join(unfinished, BACKUP_FILE), path);
+      await rm(unfinished, { recursive: true });
+    }
+    if (drain) await kubernetes()?.drain();
+  }
+}
+
+/** A workload's record also has its URL, which may be secret. */
+function toAnnounced([name, { version, number }]: [string, InstalledRelease]) {
+  return { name, version, number };
+}
