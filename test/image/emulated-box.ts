@@ -1,6 +1,8 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import { createReadStream } from "node:fs";
 import { readFile } from "node:fs/promises";
+import { pipeline } from "node:stream";
 import { promisify } from "node:util";
 import type { VirtualHost } from "../network/virtual-network.ts";
 import type { Emulator } from "./emulators.ts";
@@ -57,16 +59,25 @@ export class EmulatedBox {
     await closed;
   }
 
-  /** Runs a shell command on the box as root. Rejects if it fails, or if the box's host key has changed. */
-  async run(command: string): Promise<string> {
+  /** Runs a shell command on the box as root, with the file `input` as its input. Rejects if it fails, or if the host key has changed. */
+  async run(command: string, input?: string): Promise<string> {
     const { host, key } = this.#options.desk;
     const [program = "", ...args] = [
       ...[...host.enter, "ssh", "-i", key, "-o", "BatchMode=yes", "-o", "LogLevel=ERROR"],
       ...["-o", "StrictHostKeyChecking=accept-new", "-o", `UserKnownHostsFile=${key}.hosts`],
-      ...["-o", `ConnectTimeout=${CONNECT_S}`, `root@${this.#options.address}`, command],
+      ...[
+        "-o",
+        `ConnectTimeout=${CONNECT_S}`,
+        "-o",
+        "ServerAliveInterval=10",
+        `root@${this.#options.address}`,
+        command,
+      ],
     ];
-    const { stdout } = await run(program, args, { timeout: COMMAND_MS });
-    return stdout.trim();
+    const running = run(program, args, { timeout: COMMAND_MS });
+    // If this fails, so does the command.
+    if (input && running.child.stdin) pipeline(createReadStream(input), running.child.stdin, () => undefined);
+    return (await running).stdout.trim();
   }
 
   /** Resolves with true if the serial output matches `what`, and otherwise with null. */

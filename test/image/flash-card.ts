@@ -7,7 +7,7 @@ import { promisify } from "node:util";
 
 const run = promisify(execFile);
 /** Larger than the image, because the box must grow to fill its card. */
-export const CARD_BYTES = 4 * 1024 ** 3;
+export const CARD_BYTES = 10 * 1024 ** 3;
 /** Where the first partition begins. */
 export const BOOT_OFFSET = "1M";
 

@@ -10,6 +10,7 @@ import type { EmulatedBox } from "./emulated-box.ts";
 import { EMULATORS, type Emulator, RASPBERRY_PI } from "./emulators.ts";
 import { CARD_BYTES } from "./flash-card.ts";
 import { Shop } from "./shop.ts";
+import { testSystemUpdates } from "./system-updates.ts";
 
 /**
  * Tests the disk images in `dist/` as users run them: written to cards with the cluster key, and booted in fully emulated machines
@@ -19,7 +20,7 @@ const DEADLINE_MS = 1_800_000;
 const ROWS = 20;
 const PROGRAMS = {
   ...{ dnsmasq: "dnsmasq-base", ssh: "openssh-client", "ssh-keygen": "openssh-client" },
-  ...{ mcopy: "mtools", xz: "xz-utils" },
+  ...{ mcopy: "mtools", xz: "xz-utils", debugfs: "e2fsprogs" },
 };
 
 const isAsked = process.env["TRIVET_IMAGE"] === "1";
@@ -27,7 +28,7 @@ const skip = isAsked ? ((await VirtualNetwork.obstacle()) ?? false) : "npm test 
 
 /** The values that identify a box and must survive a power cut. `agent` is another member of its cluster. */
 async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<ReadonlyMap<string, unknown>> {
-  const files = await box.run("cat /etc/hostname /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub");
+  const files = await box.run("cat /etc/hostname /etc/machine-id /data/etc/ssh/ssh_host_ed25519_key.pub");
   const [name = "", machineId, hostKey] = files.split("\n");
   const { members } = await agent.status();
   const member = members.find((each) => each.name === name);
@@ -89,8 +90,12 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
     t.equal(await box.run("systemctl --failed --no-legend --plain"), "", "no service has failed");
     const left = await box.run("ls /boot/efi/trivet");
     t.equal(left, "README.txt", "the key is removed from the partition that any computer can read");
-    const size = Number(await box.run("df --block-size=1 --output=size / | tail -n 1"));
-    t.ok(size > CARD_BYTES * 0.8, "it uses all of its card");
+    t.match(
+      await box.run("lsblk --noheadings --raw --output PARTLABEL,SIZE"),
+      /^boot 384M\ntrivet_\d+ 3G\n_empty 3G\ntrivet-data /m,
+    );
+    const size = Number(await box.run("df --block-size=1 --output=size /var/lib/private | tail -n 1"));
+    t.ok(size > (CARD_BYTES - 6.4 * 2 ** 30) * 0.9, "its data has the rest of the card");
   });
 
   const identity = await identityOf(box, first);
@@ -110,6 +115,14 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
     first.start();
     await untilThreeVote(first);
     t.strictSame(await identityOf(box, first), identity, "it is the same box");
+  });
+
+  await testSystemUpdates(t, {
+    box,
+    shop,
+    image,
+    identity: () => identityOf(box, first),
+    deadlineMs: DEADLINE_MS,
   });
 
   await t.test("a second card becomes a different box", async (t) => {
