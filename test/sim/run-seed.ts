@@ -28,6 +28,7 @@ import { SimNode } from "./model/sim-node.ts";
 import { peersSeenFrom } from "./model/sim-presence.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import { NOBODY, World } from "./model/world.ts";
+import { runTurns } from "./turn-run.ts";
 
 export interface SeedResult {
   readonly seed: number;
@@ -50,11 +51,12 @@ const FAULT_PHASE_MS_MIN = 8_000;
 const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
- * Runs one seed: the founding scenario, the fence scenario, and then a cluster with a fault phase and a recovery phase. The result depends
+ * Runs one seed: the scenarios of founding, the fence and updates, and then a cluster with a fault phase and a recovery phase. The result depends
  * only on the seed and on the code under test.
  */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
-  const earlyError = (await runFounding(seed, log)) ?? (await runFence(seed, log));
+  const earlyError =
+    (await runFounding(seed, log)) ?? (await runFence(seed, log)) ?? (await runTurns(seed, log));
   const random = new SimRandom(seed);
   const streams = new Map<string, SimRandom>();
   const streamOf = (purpose: string): SimRandom => {

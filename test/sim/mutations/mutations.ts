@@ -4,6 +4,7 @@ import { LOG_MUTATIONS } from "./log-mutations.ts";
 import type { Mutation } from "./mutation.ts";
 import { RAFT_MUTATIONS } from "./raft-mutations.ts";
 import { REPLICA_MUTATIONS } from "./replica-mutations.ts";
+import { TURN_MUTATIONS } from "./turn-mutations.ts";
 
 /** Bugs that are plausible in a home-grown replicated log. The simulator must find each of them. */
 export const MUTATIONS: readonly Mutation[] = [
@@ -12,6 +13,7 @@ export const MUTATIONS: readonly Mutation[] = [
   ...REPLICA_MUTATIONS,
   ...KV_MUTATIONS,
   ...FENCE_MUTATIONS,
+  ...TURN_MUTATIONS,
 ];
 
 export function findMutation(name: string): Mutation {
