@@ -16,7 +16,7 @@ export interface Suite {
 }
 
 /** Most files in these folders start agents, so they belong to the second suite. */
-const SLOW_FOLDERS = ["arm", "cluster", "etcd", "fleet", "hosts", "image", "network", "wine"];
+const SLOW_FOLDERS = ["arm", "cluster", "etcd", "fleet", "hosts", "image", "network", "update", "wine"];
 /** Each of these files keeps a core busy for ten seconds or more, so it belongs to the second suite too. */
 export const SLOW_FILES = [
   "cli/command-line",
@@ -129,6 +129,14 @@ export const SUITES: Readonly<Record<string, Suite>> = {
     prepare: [DEB, `node systemd/make-tarball.mjs --arch ${process.arch}`],
     includes: inFolder("hosts"),
     env: { TRIVET_HOSTS: "3" },
+    jobs: 1,
+    timeoutSeconds: 3_600,
+  },
+  updates: {
+    about: "updates of agents and Kubernetes, on loopback and on systemd hosts",
+    prepare: [DEB],
+    includes: inFolder("update"),
+    env: { TRIVET_HOSTS: "3", ...KUBERNETES },
     jobs: 1,
     timeoutSeconds: 3_600,
   },
