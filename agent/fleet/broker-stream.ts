@@ -56,7 +56,7 @@ export async function prepareBrokerStream(
   };
 }
 
-/** Connects to the broker, or to a web server if the URL is for one, and, with TLS, verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
+/** Connects to a broker or a web server, and verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
 export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal): Promise<Socket> {
   const { hostname, port, protocol } = new URL(access.broker);
   const target = {

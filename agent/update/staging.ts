@@ -1,6 +1,6 @@
 import { createReadStream } from "node:fs";
 import type { Settings } from "../config/settings.ts";
-import { type Manifest, openArtifact, verifyFiles } from "../fleet/artifact.ts";
+import { hashFile, type Manifest, openArtifact, verifyFiles } from "../fleet/artifact.ts";
 import { checkArtifact, readTrustedKeys } from "../fleet/artifact-policy.ts";
 import type { Task } from "../platform/async/scope.ts";
 import { errorTraits } from "../platform/errors.ts";
@@ -34,9 +34,9 @@ interface StagingOptions extends WebContext {
   readonly settings: Pick<Settings, "artifactKeys">;
 }
 
-const RETRY_MS = 60_000;
+const [RETRY_MS, DAY_MS] = [60_000, 86_400_000];
 /** An invalid artifact is retried too, since the operator may replace the file. Those retries are infrequent, because each may download it all. */
-const BACKOFF = { pending: { factor: 2, maxMs: 3_600_000 }, failed: { factor: 10, maxMs: 86_400_000 } };
+const BACKOFF = { pending: { factor: 2, maxMs: 3_600_000 }, failed: { factor: 10, maxMs: DAY_MS } };
 
 /** Fetches and verifies the artifacts that this box needs, one at a time. */
 export class Staging {
@@ -49,6 +49,10 @@ export class Staging {
   constructor(options: StagingOptions) {
     this.#options = options;
     this.#task = options.scope.every(RETRY_MS, () => this.#run());
+    // A workload's artifact stays in use for years.
+    options.scope.every(DAY_MS, async () => {
+      for (const { wanted } of this.#jobs) await this.isIntact(wanted);
+    });
   }
 
   /** Stages `needed`, and deletes all files except those in `kept`. Other boxes may need those, even if this box has installed them. */
@@ -64,6 +68,15 @@ export class Staging {
   jobOf(wanted: Wanted): Job | undefined {
     const fields = ["name", "from", "sha256", "bytes", "attempt"] as const;
     return this.#jobs.find((job) => fields.every((field) => job.wanted[field] === wanted[field]));
+  }
+
+  /** Checks a staged file's hash again. If the file has been damaged or deleted, it is fetched again. */
+  async isIntact(wanted: Wanted): Promise<boolean> {
+    const job = this.jobOf(wanted);
+    if (job?.staged && (await hashFile(job.staged.path).catch(() => null)) === wanted.sha256) return true;
+    delete job?.staged;
+    this.#task.wake();
+    return false;
   }
 
   async #run(): Promise<void> {

@@ -251,6 +251,7 @@ export class Updater {
   /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
   async #prepare({ release, drain }: Turn): Promise<void> {
     const { nodeId, status, bus, kubernetes, database, dataPath, scope, clock } = this.#options;
+    if (!(await this.#staging.isIntact(release))) throw new Error("the file was damaged or deleted");
     const endMs = clock.nowMs() + VOTE_MS;
     await retry(scope, TICK_MS, async () => {
       const why = mustMoveVote(status(), bus.peers())

@@ -6,6 +6,7 @@ import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
+import { HEAD_OFFICE } from "../update/head-office.ts";
 import type { EmulatedBox } from "./emulated-box.ts";
 import { EMULATORS, type Emulator, RASPBERRY_PI } from "./emulators.ts";
 import { CARD_BYTES } from "./flash-card.ts";
@@ -21,6 +22,7 @@ const ROWS = 20;
 const PROGRAMS = {
   ...{ dnsmasq: "dnsmasq-base", ssh: "openssh-client", "ssh-keygen": "openssh-client" },
   ...{ mcopy: "mtools", xz: "xz-utils", debugfs: "e2fsprogs" },
+  ...HEAD_OFFICE,
 };
 
 const isAsked = process.env["TRIVET_IMAGE"] === "1";

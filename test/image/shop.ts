@@ -8,7 +8,7 @@ import { AgentProcess } from "../cluster/agent-process.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { HostClient } from "../network/host-client.ts";
-import { VirtualNetwork } from "../network/virtual-network.ts";
+import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 import { AddressServer } from "./address-server.ts";
 import { EmulatedBox } from "./emulated-box.ts";
 import type { Emulator } from "./emulators.ts";
@@ -39,11 +39,16 @@ export interface ShopOptions {
 /** A network with a cluster of two agents on this machine, to which emulated boxes can be added. */
 export class Shop {
   readonly cluster: TestCluster;
+  /** The host from which a test logs in to the boxes, and on which it runs servers for them. */
+  readonly desk: VirtualHost;
   readonly #network: VirtualNetwork;
   readonly #options: ShopOptions;
   readonly #boxes: EmulatedBox[] = [];
 
   private constructor(network: VirtualNetwork, cluster: TestCluster, options: ShopOptions) {
+    const [desk] = network.hosts;
+    if (desk === undefined) throw new Error("two hosts");
+    this.desk = desk;
     this.#network = network;
     this.cluster = cluster;
     this.#options = options;
@@ -97,8 +102,6 @@ export class Shop {
   /** Adds a box whose card has the image and the cluster key, as the README describes. The box is off. */
   async addBox(): Promise<EmulatedBox> {
     const { directory } = this.cluster;
-    const [desk] = this.#network.hosts;
-    if (desk === undefined) throw new Error("two hosts");
     const nth = this.#boxes.length;
     const card = join(directory, `card-${nth}`);
     await flashCard(this.#options.image, card, {
@@ -112,7 +115,7 @@ export class Shop {
     const box = new EmulatedBox({
       ...{ emulator: this.#options.emulator, card, mac: macOf(nth), address: addressOf(nth) },
       port: await this.#network.addTap(),
-      desk: { host: desk, key: join(directory, "login") },
+      desk: { host: this.desk, key: join(directory, "login") },
     });
     this.#boxes.push(box);
     return box;

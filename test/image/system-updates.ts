@@ -1,11 +1,11 @@
 import { execFile } from "node:child_process";
-import { mkdir } from "node:fs/promises";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import type { Test } from "tap";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
+import { HeadOffice } from "../update/head-office.ts";
 import type { EmulatedBox } from "./emulated-box.ts";
 import type { Shop } from "./shop.ts";
 
@@ -22,12 +22,12 @@ interface Subject {
 const POLL_MS = 10_000;
 
 /**
- * Makes `good.tvt`, `broken.tvt` and `till.tvt`. A second build of the system would take many minutes, so the good one is the built system
- * under the next number. The broken one has no root file system.
+ * Makes `www/flashed.tvt`, `good.tvt`, `broken.tvt` and `till.tvt`. A second build of the system would take many minutes, so the good one
+ * is the flashed system under the next number. The broken one has no root file system.
  */
 const MAKE_ARTIFACTS = `trivet() { "$NODE" "$BUNDLE" "$@"; }
-trivet artifact keygen shop.key
-tar -xf "$(ls $SYSTEM | tail -n 1)"
+cp "$(ls $SYSTEM | tail -n 1)" www/flashed.tvt; trivet artifact sign www/flashed.tvt --key shop.key
+tar -xf www/flashed.tvt
 old=$(ls entry_* | tr -dc 0-9) version=$(sed -n 's/.*"version": "\\(.*\\)+.*/\\1/p' manifest.json)
 pack() {
     sed "s/$old/$2/" entry_$old.conf > entry_$2.conf
@@ -51,8 +51,8 @@ export async function testSystemUpdates(
   t: Test,
   { box, shop, image, identity, deadlineMs }: Subject,
 ): Promise<void> {
-  const cwd = join(shop.cluster.directory, "artifacts");
-  await mkdir(cwd);
+  const office = await HeadOffice.open(t, shop.desk);
+  const cwd = office.directory;
   const env = {
     ...process.env,
     NODE: process.execPath,
@@ -61,8 +61,8 @@ export async function testSystemUpdates(
   };
   await promisify(execFile)("sh", ["-ec", MAKE_ARTIFACTS], { cwd, env });
   await box.run("install -D -m 644 /dev/stdin /etc/trivet/artifact-keys/shop.pem", join(cwd, "shop.key.pem"));
-  for (const name of ["till", "good", "broken"])
-    await box.run(`cat > /data/${name}.tvt`, join(cwd, `${name}.tvt`));
+  for (const name of ["till", "www/flashed", "good", "broken"])
+    await box.run(`cat > /data/${basename(name)}.tvt`, join(cwd, `${name}.tvt`));
 
   const untilShown = (command: string, pattern: RegExp): Promise<string> =>
     until(`${command} shows ${pattern}`, deadlineMs, async () => {
@@ -96,11 +96,16 @@ export async function testSystemUpdates(
   };
 
   await t.test("commits a good system, although the power fails while the slot is written", async (t) => {
-    // Verifying the package for the usual two minutes would show nothing new.
+    // Verifying these two for the usual two minutes would show nothing new.
     await box.run(
       "install -d /etc/trivet/firmware-hooks/verify; ln -s /dev/null /etc/trivet/firmware-hooks/verify/90-agent",
     );
     t.match(await install("till", "1"), /^till 1 is installed/);
+    t.match(
+      await install("flashed", `${flashed}`),
+      /^system \S+ is installed/,
+      "the running system is only recorded",
+    );
     await box.run("rm -r /etc/trivet/firmware-hooks");
     const status = await install("good", `${flashed + 1}`, async () => {
       // Wait until systemd-import has written 50 MB of the root file system.
@@ -130,4 +135,24 @@ export async function testSystemUpdates(
     t.equal(await entries(), `trivet_${flashed + 1}.conf`);
     await checkData(t);
   });
+
+  await t.test(
+    "goes back to the previous system in a turn, when the fleet's document names it",
+    async (t) => {
+      await box.run(
+        "rm /data/*.tvt; cat > /root/site; trivet fleet join /root/site",
+        await office.enrol("0421"),
+      );
+      const rule = {
+        for: { node: await box.run("hostname") },
+        set: { software: { system: await office.entryOf("flashed.tvt") } },
+      };
+      await office.publish({ settings: { "update-rate": 2 ** 30 }, rules: [rule] });
+      await untilShown("trivet status", /system on \S+ updating: \S+ installing/);
+      await untilShown("trivet status", new RegExp(`^(?!.*updating).*installed: system \\S+${flashed}`, "s"));
+      t.equal(await running(), flashed);
+      t.equal(await entries(), `trivet_${flashed}.conf\ntrivet_${flashed + 1}.conf`);
+      await checkData(t);
+    },
+  );
 }

@@ -112,6 +112,11 @@ export class HeadOffice {
       "shop.key",
       ...args,
     );
+    return this.entryOf(file);
+  }
+
+  /** Returns a document's entry for a file in `www`. */
+  async entryOf(file: string): Promise<SoftwareEntry> {
     const path = this.path(`www/${file}`);
     return { from: this.url + file, sha256: await hashFile(path), bytes: (await stat(path)).size };
   }

@@ -1,5 +1,5 @@
 import { randomBytes } from "node:crypto";
-import { appendFile, readdir, stat, writeFile } from "node:fs/promises";
+import { appendFile, readdir, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { installerAt } from "../../agent/fleet/firmware/installer-client.ts";
@@ -151,6 +151,20 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     t.notMatch(shown, /failed:.*sale/);
     site.setScript("");
     await site.untilShown(/^applied \d+\ninstalled till 13$/);
+  });
+
+  await t.test("a file that is damaged or deleted before its turn is fetched again", ONLY_LONG, async (t) => {
+    const software = { kiosk: await build("kiosk", "1") };
+    await office.publish({ settings: { "update-window": windowIn(2) }, software });
+    await site.untilShown(/(?:pending: 1: waiting for the update window.*){3}/s);
+    const [damaged = "", deleted = ""] = cluster.agents.map(({ directory }) =>
+      join(directory, "artifacts", software.kiosk.sha256),
+    );
+    await writeFile(damaged, randomBytes(software.kiosk.bytes));
+    await rm(deleted);
+    await office.publish({ software });
+    await site.untilShown(/^applied \d+\ninstalled kiosk 1\n/);
+    t.equal(site.journal("kiosk", "1").length, 3 * PHASES.length);
   });
 
   await t.test("a dead box keeps its turn until it is removed", ONLY_LONG, async (t) => {

@@ -17,7 +17,7 @@ interface InstallerServerOptions {
   readonly installer: Installer;
   /** The directory with the public keys (`*.pem`) of the trusted artifact signers. */
   readonly trustedKeys: string;
-  /** Who can connect to the socket. */
+  /** The only user that the socket's permissions admit. */
   readonly who: "root" | "agent";
   readonly logger: Logger;
 }
