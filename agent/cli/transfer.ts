@@ -38,8 +38,13 @@ export class Progress {
 
 /** The default stall timeout. It is long because no bytes flow while the agent, which has its own timeouts, processes a large database. */
 const STALL_MS = 24 * 3_600_000;
-/** After this long without data, the agent is probed. The probe has the same timeout. */
+/** After this long without data, the agent is probed, by default. The probe has the same timeout. */
 const QUIET_MS = 5_000;
+
+interface Timeouts {
+  readonly stallMs?: number | undefined;
+  readonly quietMs?: number;
+}
 
 /**
  * Runs a transfer of unlimited duration with the agent at `api`. The transfer must pipe its data through `meter`. `signal` aborts
@@ -47,15 +52,15 @@ const QUIET_MS = 5_000;
  */
 export async function withStallTimeout<T>(
   api: ApiAddress,
-  { progress, stallMs = STALL_MS }: { readonly progress: Progress; readonly stallMs?: number | undefined },
+  { progress, stallMs = STALL_MS, quietMs = QUIET_MS }: Timeouts & { readonly progress: Progress },
   transfer: (meter: Transform, signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const controller = new AbortController();
   const abort = (reason: string): void => controller.abort(new Error(reason));
   const stall = setTimeout(abort, stallMs, `transfer stalled for ${stallMs / 60_000} minutes`);
   const quiet = setInterval(async () => {
-    if (!(await isResponding(api, QUIET_MS))) abort("the agent stopped responding");
-  }, QUIET_MS);
+    if (!(await isResponding(api, quietMs))) abort("the agent stopped responding");
+  }, quietMs);
   const meter = new Transform({
     transform(chunk: Buffer, _encoding, done) {
       stall.refresh();
@@ -71,12 +76,11 @@ export async function withStallTimeout<T>(
   });
 }
 
-interface Upload {
+interface Upload extends Timeouts {
   /** Path and query. */
   readonly target: string;
   readonly path: string;
   readonly size: number;
-  readonly stallMs?: number;
   /** Shown while the response is awaited. */
   readonly whenSent?: string;
 }
@@ -84,10 +88,10 @@ interface Upload {
 /** Posts a file and shows the progress. Rejects as `sendRequest` does, or with the reason why `withStallTimeout` has aborted it. */
 export async function uploadFile(
   api: ApiAddress,
-  { target, path, size, stallMs, whenSent }: Upload,
+  { target, path, size, whenSent, ...timeouts }: Upload,
 ): Promise<ApiResponse> {
   const progress = new Progress("sent");
-  return withStallTimeout(api, { progress, stallMs }, async (meter, signal) => {
+  return withStallTimeout(api, { progress, ...timeouts }, async (meter, signal) => {
     // An error destroys both streams, which fails the request.
     const body = pipeline(createReadStream(path), meter, (error) => {
       if (!error && whenSent) progress.show(whenSent);

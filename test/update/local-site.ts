@@ -1,3 +1,4 @@
+import type { ChildProcess } from "node:child_process";
 import {
   appendFileSync,
   cpSync,
@@ -10,6 +11,7 @@ import {
 } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import type { StatusResponse } from "../../agent/cli/format-status.ts";
 import { describeNote } from "../../agent/fleet/site/fleet-note.ts";
@@ -26,6 +28,7 @@ export const DEADLINE_MS = 240_000;
 export class LocalSite {
   readonly cluster: TestCluster;
   readonly #directory: string;
+  readonly #installers: readonly ChildProcess[];
 
   static async start(t: Test, office: HeadOffice, size: number, args: readonly string[]): Promise<LocalSite> {
     // Socket paths must be short.
@@ -78,12 +81,19 @@ export class LocalSite {
       await cluster.end();
       rmSync(directory, { recursive: true, maxRetries: 3 });
     });
-    return new LocalSite(cluster, directory);
+    return new LocalSite(cluster, directory, installers);
   }
 
-  private constructor(cluster: TestCluster, directory: string) {
+  private constructor(cluster: TestCluster, directory: string, installers: readonly ChildProcess[]) {
     this.cluster = cluster;
+    this.#installers = installers;
     this.#directory = directory;
+  }
+
+  async starveInstallers(ms: number): Promise<void> {
+    for (const installer of this.#installers) installer.kill("SIGSTOP");
+    await delay(ms);
+    for (const installer of this.#installers) installer.kill("SIGCONT");
   }
 
   /** Sets the shell code that every hook runs. It may use `$BOX`. */

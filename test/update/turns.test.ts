@@ -140,8 +140,9 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     });
     await t.rejects(asAgent, { code: "wrong-release" });
     site.setScript("");
-    const asRoot = await runTrivet(["firmware", "install", path, "--socket", site.socketOf(agent, "root")]);
-    t.equal(asRoot.stdout, "till 3 is installed.\n");
+    const asRoot = runTrivet(["firmware", "install", path, "--socket", site.socketOf(agent, "root")]);
+    await site.starveInstallers(12_000);
+    t.equal((await asRoot).stdout, "till 3 is installed.\n", "also if the installer gets no CPU for a while");
   });
 
   await t.test("a new attempt waits while a hook says 21, without keeping the turn", ONLY_LONG, async (t) => {

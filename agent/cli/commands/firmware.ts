@@ -91,11 +91,11 @@ async function send(installer: ApiAddress, path: string): Promise<Transaction> {
   const { size } = await stat(path).catch((error: unknown) => {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
   });
-  // An upload is aborted if the installer is silent for seconds, so let it start first. The upload reports any error.
-  await fetchTransaction(installer).catch(() => null);
   const target = `/artifact?id=${randomHex(systemRandom, ID_BYTES)}&sha256=${await hashFile(path)}`;
   try {
-    return parseTransaction(await uploadFile(installer, { target, path, size, stallMs: STALL_MS }));
+    return parseTransaction(
+      await uploadFile(installer, { target, path, size, stallMs: STALL_MS, quietMs: RESPONSE_MS }),
+    );
   } catch (error) {
     throw isTrivetError(error, "not-connected") ? unreachable(installer, error) : error;
   }
