@@ -24,7 +24,7 @@ export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly
     [`the replica ${node.memberId}`]: hasReplica,
     "the Kubernetes node": kubernetes?.boxes.some(({ nodeId, isReady }) => nodeId === node.id && isReady),
     "the site's uplink": fleet?.isLinked,
-    "the update service": Boolean(update),
+    "the agent's access to the installer": update?.hasInstaller,
   };
   return Object.entries(parts).flatMap(([part, works]) => (works ? [part] : []));
 }

@@ -11,7 +11,7 @@ import { AGAIN, Backoff, retry } from "../platform/async/retry.ts";
 import { pause } from "../platform/clock.ts";
 import { unlessMissing } from "../platform/files/directory.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
-import { downloadFailed, openUrl, showUrl, type WebOptions } from "./web.ts";
+import { downloadFailed, openUrl, PROGRESS_BYTES, showUrl, type WebOptions } from "./web.ts";
 
 /** What a box announces about one artifact. A `queued` box offers to download it. */
 export interface CachedFile {
@@ -34,7 +34,7 @@ const PARTIAL = ".part";
 /** How long a box stays `queued` before it downloads, so that it hears of the other boxes that want the file. */
 const QUEUE_MS = 3_000;
 const POLL_MS = 500;
-/** A download is resumed until this many attempts in a row have brought nothing. Then another box gets a chance. */
+/** A download is resumed until this many attempts in a row have brought next to nothing. Then another box gets a chance. */
 const TRIES_MAX = 5;
 const RESUME_MS = { min: 1_000, max: 30_000 };
 
@@ -154,7 +154,7 @@ export class ArtifactCache {
     await retry({ clock, signal: web.signal }, backoff, () =>
       this.#append(entry, this.#readFromWeb(entry, web)).catch((error: unknown) => {
         const { bytes } = this.#get(entry.sha256);
-        if (bytes > most) [triesLeft, most] = [TRIES_MAX, bytes];
+        if (bytes > most + PROGRESS_BYTES) [triesLeft, most] = [TRIES_MAX, bytes];
         if (--triesLeft === 0 || !isTrivetError(error, "download-failed")) throw error;
         return AGAIN;
       }),
@@ -170,7 +170,9 @@ export class ArtifactCache {
     let at = response.statusCode === 206 ? offset : 0;
     const length = at + Number(response.headers["content-length"] ?? bytes - at);
     try {
-      if (length !== bytes) throw wrongLength(from, bytes);
+      if (length > bytes) throw wrongLength(from, bytes);
+      // Unlike a longer file, a shorter one is retried, because it may still be on its way to the server.
+      if (length < bytes) throw new Error(`the server has only ${length} of ${bytes} bytes`);
       for await (const chunk of response) {
         if (at + chunk.length > offset) yield chunk.subarray(Math.max(0, offset - at));
         at += chunk.length;

@@ -117,7 +117,12 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
     return { is: "failed", node, why: messageOf(error) };
   }
   if (manifest.kind !== "workload")
-    return { is: "pending", node, why: `${manifest.version}: ${obstacle ?? "waiting for its turn"}`, staged };
+    return {
+      is: "pending",
+      node,
+      why: `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`,
+      staged,
+    };
   if (site?.software.get(name)?.sha256 !== sha256)
     return { is: "failed", why: "a workload cannot be in a rule for a `node` or an `arch`" };
   if (boxes.length === 0) return { is: "pending", node, why: "waiting for a box that runs Kubernetes" };

@@ -22,6 +22,8 @@ export const NO_UPDATES: NodeUpdates = { installed: [], files: [], imported: [],
 export interface UpdateReport extends SoftwareReport {
   /** The name of the box that has the turn. */
   readonly turn: string | null;
+  /** True if the installer has responded to this agent's last request. */
+  readonly hasInstaller?: boolean;
 }
 
 export function noteOn({ release, node, why }: Failure, is: FleetNote["is"]): FleetNote {

@@ -180,12 +180,15 @@ export class Updater {
         ...(note.is === "failed" && digest),
       })),
     };
-    this.report = buildUpdateReport([this.presence, ...this.#peers.values()], goal.state);
+    const report = buildUpdateReport([this.presence, ...this.#peers.values()], goal.state);
+    this.report = { ...report, hasInstaller: installer === null };
   }
 
-  *#otherNotes({ channelExpiresMs }: Goal): Iterable<FleetNote> {
-    const { settings, clock } = this.#options;
-    const [node, { channel }] = [settings.name, this.#faults];
+  *#otherNotes({ state, channelExpiresMs }: Goal): Iterable<FleetNote> {
+    const { nodeId, settings, clock } = this.#options;
+    const [node, { channel, installer }] = [settings.name, this.#faults];
+    if (installer && state.turn?.nodeId === nodeId)
+      yield { what: "turn", node, is: "pending", why: messageOf(installer) };
     for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
     const is = isTrivetError(channel, "document-refused", "channel-untrusted") ? "refused" : "unreachable";
     if (channel) yield { what: "channel", node, is, why: messageOf(channel) };

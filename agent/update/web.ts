@@ -1,13 +1,15 @@
 import { once } from "node:events";
 import http, { type IncomingMessage } from "node:http";
 import https from "node:https";
+import type { Socket } from "node:net";
 import { rootCertificates } from "node:tls";
 import { type BrokerAccess, connectToBroker } from "../fleet/broker-stream.ts";
 import type { Context } from "../platform/async/context.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 const REDIRECTS_MAX = 5;
-const STALL_MS = 60_000;
+/** A response has stalled if fewer bytes than this arrive in this time. */
+export const [PROGRESS_BYTES, STALL_MS] = [1_024, 90_000];
 
 export interface WebOptions {
   /** A site reaches web servers through the proxy of its broker, and also trusts the broker's CA. Null for a site without a fleet. */
@@ -37,18 +39,28 @@ export async function openUrl(
       const headers = offset > 0 ? { range: `bytes=${offset}-` } : {};
       const get = target.protocol === "https:" ? https.request : http.request;
       const sent = get(target, { headers, signal, createConnection: () => socket });
-      socket.setTimeout(STALL_MS, () => socket.destroy(new Error(`no data for ${STALL_MS / 1_000} s`)));
+      abortIfStalled(socket);
       // After the headers, errors are reported by the response.
       const [response] = await once(sent.on("error", () => undefined).end(), "response");
       const [statusCode, location] = [response.statusCode, response.headers.location];
       if (statusCode === 200 || statusCode === 206) return response;
       response.destroy();
-      if (location === undefined || redirects === REDIRECTS_MAX) throw new Error(`HTTP ${statusCode}`);
+      if (location === undefined) throw new Error(`HTTP ${statusCode}`);
+      if (redirects === REDIRECTS_MAX) throw new Error("too many redirects");
       target = new URL(location, target);
     }
   } catch (cause) {
     throw downloadFailed(url, cause);
   }
+}
+
+function abortIfStalled(socket: Socket): void {
+  let before = socket.bytesRead;
+  const timer = setInterval(() => {
+    if (socket.bytesRead < before + PROGRESS_BYTES) socket.destroy(new Error("the transfer has stalled"));
+    before = socket.bytesRead;
+  }, STALL_MS);
+  socket.once("close", () => clearInterval(timer));
 }
 
 export function downloadFailed(url: string, cause: unknown): TrivetError {

@@ -20,6 +20,12 @@ const CRASH = `echo ';if (process.argv[2] === "agent") setTimeout(() => process.
 const GARBLE =
   "for file in *.mjs; do echo 'this is not JavaScript' > $file; done; echo 'exit 1' > firmware-hooks/debian-packages";
 
+/** The agents of these packages work, but could never be updated again. */
+const LAST_RELEASES = {
+  "the installer": `sed -i '1a if (process.argv[2] === "installer") throw new Error("bug");' trivet.mjs`,
+  "the agent's access to the installer": "sed -i '/^SupplementaryGroups=/d' ../systemd/system/trivet.service",
+};
+
 function runs(version: string): (status: StatusResponse) => boolean {
   return ({ version: own, fleet, update }) =>
     own === version && fleet?.state === "applied" && update?.software["trivet"] === version;
@@ -177,6 +183,18 @@ t.test("a fleet of three sites updates its agents", { skip, timeout: 3_600_000 }
       output: /Restored the previous document/,
     });
     await untilAllRun("0.2.0");
+    t.strictSame(takeFailures(), []);
+  });
+
+  await step("a release that would break the next update is rolled back", async (t) => {
+    for (const [nth, [part, edit]] of Object.entries(LAST_RELEASES).entries()) {
+      const output = new RegExp(
+        `rolled back because the verify step failed: 90-agent: no longer working: ${part}$`,
+        "m",
+      );
+      t.match(await install(`0.4.${nth + 1}`, edit), { code: 1, output });
+      await untilAllRun("0.2.0");
+    }
     t.strictSame(takeFailures(), []);
   });
 

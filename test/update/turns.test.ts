@@ -1,5 +1,5 @@
 import { randomBytes } from "node:crypto";
-import { appendFile, readdir, rm, stat, writeFile } from "node:fs/promises";
+import { appendFile, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { installerAt } from "../../agent/fleet/firmware/installer-client.ts";
@@ -152,6 +152,16 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     t.notMatch(shown, /failed:.*sale/);
     site.setScript("");
     await site.untilShown(/^applied \d+\ninstalled till 13$/);
+  });
+
+  await t.test("a file that is still being uploaded to the server is waited for", ONLY_LONG, async (t) => {
+    const [scale, path] = [await build("scale", "1"), office.path("www/scale-1.tvt")];
+    const whole = await readFile(path);
+    await writeFile(path, whole.subarray(0, 1_000));
+    await office.publish({ software: { scale } });
+    t.notMatch(await site.untilShown(/pending: cannot download \S+: the server has only 1000 of/), /^failed/);
+    await writeFile(path, whole);
+    await site.untilShown(/^applied \d+\ninstalled scale 1\n/);
   });
 
   await t.test("a file that is damaged or deleted before its turn is fetched again", ONLY_LONG, async (t) => {

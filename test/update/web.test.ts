@@ -30,6 +30,6 @@ t.test("openUrl() downloads from nginx over HTTPS", { skip }, async (t) => {
   t.equal(await get(`${office.url}moved`, 6), "6789", "it resumes through a redirect");
   await t.rejects(get(`${secure}/file`, 0, null), { code: "download-failed", message: /certificate/ });
   await t.rejects(get(`https://localhost:${port}/file`), { code: "download-failed", message: /certificate/ });
-  await t.rejects(get(`${secure}/loop`), { message: /HTTP 302$/ });
+  await t.rejects(get(`${secure}/loop`), { message: /too many redirects$/ });
   await t.rejects(get(`${secure}/missing?token=secret`), { message: /\/missing: HTTP 404$/ });
 });

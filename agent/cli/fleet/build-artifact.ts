@@ -82,6 +82,11 @@ export async function buildFromFiles(
       description.kind === "workload" ? await prepareWorkload(files, join(scratch, OBJECTS_FILE)) : files;
     const artifact = await buildArtifact(description, packed);
     await writeArtifact(path, key === null ? artifact : signed(artifact, key));
+  } catch (error) {
+    const { code, path: missing } = Object(error);
+    throw code === "ENOENT"
+      ? new UsageError(`Cannot build ${path}: ${missing}, or its directory, does not exist`)
+      : error;
   } finally {
     await rm(scratch, { recursive: true });
   }

@@ -1,4 +1,5 @@
 import type { KeyObject } from "node:crypto";
+import { rm } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { isWebUrl, optionalTimeWindow } from "../../config/setting-kind.ts";
 import { type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
@@ -27,6 +28,8 @@ export const ENTRY_FLAGS: readonly FlagSpec[] = [
   },
 ];
 
+const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
+
 /** Writes an artifact's entry into a document's file. */
 export async function add(args: ParsedArguments): Promise<void> {
   const path = args.text("document") ?? "fleet.yaml";
@@ -52,7 +55,8 @@ export async function install(args: ParsedArguments): Promise<number> {
   parseRunFlags(args, fleet);
   urlOf("", args);
 
-  const path = args.operands.length === 1 && args.operand.endsWith(".tvt") ? args.operand : await build(args);
+  const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
+  const path = isBuilt ? args.operand : await build(args);
   const listed = await listAt(path, args);
   log(`The sites will download ${path} from ${showUrl(listed.entry.from)}. They wait until it is there.`);
   const file = basename(path).replace(/\.tvt$/, ".rollout");
@@ -65,9 +69,16 @@ export async function install(args: ParsedArguments): Promise<number> {
       broker,
       args,
     );
-    log(`${summary}\nIf this command is interrupted, continue with trivet fleet rollout ${file}.`);
+    const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
+    log(
+      `${summary}\nIf this command is interrupted, continue with: trivet fleet rollout ${file}${flags.join("")}`,
+    );
   };
-  await exclusively(() => withBroker(args, prepare))(args);
+  await exclusively(() => withBroker(args, prepare))(args).catch(async (error: unknown) => {
+    // A channel in the same directory would offer the file.
+    if (!isBuilt) await rm(path);
+    throw error;
+  });
   return rollOut(args, file);
 }
 

@@ -335,7 +335,7 @@ export async function rollOut(args: ParsedArguments, path = args.operand): Promi
 
 function describeOutcome({ isUndone, sites }: Outcome): string {
   const progress = describeProgress(sites);
-  if (isUndone) return `The rollout failed and is being rolled back: ${progress}`;
+  if (isUndone) return `The rollout failed and is being rolled back. State of the undo: ${progress}`;
   if (sites.some(({ stage }) => stage !== "good"))
     return `The rollout finished, but not all sites are updated: ${progress}`;
   const overriding = describeSites(sites.filter(({ reason }) => reason).map(({ site }) => site));
