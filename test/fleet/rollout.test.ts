@@ -58,7 +58,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     t.match(await run(...ROLLOUT, "--soak", "0s"), {
       code: 1,
       stderr,
-      stdout: /being rolled back: 5 good/,
+      stdout: /being rolled back. State of the undo: 5 good/,
     });
     t.strictSame(versionsOf(documents), versions);
   });

@@ -102,15 +102,8 @@ function isReached(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): b
 }
 
 /** Returns the exit code for `--check`. A healthy single box passes, although it tolerates no failure. */
-function checkCode({
-  unready,
-  cluster,
-  members,
-  node,
-  kubernetes,
-  failover,
-  update,
-}: StatusResponse): number {
+function checkCode(status: StatusResponse): number {
+  const { unready, cluster, members, node, kubernetes, failover, update } = status;
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&

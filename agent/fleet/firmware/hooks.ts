@@ -200,19 +200,8 @@ function describe(
     FW_ATTEMPT: String(attempt),
     FW_FAILURE: failure?.result ?? "",
   };
-  const input = {
-    phase: step,
-    id,
-    name,
-    version,
-    kind,
-    number,
-    mayDowngrade,
-    files,
-    stateDirectory: places.state,
-    attempt,
-    failure,
-  };
+  const release = { name, version, kind, number, mayDowngrade, files };
+  const input = { phase: step, id, ...release, stateDirectory: places.state, attempt, failure };
   return { env, input: `${JSON.stringify(input)}\n` };
 }
 

@@ -116,18 +116,8 @@ export function newTransaction(
   installed: Installed,
   bootId: string,
 ): Transaction {
-  const step = "download-enter";
-  return {
-    ...request,
-    manifest,
-    installed,
-    step,
-    attempt: 0,
-    needsReboot: false,
-    bootId,
-    boots: 0,
-    failure: null,
-  };
+  const start = { step: "download-enter", attempt: 0, needsReboot: false, boots: 0, failure: null } as const;
+  return { ...request, manifest, installed, bootId, ...start };
 }
 
 /** Returns the transaction with its attempt count increased. Store it before running the step. */
