@@ -236,6 +236,15 @@
 # (TRIVET_ETCD_QUOTA)
 #etcd-quota: 2147483648
 
+# All tables whose changes go into the stream. If the leader has this setting, it replaces the
+# choices of `trivet capture`. Each value must be a table's name (at most 32 values), or the only
+# value must be "none". (TRIVET_CAPTURE)
+#capture:
+
+# Size limit of the stream. Above it, the oldest messages are deleted. The leader's value applies.
+# The value must be a whole number of bytes from 1048576 to 8589934592. (TRIVET_STREAM_LIMIT)
+#stream-limit: 134217728
+
 # Directory for scheduled backups, ideally on another disk. If not set, scheduled backups are
 # disabled. The value must be a directory path. (TRIVET_BACKUP_DIR)
 #backup-dir:

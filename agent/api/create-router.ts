@@ -65,7 +65,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const [, kind = "", , name] = target.segments;
     if (isSecretKind(kind)) admit("admin");
     if (incoming.method === "PUT" || incoming.method === "DELETE") return writeObject(api, request);
-    if (parameters.flag("watch")) return watches.watch(request);
+    if (parameters.flag("watch")) return watches.watchObjects(request);
     if (name === undefined) return listObjects(api, request);
     const response = await getObject(api, request);
     const decrypted = services.decrypt(kind, response.body);
@@ -77,6 +77,11 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   for (const path of ["/objects", "/objects/:kind", "/objects/:kind/:namespace"])
     router.route(path, read, objects);
   router.route("/objects/:kind/:namespace/:name", { ...read, PUT: "writer", DELETE: "writer" }, objects);
+
+  router.route("/stream", read, async (request) => {
+    const { followStream } = await import("./routes/stream-handler.ts");
+    return followStream(api, request, watches);
+  });
 
   addClusterRoutes(router, api);
   services.forEachRoute(({ path, roles, bodyBytesMax, handle }) =>

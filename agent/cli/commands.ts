@@ -3,6 +3,7 @@ import { type CommandGroup, JSON_FLAG, printResult } from "./command.ts";
 import { addonCommand } from "./commands/addon.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
+import { captureCommand } from "./commands/capture.ts";
 import { channelCommand } from "./commands/channel.ts";
 import { configCommand } from "./commands/config.ts";
 import { firmwareCommand } from "./commands/firmware.ts";
@@ -35,6 +36,7 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   nodesCommand,
   sqlCommand,
   importCommand,
+  captureCommand,
   timeZoneCommand,
   backupCommand,
   restoreCommand,

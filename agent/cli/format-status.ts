@@ -4,7 +4,9 @@ import type { FleetReport, SoftwareReport } from "../fleet/site/fleet-report.ts"
 import type { FleetStatus } from "../fleet/site/fleet-service.ts";
 import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
+import { describeMissing, type StreamReport } from "../parts/cluster-stream.ts";
 import { describeTime } from "../placement/plan/explain.ts";
+import { describeBytes } from "../placement/score.ts";
 import type { UpdateReport } from "../update/report.ts";
 import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
@@ -13,6 +15,7 @@ import { drawTable, printable } from "./text-table.ts";
 /** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
 export type StatusResponse = AgentStatus & {
   readonly fleet?: FleetStatus | null;
+  readonly stream?: StreamReport | null;
   readonly update?: UpdateReport | null;
   readonly kubernetes?: KubernetesReport | null;
   readonly failover?: FailoverReport | null;
@@ -35,6 +38,7 @@ export function formatStatus(status: StatusResponse): string[] {
     ...titled("fleet", fleetLines(status.fleet ?? null)),
     // The fleet's report includes the software.
     ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
+    ...titled("stream", status.stream ? streamLines(status.stream) : []),
     ...titled("members", cluster.placement.map(printable)),
     "",
     ...drawTable(
@@ -59,6 +63,12 @@ export function formatStatus(status: StatusResponse): string[] {
 
 function titled(title: string, lines: readonly string[]): readonly string[] {
   return lines.map((line, nth) => `${(nth === 0 ? title : "").padEnd(8)} ${line}`);
+}
+
+function streamLines({ first, last, bytes, limitBytes, captured, missing }: StreamReport): readonly string[] {
+  const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}`;
+  const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
+  return [summary, ...missing.map(describeMissing)].map(printable);
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {

@@ -261,7 +261,9 @@ export function stringList(
     allowed: `each value must be ${what} (at most ${ITEMS_MAX} values), or the only value must be "none"`,
     isList: true,
     parse(found) {
-      const list = parseList(found, ITEMS_MAX);
+      // A repeatable flag arrives as an array, and each of its values may have commas.
+      const items = Array.isArray(found) ? found.flatMap((each) => parseList(each, Infinity) ?? each) : found;
+      const list = parseList(items, ITEMS_MAX);
       if (list?.join() === "none") return [];
       return list?.every((item): item is string => typeof item === "string" && isValid(item))
         ? list

@@ -418,6 +418,22 @@ export const SETTINGS = {
     defaultOf: () => 2 * 1024 * MIB,
     doc: "size limit for etcd keys and their history. Above it, requests that add data are rejected. The leader's value applies",
   },
+  capture: {
+    name: "capture",
+    remote: "live",
+    kind: stringList("TABLE,...", "a table's name", (name) => /^[^\0]+$/.test(name)) as SettingKind<
+      readonly string[] | null
+    >,
+    defaultOf: (): readonly string[] | null => null,
+    doc: "all tables whose changes go into the stream. If the leader has this setting, it replaces the choices of `trivet capture`",
+  },
+  streamLimitBytes: {
+    name: "stream-limit",
+    remote: "live",
+    kind: integer({ min: MIB, max: 8 * 1024 * MIB, unit: "bytes" }),
+    defaultOf: () => 128 * MIB,
+    doc: "size limit of the stream. Above it, the oldest messages are deleted. The leader's value applies",
+  },
   backupDirectory: {
     name: "backup-dir",
     remote: "restart",

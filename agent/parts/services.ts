@@ -20,11 +20,13 @@ import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import { reserveBytes } from "../replica/disk-state.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
+import type { StreamService } from "../replica/stream-service.ts";
 import { AccessTokens } from "../security/access-tokens.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { UpdateService } from "../update/update-service.ts";
 import type { AgentContext } from "./agent-context.ts";
+import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { MeasuredBox, Network, OwnData } from "./core.ts";
 
@@ -44,6 +46,7 @@ interface ServiceContext extends CoreParts {
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
+  readonly stream: StreamService;
   readonly scratch: ScratchDirectory;
   readonly kubernetesMode: KubernetesMode;
 }
@@ -70,6 +73,7 @@ export async function startServices(core: CoreParts): Promise<void> {
   updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
   await add("kubernetes cleanup", retireKubernetes);
   await add("backups", makeBackups);
+  await add("stream", (context) => new ClusterStream(context));
   node.services.add("time zone", new ClusterTimeZone(node));
 }
 
@@ -81,6 +85,7 @@ async function contextFor(core: CoreParts): Promise<ServiceContext> {
     clusterId: () => data.clusterId,
     status: () => membership.status(),
     objects: membership.objects,
+    stream: membership.stream,
     kubernetesMode: await findKubernetesMode(core),
     scratch: await ScratchDirectory.open(
       join(data.path, "scratch"),

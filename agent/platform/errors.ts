@@ -182,6 +182,7 @@ export const ERRORS = {
   "invalid-object": refused(400),
   "no-such-object": refused(404),
   "reserved-kind": refused(403),
+  "not-capturable": refused(400),
   "revision-compacted": refused(410),
   "revision-unknown": refused(409),
 

@@ -7,6 +7,7 @@ import type { Deadline } from "./deadline.ts";
 import type { KvChanges } from "./kv-service.ts";
 import type { Proposal } from "./proposal.ts";
 import type { ReadLevel } from "./sql-service.ts";
+import type { StreamState } from "./stream-service.ts";
 
 /**
  * Gives any node access to the replicated data. The adapters in `services/` translate SQL, object, key-space and whole-database requests
@@ -37,6 +38,7 @@ export type DatastoreRequest =
   | { readonly kind: "revision"; readonly space: Space }
   /** Returns the schema details needed to plan a write that drops tables. */
   | { readonly kind: "tables" }
+  | { readonly kind: "stream" }
   /** Operates on this node's files, so it cannot be forwarded. */
   | { readonly kind: "files"; readonly use: (store: StoreFiles) => Promise<void> };
 
@@ -52,6 +54,7 @@ export type DatastoreResponse =
       readonly actingOnDelete: readonly string[];
       readonly hasSequences: boolean;
     }
+  | (StreamState & { readonly kind: "stream" })
   | { readonly kind: "files" };
 
 export interface ReadOptions {

@@ -60,6 +60,7 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
     case "clock-leap":
     case "upgrade":
     case "load":
+    case "stream":
       return proposal;
     case "kv":
       try {

@@ -1,12 +1,12 @@
-import type { Scratch } from "../../agent/platform/files/scratch-directory.ts";
-import type { DatabaseService } from "../../agent/replica/sql-service.ts";
+import type { RouteContext } from "../../agent/api/routes/route-context.ts";
 
 function none(): never {
-  throw new Error("this test has no backup service");
+  throw new Error("this test has no backups and no stream");
 }
 
-/** A stub for tests that neither make nor load a backup. */
-export const noDatabase: { readonly database: DatabaseService; readonly scratch: Scratch } = {
+/** A stub for tests that use neither backups nor the stream. */
+export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> = {
+  stream: { state: none, write: none, read: none },
   database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

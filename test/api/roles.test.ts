@@ -6,6 +6,7 @@ import { QueryString } from "../../agent/api/http/query-string.ts";
 import { Router } from "../../agent/api/http/router.ts";
 import { FleetService } from "../../agent/fleet/site/fleet-service.ts";
 import { Services } from "../../agent/membership/view/service.ts";
+import { ClusterStream } from "../../agent/parts/cluster-stream.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { AccessTokens, ROLES } from "../../agent/security/access-tokens.ts";
@@ -14,7 +15,9 @@ import { NO_UPDATES } from "../fleet/sample-release.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 import { start, statusOf, talk } from "./api-fixture.ts";
+import { noDatabase } from "./no-database.ts";
 import { sampleObserver } from "./sample-observer.ts";
+import { sampleStatus } from "./sample-status.ts";
 
 const DEADLINE_MS = 30_000;
 
@@ -26,12 +29,12 @@ const ROUTES = {
     "GET /fleet",
   ],
   reader: [
-    ...["GET /db/query", "POST /db/query", "GET /db/backup"],
+    ...["GET /db/query", "POST /db/query", "GET /db/backup", "GET /stream"],
     ...["GET /objects", "GET /objects/a", "GET /objects/a/b", "GET /objects/a/b/c"],
   ],
   writer: [
     ...["POST /db/execute", "POST /db/request", "POST /db/session", "POST /db/add"],
-    ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c"],
+    ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c", "POST /stream/capture", "POST /stream/resend"],
   ],
   admin: [
     ...["POST /db/load", "POST /boot", "GET /settings", "POST /fleet/join"],
@@ -71,6 +74,8 @@ t.test("a route is open only to clients with the required role", async (t) => {
   });
   const services = new Services();
   services.add("fleet", fleet);
+  const settings = { capture: null, streamLimitBytes: 0 };
+  services.add("stream", new ClusterStream({ ...noDatabase, scope, logger, settings, status: sampleStatus }));
   const parts = { access, objects, services, observer: sampleObserver(), loopbackRole: "anyone" } as const;
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(

@@ -139,6 +139,7 @@ async function wholeDatabase(t: Test) {
   return {
     loaded,
     scratch: await ScratchDirectory.open(t.testdir(), 0),
+    stream: noDatabase.stream,
     database: {
       ...noDatabase.database,
       backUp: (path: string, { format }: { readonly format: string }) => writeFile(path, `the ${format}`),

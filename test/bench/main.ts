@@ -25,6 +25,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     scripts: ["sql-writes.js"],
     env: AS_SERVICE,
   },
+  capture: { about: "what capturing a table adds to a write", scripts: ["capture.js"], env: AS_SERVICE },
   etcd: { about: "the etcd API against etcd", scripts: ["etcd-api.js"], env: AS_SERVICE },
   kubernetes: { about: "the cost of three idle boxes with Kubernetes", scripts: ["kubernetes.js"] },
   failover: {

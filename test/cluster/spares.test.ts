@@ -49,6 +49,19 @@ t.test("a node without data serves the whole API, also while leaders are killed"
   });
   t.equal((await fetch(`${spare.url}/readyz`)).status, 200);
 
+  await t.test("the stream", async (t) => {
+    await spare.execute(["CREATE TABLE captured (id INTEGER PRIMARY KEY)"]);
+    await spare.post("/stream/capture", '{"table": "captured"}');
+    const { body } = await fetch(`${spare.url}/stream`);
+    await spare.execute(["INSERT INTO captured VALUES (7)"]);
+    let text = "";
+    for await (const chunk of body ?? []) {
+      text += Buffer.from(chunk);
+      if (text.includes("payload")) break;
+    }
+    t.match(text, /^\{"id":1\}\n\{"id":2,.*"row":\{"id":7\}\}\}\n$/);
+  });
+
   await t.test("SQL and objects", async (t) => {
     const made = await spare.execute(["CREATE TABLE kept (id INTEGER NOT NULL, attempt INTEGER NOT NULL)"]);
     t.match(made, { status: 200 });

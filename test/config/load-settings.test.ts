@@ -83,6 +83,8 @@ t.test("loadSettings() has a default for everything", async (t) => {
     diskWatermarkBytes: 64 * 1024 * 1024,
     etcdQuotaBytes: 2 * 1024 * 1024 * 1024,
     upgradeDelayS: 3_600,
+    capture: null,
+    streamLimitBytes: 128 * 1024 * 1024,
     backupDirectory: null,
     backupIntervalS: 86_400,
     backupKeep: 7,
@@ -283,7 +285,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 7);
+  t.equal(numbers.length, 8);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {

@@ -11,7 +11,7 @@ const FOLDERS = {
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },
   store: {
-    layers: ["data", "sql", "engine", ".", "keyvalue", "backup", "apply", "files", "worker"],
+    layers: ["data", "sql", "engine", ".", "keyvalue", "stream", "backup", "apply", "files", "worker"],
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },

@@ -79,6 +79,9 @@ pin("commands", COMMAND, [
   { kind: "open-session", timeMs },
   { kind: "clock-leap", timeMs, leapMs: -9 },
   { kind: "upgrade", timeMs, format: 1 },
+  { kind: "stream", timeMs, session, request: { kind: "capture", table: "t", isOn: true } },
+  { kind: "stream", timeMs, session, request: { kind: "configure", tables: ["t"], limitBytes: 5 } },
+  { kind: "stream", timeMs, session, request: { kind: "resend", table: "t", after: [1, "x"] } },
 ]);
 t.test("format 1: the order of the key space's methods", async (t) => {
   t.equal(

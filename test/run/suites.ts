@@ -33,6 +33,7 @@ export const SLOW_FILES = [
   "replica/replica-snapshot",
   "replica/sql-scripts",
   "run/run-files",
+  "store/capture",
   "store/damage",
   "store/determinism",
   "store/determinism-property",

@@ -11,6 +11,7 @@ import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 import { prepareLoad, readChunks } from "../../agent/store/worker/prepare-load.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";
+import { load, loadEntry } from "./load-database.ts";
 import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
 
 /** One schema object of each kind, and values that are easily corrupted in transit. */
@@ -66,28 +67,6 @@ const DATABASE = { format: "database", leaveBytes: 0 } as const;
 
 /** Counts the chunks of unfinished loads. It uses dbstat, because a query may not name their table. */
 const CHUNKS_LEFT = "SELECT sum(ncell) FROM dbstat WHERE name GLOB '_triv*_load'";
-
-/** An entry with one chunk of a database, or the end of the load if `chunk` is null. */
-const loadEntry =
-  (id: number, sequence: number, chunk: Uint8Array | null, adds = false) =>
-  (index: number) =>
-    commandEntry(index, {
-      ...{ kind: "load", timeMs: timeOf(index), session: { id, sequence }, chunk },
-      ...(adds && { adds }),
-    });
-
-/** Sends the file through the log of `node`, and resolves with the result of the last entry. */
-async function load(node: StoreNode, path: string, adds = false): Promise<CommandResult> {
-  const id = node.store.applied.index + 1;
-  await node.applyNext(sessionEntry);
-  let sequence = 0;
-  const send = (chunk: Uint8Array | null): Promise<CommandResult> => {
-    sequence += 1;
-    return node.applyNext(loadEntry(id, sequence, chunk, adds && chunk === null));
-  };
-  for await (const chunk of readChunks(path)) await send(chunk);
-  return send(null);
-}
 
 /** The contents without the tables' page numbers, which a restore changes. */
 async function contentOf(node: StoreNode): Promise<Record<string, unknown>> {

@@ -137,7 +137,7 @@ const PREFLIGHT: ApiResponse = {
   status: 200,
   headers: {
     "access-control-allow-methods": "GET, POST, PUT, DELETE",
-    "access-control-allow-headers": `authorization, content-type, if-match, if-none-match, ${CLUSTER_HEADER}`,
+    "access-control-allow-headers": `authorization, content-type, if-match, if-none-match, last-event-id, ${CLUSTER_HEADER}`,
     "access-control-max-age": "600",
   },
   body: "",

@@ -7,6 +7,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
+import type { StreamService } from "../../replica/stream-service.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import type { QueryString } from "../http/query-string.ts";
 import type { ReadingPace, UnsentResponses } from "../http/unsent-responses.ts";
@@ -16,6 +17,7 @@ import type { QueuedWrites } from "./queued-writes.ts";
 export interface RouteContext extends Pick<Context, "clock" | "logger"> {
   readonly sql: SqlService;
   readonly objects: ObjectsService;
+  readonly stream: StreamService;
   readonly database: DatabaseService;
   readonly scratch: Scratch;
   readonly queue: QueuedWrites;

@@ -20,9 +20,17 @@ const PAGES_MAX = 1024;
 /** The estimated memory overhead of a page. */
 const PAGE_BYTES = 256;
 
-const NDJSON_HEADERS = { ...JSON_HEADERS, "content-type": "application/x-ndjson" } as const;
+export const NDJSON_HEADERS = { ...JSON_HEADERS, "content-type": "application/x-ndjson" } as const;
 
-/** Watches of objects over HTTP: `/objects[/KIND[/NAMESPACE[/NAME]]]?watch&from=REVISION`. */
+/** The source of an endless response. */
+export interface Watch {
+  /** Waits for the next chunk. Resolves with null once the watch is aborted. */
+  next(): Promise<Uint8Array | null>;
+  /** True if the last chunk ended in the middle of a line. */
+  readonly isWithinLine: boolean;
+}
+
+/** Serves the endless responses of the HTTP API, and limits their number and their memory. */
 export class WatchHandler {
   readonly #api: RouteContext;
   readonly #watches = new Set<AbortController>();
@@ -36,12 +44,27 @@ export class WatchHandler {
     this.#api = api;
   }
 
-  async watch({ incoming, outgoing, target, parameters }: ApiRequest): Promise<ApiResponse> {
+  /** Serves `/objects[/KIND[/NAMESPACE[/NAME]]]?watch&from=REVISION`. */
+  watchObjects(request: ApiRequest): Promise<ApiResponse> {
+    const { objects, limits } = this.#api;
+    const filter = parseObjectPath(request.target);
+    const from = request.parameters.integer("from", 0);
+    const timeoutMs = parseTimeoutMs(request.parameters, limits, "queryTimeoutMs");
+    return this.serve(request, NDJSON_HEADERS, async (signal) => {
+      const place = await objects.watchFrom({ timeoutMs, ...(from === undefined ? {} : { from }) });
+      return new ObjectWatch({ objects, pages: this.#pages, filter, signal }, place);
+    });
+  }
+
+  /** Resolves once the watch that `open` returns has its first chunk. An error until then becomes the response. */
+  async serve(
+    { incoming, outgoing, parameters }: ApiRequest,
+    headers: ApiResponse["headers"],
+    open: (signal: AbortSignal) => Promise<Watch>,
+  ): Promise<ApiResponse> {
     if (incoming.method === "HEAD")
       throw new TrivetError("bad-parameter", "A watch requires the GET method.");
-    const filter = parseObjectPath(target);
-    const from = parameters.integer("from", 0);
-    const { objects, limits, clock } = this.#api;
+    const { limits, clock } = this.#api;
     const timeoutMs = parseTimeoutMs(parameters, limits, "queryTimeoutMs");
     if (this.#watches.size >= WATCHES_MAX) {
       throw new TrivetError(
@@ -58,16 +81,15 @@ export class WatchHandler {
     };
     // "close" fires both when the response is complete and when the client disconnects.
     outgoing.on("close", end);
-    const begin = async (): Promise<readonly [ObjectWatch, Uint8Array]> => {
-      const place = await objects.watchFrom({ timeoutMs, ...(from === undefined ? {} : { from }) });
-      const watch = new ObjectWatch({ objects, pages: this.#pages, filter, signal: abort.signal }, place);
+    const begin = async (): Promise<readonly [Watch, Uint8Array]> => {
+      const watch = await open(abort.signal);
       const first = await watch.next();
       if (first === null) throw new TrivetError("stopping", "This node is stopping. Use another node.");
       return [watch, first];
     };
     try {
       const [watch, first] = await withDeadline(clock, timeoutMs, begin());
-      return { status: 200, headers: NDJSON_HEADERS, body: this.#stream(watch, first, outgoing) };
+      return { status: 200, headers, body: this.#stream(watch, first, outgoing) };
     } catch (error) {
       end();
       throw error;
@@ -84,11 +106,7 @@ export class WatchHandler {
    * ends with a `{"code", "error"}` line, or the connection is closed if a line is half sent. The client can then resume on any node from the
    * last revision that it saw.
    */
-  async *#stream(
-    watch: ObjectWatch,
-    first: Uint8Array,
-    outgoing: Outgoing,
-  ): AsyncGenerator<Uint8Array, void> {
+  async *#stream(watch: Watch, first: Uint8Array, outgoing: Outgoing): AsyncGenerator<Uint8Array, void> {
     let lastLine = "";
     try {
       for (let piece: Uint8Array | null = first; piece !== null; piece = await watch.next()) {
@@ -129,14 +147,14 @@ interface ObjectWatchOptions {
 }
 
 /** How often an idle watch gets the current revision. This keeps the client's resume point recent and detects dead clients. */
-const PROGRESS_MS = 10_000;
+export const PROGRESS_MS = 10_000;
 const NEWLINE = 0x0a;
 
 /**
  * Produces the text of one client's watch in chunks. Its only state is a position: a log index, and a byte offset into the lines that
  * follow that index. A client that stops reading therefore holds no page in memory, however long the current line is.
  */
-class ObjectWatch {
+class ObjectWatch implements Watch {
   readonly #options: ObjectWatchOptions;
   #after: number;
   /** The number of bytes already sent from the page that follows `#after`. */
@@ -149,12 +167,11 @@ class ObjectWatch {
     this.#after = from;
   }
 
-  /** True if the last chunk ended in the middle of a line. */
   get isWithinLine(): boolean {
     return this.#isWithinLine;
   }
 
-  /** Waits for the next chunk. Returns null once the signal is aborted. Rejects as `ObjectsService.changes` does. */
+  /** Rejects as `ObjectsService.changes` does. */
   async next(): Promise<Uint8Array | null> {
     const { pages, filter, signal } = this.#options;
     while (!signal.aborted) {

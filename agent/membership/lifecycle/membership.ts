@@ -10,6 +10,7 @@ import { clusterDatabase } from "../../replica/services/cluster-database.ts";
 import { createServices } from "../../replica/services/services.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
+import type { StreamService } from "../../replica/stream-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
 import { isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
@@ -59,6 +60,7 @@ export class Membership {
   readonly sql: SqlService;
   readonly objects: ObjectsService;
   readonly kv: KvService;
+  readonly stream: StreamService;
   readonly database: DatabaseService;
   readonly #options: MembershipOptions;
   readonly #lifecycle: NodeLifecycle;
@@ -79,7 +81,12 @@ export class Membership {
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
-    ({ sql: this.sql, objects: this.objects, kv: this.kv } = createServices(datastore, clock));
+    ({
+      sql: this.sql,
+      objects: this.objects,
+      kv: this.kv,
+      stream: this.stream,
+    } = createServices(datastore, clock));
     const others = () => announcedResources(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
     this.#lifecycle = new NodeLifecycle(options, () => {

@@ -78,11 +78,12 @@ export class ChangeFeed {
     scope.defer(
       store.onApplied((changes) => {
         const { revision } = store[space];
-        if (changes === null) this.#restart(revision);
-        else if (space === "kv" && hasGap(this.#newest, changes.kv, revision)) {
-          this.#restart(revision);
-          this.wakeAll();
-        } else this.#add(changes[space], revision);
+        if (changes === null) return this.#restart(revision);
+        const reported = space === "stream" ? [] : changes[space];
+        if (space === "objects" || !hasGap(this.#newest, reported, revision))
+          return this.#add(reported, revision);
+        this.#restart(revision);
+        this.wakeAll();
       }),
     );
     // The watchers wake up to a `stopping` error.
@@ -197,7 +198,7 @@ export class ChangeFeed {
     this.#recent.splice(0, dropped);
   }
 
-  /** Clears the buffer after a snapshot or a restore. The skipped changes are only available from the history. */
+  /** Clears the buffer after a snapshot or a gap. The skipped changes are only available from the history. */
   #restart(revision: number): void {
     // mark: change-feed: restarts after changes that it missed
     for (const watcher of this.#watchers) watcher.missedFrom ??= this.#newest + 1;
@@ -221,7 +222,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** True if `changes` lacks any revision from `before + 1` to `after`. That happens only when a restore skips revisions. */
+/** True if `changes` lacks any revision from `before + 1` to `after`. A restore skips revisions, and the stream reports no changes at all. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

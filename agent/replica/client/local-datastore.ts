@@ -68,7 +68,7 @@ export class LocalDatastore implements Datastore {
     );
     const assertServing = (): void => replica.state.assertServing();
     const newFeed = (space: Space) => new ChangeFeed({ ...options, space, assertServing, limits });
-    this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv") };
+    this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv"), stream: newFeed("stream") };
     scope.defer(
       replica.onInstalled(() => {
         for (const feed of Object.values(this.#feeds)) feed.wakeAll();
@@ -104,6 +104,8 @@ export class LocalDatastore implements Datastore {
         return { kind, revision: store[request.space].revision };
       case "tables":
         return { kind, actingOnDelete: store.schema.actingOnDelete, hasSequences: store.schema.hasSequences };
+      case "stream":
+        return { kind, ...store.stream, tables: [...store.schema.captured] };
       case "files":
         await request.use(store);
         return { kind };

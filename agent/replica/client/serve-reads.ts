@@ -58,6 +58,7 @@ export const READ_REQUEST = struct<ReadRequest>({
     "kv-range": { request: bytes, pageBytes: optional(uint) },
     "kv-hash": { at: uint, from: bytes, hash: uint },
     "kv-leases": { id: int64 },
+    stream: {},
   }),
 });
 

@@ -176,6 +176,8 @@ export class DiskPressure {
         return proposal.writes.every(({ kind }) => kind !== "put");
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
+      case "stream":
+        return proposal.request.kind !== "resend";
       case "load": {
         // The node that received the upload has already checked that it fits. Subtract 1, because a load's first chunk is empty. The final
         // entry has no chunk, and needs new space only if it adds tables.

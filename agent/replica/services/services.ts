@@ -2,8 +2,9 @@ import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { isWithin, type KvChange } from "../../store/data/kv.ts";
+import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
+import { MESSAGE_BODY } from "../../store/data/stream.ts";
 import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
@@ -12,12 +13,14 @@ import type { ObjectChange, ObjectFilter, ObjectsService } from "../objects-serv
 import { ParseQueue } from "../parse-queue.ts";
 import { checkProposal } from "../proposal.ts";
 import type { SqlService } from "../sql-service.ts";
+import type { StreamService } from "../stream-service.ts";
 import { planWrite, type WriteContext } from "./write-plan.ts";
 
 export interface Services {
   readonly sql: SqlService;
   readonly objects: ObjectsService;
   readonly kv: KvService;
+  readonly stream: StreamService;
 }
 
 /** Creates the adapters that translate client requests into `write`, `read` and `watch` calls on a `Datastore`. */
@@ -26,6 +29,7 @@ export function createServices(datastore: Datastore, clock: Clock): Services {
     sql: clusterSql(datastore, clock),
     objects: clusterObjects(datastore, clock),
     kv: clusterKv(datastore, clock),
+    stream: clusterStream(datastore, clock),
   };
 }
 
@@ -177,5 +181,30 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
     },
     changes: ({ range, revision, waitMs, signal }) =>
       datastore.watch({ space: "kv", range }, revision, { deadline: within(waitMs), signal }),
+  };
+}
+
+function clusterStream(datastore: Datastore, clock: Clock): StreamService {
+  const within = (ms: number): Deadline => new Deadline(clock, ms);
+  return {
+    state: ({ level, timeoutMs }) =>
+      datastore.read({ kind: "stream" }, { level, deadline: within(timeoutMs) }),
+    async write(request, { timeoutMs }) {
+      const [result] = await datastore.write({ kind: "stream", session: null, request }, within(timeoutMs));
+      invariant(result !== undefined, "a stream command has no result");
+      if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
+      return result;
+    },
+    async read({ after, waitMs, signal }) {
+      const all = { space: "stream", range: ALL_KEYS } as const;
+      const page = await datastore.watch(all, after + 1, { deadline: within(waitMs), signal });
+      const lost = (page.compactedRevision ?? after + 1) - after - 1;
+      const messages = page.changes.map(({ revision: id, key, event }) => ({
+        id,
+        topic: Buffer.from(key).toString(),
+        ...MESSAGE_BODY.decode(event),
+      }));
+      return { messages, lost, last: after + lost + messages.length };
+    },
   };
 }

@@ -2,18 +2,23 @@ import { join } from "node:path";
 import { addDatabase } from "../backup/add-database.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import { stageRestored } from "../backup/restored-file.ts";
-import type { EntryOutcome, LoadCommand } from "../data/types.ts";
+import { changesTriggers } from "../data/stream.ts";
+import type { EntryOutcome, LoadCommand, StreamCommand } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { SchemaTraits } from "../store.ts";
+import { Capture } from "../stream/capture.ts";
+import { STREAM_SCHEMA, StreamTable } from "../stream/stream-table.ts";
 import { CommandRunner } from "./command-runner.ts";
-import { ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
+import { type Executed, type Guarded, ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 
-export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
+export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA, ...STREAM_SCHEMA];
 
-/** `app.db`, which holds the user's tables. */
+/** `app.db`, which holds the user's tables and the stream. */
 export class AppFile extends ReplicatedDatabase {
   readonly runner: CommandRunner;
+  readonly stream: StreamTable;
+  readonly capture: Capture;
   /** The state machine updates this after each entry that changes the schema. */
   schema: SchemaTraits;
   /** True once `load` has staged a database that is to replace this file. */
@@ -22,12 +27,15 @@ export class AppFile extends ReplicatedDatabase {
 
   constructor(file: DatabaseFile, directory: string) {
     super(file);
-    this.runner = new CommandRunner(file);
-    this.schema = readSchemaTraits(file);
+    this.stream = new StreamTable(file);
+    this.capture = new Capture(file, this.stream);
+    this.runner = new CommandRunner(file, this.capture);
+    this.schema = readSchemaTraits(file, this.capture);
     const { connection, internals } = file;
     const loadPath = join(directory, LOAD_NAME);
-    this.loader = new DatabaseLoader(file, loadPath, (source, { adds }) => {
-      if (adds) return internals.unguarded(connection, () => addDatabase(connection, source));
+    this.loader = new DatabaseLoader(file, loadPath, (source, { adds, timeMs }) => {
+      const add = (): number => internals.unguarded(connection, () => addDatabase(connection, source));
+      if (adds) return this.capture.followSchema(timeMs, null, add);
       const rows = stageRestored(source, loadPath, directory);
       this.isSuperseded = true;
       return rows;
@@ -40,6 +48,29 @@ export class AppFile extends ReplicatedDatabase {
    */
   get hasVirtualTableOpen(): boolean {
     return this.schema.hasVirtualTable && this.runner.hasVirtualTableOpen();
+  }
+
+  override execute(index: number, command: Guarded, run: () => Executed): EntryOutcome {
+    return super.execute(index, command, () => {
+      const executed = run();
+      this.stream.settle(command.timeMs, this.capture.isOn);
+      return executed;
+    });
+  }
+
+  writeStream(index: number, command: StreamCommand): EntryOutcome {
+    return this.execute(index, command, () => {
+      const result = this.capture.run(command.request, command.timeMs);
+      if (changesTriggers(command.request)) this.runner.noteSchemaChange();
+      return { results: [result] };
+    });
+  }
+
+  /** Appends a reset for each table that is captured here, or was in the database that this one has replaced. */
+  resetAfterRestore(formerTables: Iterable<string>, timeMs: number): void {
+    this.file.begin();
+    this.capture.reset([...formerTables, ...this.capture.formats.keys()], timeMs);
+    this.stream.settle(timeMs, true);
   }
 
   /** Applies the part of a load that belongs to `app.db`. */

@@ -1,10 +1,10 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { SLOW_CALL_MS } from "../data/limits.ts";
+import { PAGE_BYTES, SLOW_CALL_MS } from "../data/limits.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { SqlCommand } from "../data/types.ts";
 import { refuseDoubleQuotedText } from "../engine/database-check.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
-import { mayHoldQuotedText } from "../sql/sql-shape.ts";
+import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
 import type { DryRun } from "../worker-protocol.ts";
 import type { AppFile } from "./app-file.ts";
 import { TransactionLostError } from "./command-runner.ts";
@@ -64,10 +64,23 @@ function runBatch(app: AppFile, { commands, limit, started }: DryRun): Statement
   return null;
 }
 
-function runCommand({ file, runner }: AppFile, command: SqlCommand, mayGrow: boolean): StatementError | null {
-  const usedBefore = mayGrow ? null : file.usedBytes;
+function runCommand(
+  { file, runner, stream }: AppFile,
+  command: SqlCommand,
+  mayGrow: boolean,
+): StatementError | null {
+  // The messages about a DELETE must not forbid it, since it is the way to free space. Their pages are at least half full.
+  const isDeletion =
+    !mayGrow && command.statements.every(({ sql }) => /^(?:DELETE|DROP)$/.test(readSqlShape(sql).verb));
+  const [usedBefore, appendedBefore] = [
+    mayGrow ? null : file.usedBytes,
+    isDeletion ? stream.appended.bytes : 0,
+  ];
   runner.run(command);
-  if (usedBefore !== null && file.usedBytes > usedBefore) return new StatementError("disk-full", GROWS);
+  const appended = isDeletion ? stream.appended.bytes - appendedBefore : 0;
+  const allowed = appended && 2 * (appended + PAGE_BYTES);
+  if (usedBefore !== null && file.usedBytes > usedBefore + allowed)
+    return new StatementError("disk-full", GROWS);
   if (!command.statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
   // `refuseDoubleQuotedText` changes the schema temporarily, so the cached statements become invalid.
   runner.noteSchemaChange();

@@ -19,6 +19,16 @@ const EXPIRED =
 const NOT_KEPT =
   "This request was already executed, but its response was too large to keep. Query the data to see the result.";
 
+export interface Guarded {
+  readonly session: SessionGuard | null;
+  readonly timeMs: number;
+}
+
+export interface Executed {
+  readonly results: CommandResult;
+  readonly changes?: Changes;
+}
+
 /**
  * One of the two databases, as a self-contained part of the state machine. It deduplicates commands by session, executes them and adds
  * their results to its running hash, all in the file's single transaction.
@@ -70,11 +80,7 @@ export abstract class ReplicatedDatabase {
   }
 
   /** Calls `run`, unless the entry is already applied, is a retry, or has an expired session. Errors from `run` propagate. */
-  execute(
-    index: number,
-    { session, timeMs }: { readonly session: SessionGuard | null; readonly timeMs: number },
-    run: () => { readonly results: CommandResult; readonly changes?: Changes },
-  ): EntryOutcome {
+  execute(index: number, { session, timeMs }: Guarded, run: () => Executed): EntryOutcome {
     if (this.has(index)) return NO_OUTCOME;
     this.file.begin();
     const known = session && this.#findResponse(session, index, timeMs);

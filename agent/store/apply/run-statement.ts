@@ -7,7 +7,7 @@ import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
-interface RanStatement {
+export interface RanStatement {
   /** The `verb` of the statement's `SqlShape`. */
   readonly verb: string;
   readonly result: StatementResult;

@@ -1,6 +1,7 @@
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { tokenizeSql } from "../sql/sql-tokens.ts";
 import type { PlainTable, SchemaTraits } from "../store.ts";
+import type { Capture } from "../stream/capture.ts";
 
 const TABLES = `SELECT lower(t.name), t.sql, count(c.cid),
     lower(t.name) IN (SELECT lower(tbl_name) FROM sqlite_schema WHERE type = 'trigger') OR total(i.partial OR c.cid = -2)
@@ -11,8 +12,11 @@ const ACTING_ON_DELETE = `SELECT DISTINCT k."table"
   FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k
   WHERE t.type = 'table' AND k.on_delete IN ('CASCADE', 'SET NULL', 'SET DEFAULT')`;
 
+/** JSON takes up to six bytes for one, and a message has the key twice. */
+const STREAM_COPIES = 12;
+
 /** Reads the whole schema. */
-export function readSchemaTraits(file: DatabaseFile): SchemaTraits {
+export function readSchemaTraits(file: DatabaseFile, { topics: captured }: Capture): SchemaTraits {
   const plainTables = new Map<string, PlainTable>();
   let [hasVirtualTable, hasSequences] = [false, false];
   file.read(TABLES, [], (row) => {
@@ -24,13 +28,14 @@ export function readSchemaTraits(file: DatabaseFile): SchemaTraits {
     const isVirtual = /^CREATE VIRTUAL TABLE /i.test(sql);
     hasVirtualTable ||= isVirtual;
     hasSequences ||= name === "sqlite_sequence";
+    const copies = 1 + indexedColumns + (captured.get(name) ? STREAM_COPIES : 0);
     if (!isVirtual && !hasTriggerOrIndexExpression && !runsCode(sql))
-      plainTables.set(name, { copies: 1 + indexedColumns, defaultBytes: Buffer.byteLength(sql) });
+      plainTables.set(name, { copies, defaultBytes: Buffer.byteLength(sql) });
     return true;
   });
   const actingOnDelete: string[] = [];
   file.read(ACTING_ON_DELETE, [], (row) => actingOnDelete.push(String(row.readColumn(0)).toLowerCase()) > 0);
-  return { plainTables, actingOnDelete, hasSequences, hasVirtualTable };
+  return { plainTables, actingOnDelete, hasSequences, hasVirtualTable, captured };
 }
 
 /** True if the table has a CHECK, a generated column, a computed default, or ON CONFLICT REPLACE. */

@@ -40,12 +40,15 @@ const parameters = convert<SqlParameters, SqlParameters>(
 export const STATEMENTS = list(struct<SqlStatement>({ sql: text, parameters, expect: optional(uint) }));
 
 /** Rows are validated without copying, because a result may have many. */
-const row = checked<readonly SqlValue[]>("a row", (value) => Array.isArray(value) && value.every(isSqlValue));
+export const ROW = checked<readonly SqlValue[]>(
+  "a row",
+  (value) => Array.isArray(value) && value.every(isSqlValue),
+);
 
 /** The encoded results feed the digest that nodes compare, and are stored as a session's last response. */
 export const RESULTS = list(
   union<StatementResult>({
-    rows: { columns: list(text), types: list(text), values: list(row) },
+    rows: { columns: list(text), types: list(text), values: list(ROW) },
     changed: { lastInsertId: int64, rowsAffected: uint },
     error: { code: text, message: text },
     session: { id: uint },

@@ -68,8 +68,8 @@ export const KV_METHODS = [
 ] as const;
 export type KvMethod = (typeof KV_METHODS)[number];
 
-/** The two MVCC stores: Trivet's own objects, and the key space of etcd's clients. */
-export const SPACES = ["objects", "kv"] as const;
+/** What clients can watch: the two MVCC stores, which are Trivet's own objects and the key space of etcd's clients, and the stream. */
+export const SPACES = ["objects", "kv", "stream"] as const;
 export type Space = (typeof SPACES)[number];
 
 export const ALL_KEYS: KeyRange = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };
@@ -81,8 +81,8 @@ export interface SpaceView {
   readonly compactedRevision: number;
 }
 
-/** The changes that a run of entries made, in log order. */
-export type Changes = Readonly<Record<Space, readonly KvChange[]>>;
+/** The changes that a run of entries made, in log order. Messages are left out, so that they cost nothing unless someone reads them. */
+export type Changes = Readonly<Record<Exclude<Space, "stream">, readonly KvChange[]>>;
 export const NO_CHANGES: Changes = { objects: [], kv: [] };
 
 export interface KvView extends SpaceView {
@@ -101,7 +101,7 @@ export interface KvChange {
   /** All changes of one request share a revision. Each request that changes something gets a new one. */
   readonly revision: number;
   readonly key: Uint8Array;
-  /** An encoded `KV_EVENT`, which always includes the previous value. */
+  /** An encoded `KV_EVENT`, which always includes the previous value. In the stream, it is a `MESSAGE_BODY`. */
   readonly event: Uint8Array;
 }
 

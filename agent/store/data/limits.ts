@@ -159,3 +159,12 @@ export const READ_BLOCKING_SHARE = 0.1;
 export const READ_BLOCKING_MS_MIN = 200;
 /** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;
+
+/** The default size limit of the stream. This and the next limits affect the replicated data, so they must never change. */
+export const STREAM_BYTES = 128 * 1024 * 1024;
+/** A message is kept at least this long, unless the stream is full. */
+export const STREAM_AGE_MS = 3_600_000;
+/** If a row's values are larger than this, its message has only the key. */
+export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
+/** How much one command resends. */
+export const RESEND_BYTES = 256 * 1024;

@@ -4,8 +4,9 @@ import { type SqlTokens, tokenizeSql } from "./sql-tokens.ts";
 const LISTS: ReadonlyMap<string, string> = new Map([
   ["sqlite_master", "tbl_name"],
   ["sqlite_schema", "tbl_name"],
-  ["sqlite_temp_master", "tbl_name"],
-  ["sqlite_temp_schema", "tbl_name"],
+  // The store's temporary triggers have reserved names, but belong to the user's tables.
+  ["sqlite_temp_master", "name"],
+  ["sqlite_temp_schema", "name"],
   ["sqlite_stat1", "tbl"],
   ["sqlite_stat4", "tbl"],
   ["pragma_table_list", "name"],

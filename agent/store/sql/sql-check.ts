@@ -216,7 +216,7 @@ function checkName(name: string, reads: boolean): Refusal | null {
       `Names that start with ${RESERVED_PREFIX} are reserved. If you meant a string, pass it as a parameter.`,
     );
   }
-  if (name === "sqlite_dbpage" || (name === "dbstat" && !reads)) {
+  if (name === "sqlite_dbpage" || (/^(?:dbstat|sqlite_temp_(?:master|schema))$/.test(name) && !reads)) {
     return refuse(
       "file-layout",
       `${name} differs between nodes and cannot be used in a write. If you meant a string, pass it as a parameter.`,

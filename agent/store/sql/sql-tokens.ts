@@ -352,3 +352,8 @@ function findClose(sql: string, closing: string, from: number): number {
   const found = sql.indexOf(closing, from);
   return found < 0 ? UNCLOSED : found + 1;
 }
+
+/** Folds only ASCII letters, as SQLite does: Ü and ü are different names. */
+export function asciiLowerCase(name: string): string {
+  return name.replace(/[A-Z]+/g, (capitals) => capitals.toLowerCase());
+}

@@ -1,5 +1,5 @@
 import { COUNTED_VERBS, changesSchema, type SqlShape } from "./sql-shape.ts";
-import type { SqlTokens } from "./sql-tokens.ts";
+import { asciiLowerCase, type SqlTokens } from "./sql-tokens.ts";
 
 /** The possible effects of a statement, derived from its text alone. */
 export interface WriteTraits {
@@ -49,11 +49,6 @@ function overwrites(tokens: SqlTokens): boolean {
 
 function hasQuery(tokens: SqlTokens): boolean {
   return tokens.findIndex((at) => tokens.keyword(at) === "SELECT" || tokens.keyword(at) === "VALUES") >= 0;
-}
-
-/** Folds only ASCII letters, as SQLite does: Ü and ü are different names. */
-function asciiLowerCase(name: string): string {
-  return name.replace(/[A-Z]+/g, (capitals) => capitals.toLowerCase());
 }
 
 /** `tokens` start after the table's name. */

@@ -263,6 +263,8 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
       throw new Error("the model knows only one format");
     case "load":
       throw new Error("the model loads no databases");
+    case "stream":
+      throw new Error("the model has no stream");
     case "kv":
       return kind === "state" ? writeKv(content, command) : NO_EFFECT;
     case "objects":

@@ -1,6 +1,6 @@
 import { FORMAT } from "../../../agent/platform/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { Changes, KvChange, KvView, Space, SpaceView } from "../../../agent/store/data/kv.ts";
+import type { Changes, KvChange, KvView, SpaceView } from "../../../agent/store/data/kv.ts";
 import type {
   SnapshotFileName,
   SnapshotManifest,
@@ -76,7 +76,13 @@ export class ModelStore implements Store {
     this.#work = options.work;
     this.#views = this.#currentViews();
     const plainTables = new Map(options.plainTables.map((name) => [name, { copies: 1, defaultBytes: 0 }]));
-    this.schema = { plainTables, actingOnDelete: [], hasSequences: false, hasVirtualTable: false };
+    this.schema = {
+      plainTables,
+      actingOnDelete: [],
+      hasSequences: false,
+      hasVirtualTable: false,
+      captured: new Map(),
+    };
     this.#applied = earlier(options.files.app.position, options.files.state.position);
   }
 
@@ -90,10 +96,11 @@ export class ModelStore implements Store {
 
   readonly schema: SchemaTraits;
   readonly dataBytes = 0;
+  readonly stream = { revision: 0, compactedRevision: 0, bytes: 0, limitBytes: 0 };
 
   apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
     return this.#work.do("change", () => {
-      const changes: Record<Space, KvChange[]> = { objects: [], kv: [] };
+      const changes: Record<keyof Changes, KvChange[]> = { objects: [], kv: [] };
       const results = entries.map((entry) => this.#apply(entry, changes));
       this.#notify(changes);
       return results;
@@ -329,7 +336,7 @@ export class ModelStore implements Store {
     this.#work.close();
   }
 
-  #apply(entry: StoreEntry, changes: Record<Space, KvChange[]>): CommandResult {
+  #apply(entry: StoreEntry, changes: Record<keyof Changes, KvChange[]>): CommandResult {
     const { app, state } = this.#files;
     const { results, onApplied } = this.#options;
     const { index, term } = entry;

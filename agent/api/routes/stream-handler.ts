@@ -1,0 +1,109 @@
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { StreamMessage } from "../../replica/stream-service.ts";
+import { isTopicFilter, matchesTopic } from "../../replica/topic-filter.ts";
+import type { ApiRequest } from "../http/api-request.ts";
+import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
+import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
+import { NDJSON_HEADERS, PROGRESS_MS, type Watch, type WatchHandler } from "./watch-handler.ts";
+
+const EVENTS_HEADERS = { ...JSON_HEADERS, "content-type": "text/event-stream" } as const;
+/** How long a browser waits before it reconnects. */
+const RECONNECT_MS = 1_000;
+
+interface Reader {
+  /** The id of the last message that the client has. Undefined if it wants only new messages. */
+  readonly from: number | undefined;
+  /** Null for all topics. */
+  readonly filters: readonly string[] | null;
+  readonly timeoutMs: number;
+  /** Formats one item of the response. `id` is the position from which the client can resume. */
+  readonly format: (type: "message" | "position" | "lost", id: number, json: string) => string;
+}
+
+/** Serves `GET /stream?topic=FILTER,...&from=ID` as JSON lines, or as server-sent events (HTML 9.2) if the client accepts those. */
+export function followStream(
+  api: RouteContext,
+  request: ApiRequest,
+  watches: WatchHandler,
+): Promise<ApiResponse> {
+  const { parameters, incoming } = request;
+  const { accept = "", "last-event-id": resumed = "" } = incoming.headers;
+  const isEvents = accept.includes("text/event-stream");
+  const reader: Reader = {
+    from: /^\d{1,15}$/.test(`${resumed}`) ? Number(resumed) : parameters.integer("from", 0),
+    filters: parameters.text("topic")?.split(",").map(parseFilter) ?? null,
+    timeoutMs: parseTimeoutMs(parameters, api.limits, "queryTimeoutMs"),
+    format: (type, id, json) => (isEvents ? `event: ${type}\nid: ${id}\ndata: ${json}\n\n` : `${json}\n`),
+  };
+  return watches.serve(
+    request,
+    isEvents ? EVENTS_HEADERS : NDJSON_HEADERS,
+    async (signal): Promise<Watch> => {
+      const texts = isEvents ? asEvents(api, readTexts(api, reader, signal)) : readTexts(api, reader, signal);
+      const next = async (): Promise<Uint8Array | null> => {
+        const { done, value } = await texts.next();
+        return done ? null : Buffer.from(value);
+      };
+      return { next, isWithinLine: false };
+    },
+  );
+}
+
+function parseFilter(text: string): string {
+  // In a query string, an unescaped `+` arrives as a space, and an unescaped `#` cuts off the rest.
+  const filter = text.replace(/(?<=^|\/) (?=\/|$)/g, "+");
+  if (isTopicFilter(filter) && !filter.endsWith("/")) return filter;
+  throw new TrivetError(
+    "bad-parameter",
+    `${JSON.stringify(text)} is not a topic filter such as $rows/sale, $rows/+ or $rows/#. In a URL, write # as %23.`,
+  );
+}
+
+async function* readTexts(
+  { stream, clock }: RouteContext,
+  reader: Reader,
+  signal: AbortSignal,
+): AsyncGenerator<string> {
+  const { from, filters, timeoutMs, format } = reader;
+  const notice = (type: "position" | "lost", id: number, lost?: number | null): string =>
+    format(type, id, JSON.stringify({ id, lost }));
+  // Only the leader can tell what "from now on" means, and whether an id that this node lacks exists at all.
+  const applied = await stream.state({ level: "applied", timeoutMs });
+  const isKnown = from !== undefined && from <= applied.revision;
+  const { revision } = isKnown ? applied : await stream.state({ level: "linearizable", timeoutMs });
+  const isForeign = from !== undefined && from > revision;
+  let after = isForeign ? 0 : (from ?? revision);
+  yield isForeign ? notice("lost", after, null) : notice("position", after);
+  for (let sentMs = clock.nowMs(); !signal.aborted; ) {
+    const waitMs = Math.max(0, sentMs + PROGRESS_MS - clock.nowMs());
+    const { messages, lost, last } = await stream.read({ after, waitMs, signal });
+    after = last;
+    const wanted = messages.filter(
+      ({ topic }) => filters?.some((filter) => matchesTopic(filter, topic)) ?? true,
+    );
+    if (lost > 0) yield notice("lost", after, lost);
+    else if (wanted.length > 0) yield wanted.map((each) => format("message", each.id, toJson(each))).join("");
+    else if (clock.nowMs() < sentMs + PROGRESS_MS) continue;
+    else {
+      // This fails on a node that is cut off, whose readers would otherwise take the silence for a quiet site.
+      await stream.state({ level: "linearizable", timeoutMs });
+      yield notice("position", after);
+    }
+    sentMs = clock.nowMs();
+  }
+}
+
+/** Reports an error as an event, because a browser never reconnects after an error status such as 503. */
+async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>): AsyncGenerator<string> {
+  yield `retry: ${RECONNECT_MS}\n\n`;
+  try {
+    yield* texts;
+  } catch (error) {
+    yield `event: problem\ndata: ${errorResponse(error, logger).body}\n`;
+  }
+}
+
+/** The payload is JSON already, and is not parsed, which would round its 64-bit integers. */
+function toJson({ id, atMs, topic, payload }: StreamMessage): string {
+  return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},"payload":${Buffer.from(payload)}}`;
+}

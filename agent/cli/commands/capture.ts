@@ -1,0 +1,47 @@
+import { parseResponse, requestApi } from "../api-client.ts";
+import { API_FLAG, resolveApis } from "../api-flags.ts";
+import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { Progress } from "../transfer.ts";
+
+const TIMEOUT_MS = 30_000;
+
+export const captureCommand: Command = {
+  name: "capture",
+  summary: "put a table's changes into the stream",
+  operands: "TABLE",
+  flags: [
+    { name: "all", doc: "also send a reset, and then every row that the table has now" },
+    { name: "off", doc: "stop capturing the table" },
+    JSON_FLAG,
+    API_FLAG,
+  ],
+  examples: {
+    "trivet capture sale": "then follow the sales with: curl 'http://127.0.0.1:4001/stream?topic=$rows/sale'",
+  },
+  async run(args) {
+    const [table, off, apis] = [args.operand, args.has("off"), resolveApis(args)];
+    if (off && args.has("all")) throw new UsageError("--all and --off cannot be used together");
+    // Repeating either request is harmless, because readers treat an insert as a put.
+    const post = async (path: string, body: object) =>
+      parseResponse(
+        await requestApi(apis, {
+          path,
+          body: JSON.stringify(body),
+          timeoutMs: TIMEOUT_MS,
+          retry: "idempotent",
+        }),
+      );
+    const { captured } = await post("/stream/capture", { table, off });
+    const lines = [`Topics of the captured tables: ${[captured].flat().join(", ") || "none"}.`];
+    let total = 0;
+    const progress = new Progress("");
+    for (let after: unknown, rows = Number(args.has("all")); rows > 0; total += rows) {
+      progress.show(`${total} rows sent`);
+      const piece = await post("/stream/resend", { table, after });
+      [rows, after] = [Number(piece["rows"]), piece["after"]];
+    }
+    progress.show("");
+    if (args.has("all")) lines.push(`Sent all ${total} rows of ${table} to the stream.`);
+    printResult(args, { captured, rows: total }, lines.join("\n"));
+  },
+};

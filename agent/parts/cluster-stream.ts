@@ -1,0 +1,154 @@
+import type { Settings } from "../config/settings.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service, ServiceRoute } from "../membership/view/service.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Task } from "../platform/async/scope.ts";
+import { parseJsonObject } from "../platform/codec.ts";
+import { invariant } from "../platform/invariant.ts";
+import type { MetricsText } from "../platform/metrics-text.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
+import type { StreamService, StreamState } from "../replica/stream-service.ts";
+import { ROW } from "../store/data/codecs.ts";
+import { asciiLowerCase } from "../store/sql/sql-tokens.ts";
+
+const POLL_MS = 10_000;
+const TIMEOUT = { timeoutMs: 10_000 };
+const BODY_BYTES_MAX = 1024 * 1024;
+
+interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
+  readonly stream: StreamService;
+  readonly settings: Pick<Settings, "capture" | "streamLimitBytes">;
+  readonly status: () => AgentStatus;
+}
+
+/** The stream as a part of `/status`. */
+export interface StreamReport {
+  /** The ids of the oldest and the newest message. */
+  readonly first: number;
+  readonly last: number;
+  readonly bytes: number;
+  readonly limitBytes: number;
+  /** The topics of the captured tables. */
+  readonly captured: readonly string[];
+  /** The tables that should be captured, but do not exist or have no primary key. */
+  readonly missing: readonly string[];
+}
+
+/** Reports the stream's state, serves `trivet capture`, and applies the leader's settings for the stream. */
+export class ClusterStream implements Service {
+  readonly routes: readonly ServiceRoute[] = [
+    {
+      path: "/stream/capture",
+      roles: { POST: "writer" },
+      bodyBytesMax: BODY_BYTES_MAX,
+      handle: (body) => this.#capture(body),
+    },
+    {
+      path: "/stream/resend",
+      roles: { POST: "writer" },
+      bodyBytesMax: BODY_BYTES_MAX,
+      handle: (body) => this.#resend(body),
+    },
+  ];
+  readonly #options: ClusterStreamOptions;
+  readonly #task: Task;
+  #state: StreamState | null = null;
+  /** The role and the settings at the last status. A change is acted on at once. */
+  #seen = "";
+
+  constructor(options: ClusterStreamOptions) {
+    this.#options = options;
+    this.#task = options.scope.every(POLL_MS, () =>
+      this.#reconcile().catch((reason: unknown) =>
+        options.logger.log("debug", "Cannot check the stream yet.", { reason }),
+      ),
+    );
+  }
+
+  onStatus({ raft }: AgentStatus): void {
+    const { capture, streamLimitBytes } = this.#options.settings;
+    const seen = `${raft.role} ${capture} ${streamLimitBytes}`;
+    if (seen !== this.#seen) this.#task.wake();
+    this.#seen = seen;
+  }
+
+  /** Null while the stream is unused. The figures may be `POLL_MS` old. */
+  status(): StreamReport | null {
+    if (this.#state === null) return null;
+    const { compactedRevision: first, revision: last, bytes, limitBytes, tables } = this.#state;
+    if (last === 0 && tables.length === 0) return null;
+    const captured = tables.flatMap(([, topic]) => topic ?? []);
+    const missing = tables.flatMap(([name, topic]) => (topic === null ? name : []));
+    return { first, last, bytes, limitBytes, captured, missing };
+  }
+
+  metrics(text: MetricsText): void {
+    const report = this.status();
+    if (report === null) return;
+    text.counter("trivet_stream_messages_total", "Messages that were appended to the stream.", report.last);
+    text.gauge("trivet_stream_bytes", "Size of the messages in the stream.", report.bytes);
+  }
+
+  problems(): readonly string[] {
+    return this.status()?.missing.map(describeMissing) ?? [];
+  }
+
+  async #reconcile(): Promise<void> {
+    const { stream, settings, status, logger } = this.#options;
+    const state = await this.#refresh("applied");
+    const { capture: tables, streamLimitBytes: limitBytes } = settings;
+    const hasTables =
+      tables === null ||
+      state.tables.map(([name]) => name).join() === [...new Set(tables.map(asciiLowerCase))].sort().join();
+    const isApplied = hasTables && state.limitBytes === limitBytes;
+    // Each command trims only a little. After the limit was lowered, do not wait for clients' writes, which a full disk would reject.
+    const isTrimmed = state.bytes <= limitBytes || state.compactedRevision === state.revision;
+    if (status().raft.role !== "leader" || (isApplied && isTrimmed)) return;
+    await stream.write({ kind: "configure", tables: hasTables ? null : tables, limitBytes }, TIMEOUT);
+    if (!isApplied) logger.log("info", "Applied the settings for the stream.", { tables, limitBytes });
+    this.#task.wake();
+  }
+
+  async #refresh(level: "applied" | "linearizable"): Promise<StreamState> {
+    this.#state = await this.#options.stream.state({ level, ...TIMEOUT });
+    return this.#state;
+  }
+
+  /** Takes `{"table", "off"}`, and responds with the topics of the tables that are captured afterwards. */
+  async #capture(body: Uint8Array): Promise<object> {
+    const { stream, settings } = this.#options;
+    const { table, off } = parseBody(body);
+    const isOn = off !== true;
+    if (
+      settings.capture !== null &&
+      settings.capture.map(asciiLowerCase).includes(asciiLowerCase(table)) !== isOn
+    )
+      throw new TrivetError(
+        "conflict",
+        "The setting `capture` decides which tables are captured. Change that setting.",
+      );
+    await stream.write({ kind: "capture", table, isOn }, TIMEOUT);
+    await this.#refresh("linearizable");
+    return { captured: this.status()?.captured ?? [] };
+  }
+
+  /** Takes `{"table", "after"}`, and responds with `{"rows", "after"}`. See `StreamRequest`. */
+  async #resend(body: Uint8Array): Promise<object> {
+    const { table, after: cursor } = parseBody(body);
+    const after = cursor === undefined ? [] : ROW.decode(Buffer.from(`${cursor}`, "base64"));
+    const result = await this.#options.stream.write({ kind: "resend", table, after }, TIMEOUT);
+    invariant(result.kind === "rows", "a resend has a result of another kind");
+    const [rows, ...next] = result.values[0] ?? [];
+    return { rows, after: Buffer.from(ROW.encode(next)).toString("base64") };
+  }
+}
+
+export function describeMissing(table: string): string {
+  return `The table ${table} is not captured: it does not exist, or has no primary key.`;
+}
+
+function parseBody(body: Uint8Array) {
+  const { table, off, after } = parseJsonObject(body) ?? {};
+  if (typeof table === "string" && /^[^\0]+$/.test(table)) return { table, off, after };
+  throw new TrivetError("bad-parameter", 'The body must be a JSON object with the name of a "table".');
+}

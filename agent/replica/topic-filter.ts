@@ -1,0 +1,19 @@
+/** Topic filters, as in section 4.7 of MQTT 3.1.1 and 5. */
+
+/** True if `#` is only the last level [MQTT-4.7.1-2], `+` is only a whole level [MQTT-4.7.1-3], and the filter is not empty [MQTT-4.7.3-1]. */
+export function isTopicFilter(filter: string): boolean {
+  const isValid = (level: string, nth: number, all: readonly string[]): boolean =>
+    level === "+" || (level === "#" && nth === all.length - 1) || !/[+#\0]/.test(level);
+  return filter !== "" && filter.split("/").every(isValid);
+}
+
+export function matchesTopic(filter: string, topic: string): boolean {
+  // A filter that starts with a wildcard does not match a topic that starts with `$` [MQTT-4.7.2-1].
+  if (topic.startsWith("$") && !filter.startsWith("$")) return false;
+  const [wanted, levels] = [filter.split("/"), topic.split("/")];
+  for (const [nth, level] of wanted.entries()) {
+    if (level === "#") return true;
+    if (nth >= levels.length || (level !== "+" && level !== levels[nth])) return false;
+  }
+  return wanted.length === levels.length;
+}

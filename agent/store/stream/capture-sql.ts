@@ -1,0 +1,221 @@
+import { CAPTURED_ROW_BYTES_MAX } from "../data/limits.ts";
+import { ROWS_TOPIC } from "../data/stream.ts";
+import type { SqliteConnection } from "../engine/sqlite-connection.ts";
+import { quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
+
+/**
+ * Writes the SQL that turns a table's changes into messages. This build of SQLite has no hooks, so it takes triggers. They are TEMP
+ * triggers, which stay out of the user's schema and backups, and which SQLite runs before the user's own.
+ *
+ * A REPLACE deletes the rows in its way without running a trigger, unless `recursive_triggers` is on, which would break the usual
+ * `updated_at` trigger. So a BEFORE trigger notes the rows that a write conflicts with. When the notes are deleted, another trigger reports
+ * those of the rows that are gone.
+ */
+
+export interface TableShape {
+  readonly name: string;
+  readonly columns: readonly string[];
+  /** The primary key, as its index compares and sorts it. */
+  readonly key: readonly IndexPart[];
+  /** Finds one row. This is the rowid if there is one, because SQLite allows NULL in the key of such a table. */
+  readonly identity: readonly IndexPart[];
+  /** For each unique index, a condition that is true for the row that conflicts with `NEW`. */
+  readonly conflicts: readonly string[];
+}
+
+interface IndexPart {
+  /** Empty for an expression. */
+  readonly column: string;
+  /** The SQL for the column with the index's collation. A comparison without it could not use the index. */
+  readonly sql: string;
+  readonly collation: string;
+  readonly isDescending: boolean;
+}
+
+export const NOTES = "_trivet_conflicts";
+/** With more columns, the triggers would exceed SQLite's limit on the depth of an expression. */
+export const [COLUMNS_MAX, KEY_COLUMNS_MAX] = [400, 16];
+export const CREATE_NOTES = `CREATE TEMP TABLE IF NOT EXISTS ${NOTES} (topic, payload, ${Array.from({ length: KEY_COLUMNS_MAX }, (_, nth) => `k${nth}`)})`;
+const ROWID = partOf("_rowid_");
+
+/** Returns null unless `wanted` is an ordinary table of the user's, with a primary key and within the limits. */
+export function readShape(connection: SqliteConnection, wanted: string): TableShape | null {
+  const [[name, isWithoutRowid] = []] = connection.readRows(
+    `SELECT name, wr FROM pragma_table_list(${quoteText(wanted)}) WHERE schema = 'main' AND type = 'table' AND name NOT GLOB '_trivet_*'`,
+  );
+  if (name === undefined) return null;
+  const found = connection.readRows(
+    `SELECT name, pk, iif("notnull", dflt_value, NULL) FROM pragma_table_xinfo(${quoteText(name)})`,
+  );
+  const indexes = connection
+    .readRows(
+      `SELECT l.name, origin, sql FROM pragma_index_list(${quoteText(name)}) AS l
+        LEFT JOIN main.sqlite_schema AS s ON s.name = l.name AND type = 'index' WHERE "unique" ORDER BY l.name`,
+    )
+    .map(([index = "", origin, sql = ""]) => ({ origin, sql, parts: readParts(connection, index) }));
+  // An INTEGER PRIMARY KEY is the rowid, and has no index.
+  const keyIndex = indexes.find(({ origin }) => origin === "pk");
+  const key = keyIndex?.parts ?? found.flatMap(([column = "", pk]) => (pk === "0" ? [] : partOf(column)));
+  if (key.length === 0 || key.length > KEY_COLUMNS_MAX || found.length > COLUMNS_MAX) return null;
+  // A REPLACE turns a NULL in a NOT NULL column into the default, after the BEFORE triggers have run.
+  const newValues = new Map(
+    found.map(([column = "", , fallback = ""]) => {
+      const value = fieldOf("NEW", column);
+      return [column, /^['\d-]/.test(fallback) ? `ifnull(${value}, (${fallback}\n))` : value];
+    }),
+  );
+  const conflicts = indexes.map((index) => conflictIn(index, aliasOf(name), newValues));
+  const hasRowid = isWithoutRowid === "0";
+  if (hasRowid && keyIndex) conflicts.push(isSame([ROWID], "NEW"));
+  return { name, columns: [...newValues.keys()], key, identity: hasRowid ? [ROWID] : key, conflicts };
+}
+
+function readParts(connection: SqliteConnection, index: string): readonly IndexPart[] {
+  return connection
+    .readRows(`SELECT name, coll, "desc" FROM pragma_index_xinfo(${quoteText(index)}) WHERE key`)
+    .map(([column = "", collation, isDescending]) => partOf(column, collation, isDescending === "1"));
+}
+
+function partOf(column: string, name = "BINARY", isDescending = false): IndexPart {
+  const collation = `COLLATE ${quoteName(name)}`;
+  return { column, sql: `${quoteName(column)} ${collation}`, collation, isDescending };
+}
+
+/** `sql` is the index's definition, which is empty for a UNIQUE or PRIMARY KEY constraint. */
+function conflictIn(
+  { sql, parts }: { readonly sql: string; readonly parts: readonly IndexPart[] },
+  alias: string,
+  newValues: ReadonlyMap<string, string>,
+): string {
+  const { terms, where } = parseIndex(sql);
+  // An expression may fail for a row that a partial index leaves out.
+  const fromNew = `FROM (SELECT ${[...newValues].map(([column, value]) => `${value} AS ${quoteName(column)}`)}) AS ${alias} WHERE ${where || 1}`;
+  const conditions = parts.map(({ column, sql: own, collation }, nth) =>
+    newValues.has(column)
+      ? `${own} = ${newValues.get(column)}`
+      : `(${terms[nth]}) ${collation} = (SELECT ${terms[nth]} ${fromNew})`,
+  );
+  return [...(where ? [`(${where})`] : []), ...conditions].join(" AND ");
+}
+
+/** A table keeps its name, which a partial index may use, unless that would hide one of a trigger's two rows. */
+function aliasOf(table: string): string {
+  return /^(?:old|new)$/i.test(table) ? "t" : quoteName(table);
+}
+
+function isSame(parts: readonly IndexPart[], row: Row): string {
+  return parts.map(({ column, sql }) => `${sql} = ${fieldOf(row, column)}`).join(" AND ");
+}
+
+/** Returns the source text of the indexed expressions and of the WHERE clause. No PRAGMA reports those. */
+function parseIndex(sql: string): { readonly terms: readonly string[]; readonly where: string } {
+  const tokens = tokenizeSql(sql);
+  const written = (from: number, to: number): string =>
+    from < to ? tokens.slice(from, to).written(to - from) : "";
+  const terms: string[] = [];
+  for (let [at, start, depth] = [0, 0, 0]; at < tokens.length; at++) {
+    if (tokens.isOperator(at, "(") && depth++ === 0) start = at + 1;
+    const isLast = tokens.isOperator(at, ")") && --depth === 0;
+    if (!isLast && !(depth === 1 && tokens.isOperator(at, ","))) continue;
+    const hasOrder = tokens.kind(at - 1) === "word" && /^(?:asc|desc)$/i.test(tokens.text(at - 1));
+    terms.push(written(start, hasOrder ? at - 1 : at));
+    if (isLast) return { terms, where: written(at + 2, tokens.length) };
+    start = at + 1;
+  }
+  return { terms, where: "" };
+}
+
+/** The characters that MQTT gives a meaning in topics are percent-encoded. */
+export function topicOf(table: string): string {
+  return ROWS_TOPIC + table.replace(/[+#/%]/g, encodeURIComponent);
+}
+
+/** Returns the table's triggers, each as the text after CREATE TRIGGER. The text of the first changes only if the messages' format does. */
+export function defineTriggers(shape: TableShape): readonly string[] {
+  const { name, columns, key, identity, conflicts } = shape;
+  const [table, topic] = [`main.${quoteName(name)}`, quoteText(topicOf(name))];
+  const from = `FROM ${table} AS ${aliasOf(name)} WHERE`;
+  const trigger = (when: string, body: string, on = table): string =>
+    `${quoteName(`_trivet_${when} ${name}`)} ${when} ON ${on} BEGIN ${body} END`;
+  const append = (payload: string): string =>
+    `INSERT INTO _trivet_stream (topic, payload) VALUES (${topic}, ${payload});`;
+  // The first comparison uses the key's index. The second notices that a key such as 'a' has been replaced by 'A'.
+  const isGone = (values: readonly string[]): string => {
+    const isKept = key.map(
+      ({ column, sql }, nth) => `${sql} = ${values[nth]} AND ${partOf(column).sql} = ${values[nth]}`,
+    );
+    return `NOT EXISTS (SELECT 1 ${from} ${isKept.join(" AND ")})`;
+  };
+  const slots = key.map((_, nth) => `k${nth}`);
+  // A cascade runs before these triggers, and may have changed, deleted or inserted the row. So they look at the table again.
+  const updated = `SELECT ${message(shape, "update", "OLD", null)} ${from} ${isSame(identity, "NEW")}`;
+  const always = [
+    trigger("AFTER INSERT", append(message(shape, "insert", "NEW", "NEW"))),
+    trigger("AFTER UPDATE", append(`coalesce((${updated}), ${deletion(shape, "OLD")})`)),
+    trigger(
+      "AFTER DELETE",
+      append(deletion(shape, "OLD")),
+      `${table} WHEN ${isGone(key.map(({ column }) => fieldOf("OLD", column)))}`,
+    ),
+    trigger(
+      "BEFORE DELETE",
+      append("OLD.payload"),
+      `${NOTES} WHEN OLD.topic = ${topic} AND ${isGone(slots.map((slot) => `OLD.${slot}`))}`,
+    ),
+  ];
+  if (conflicts.length === 0) return always;
+  const note = (conflict: string): string =>
+    `INSERT INTO ${NOTES} (topic, payload, ${slots}) SELECT ${topic}, ${deletion(shape, null)}, ${key.map(({ sql }) => sql)} ${from} ${conflict};`;
+  // SQLite computes a generated column of NEW from only those columns that a trigger mentions.
+  const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column))};`;
+  const others = conflicts.map((conflict) => note(`${conflict} AND NOT (${isSame(identity, "OLD")})`));
+  return [
+    ...always,
+    trigger("BEFORE INSERT", conflicts.map(note).join(" ")),
+    trigger("BEFORE UPDATE", [mention, ...others].join(" ")),
+  ];
+}
+
+/**
+ * Returns a query for rows as inserts, each followed by its `identity`, in that order. Its `depth` parameters are the start of a previous
+ * identity. The rows equal all but the last of them, and come after the last. Unlike one comparison of whole keys, that can use any index.
+ */
+export function selectInserts(shape: TableShape, depth: number): string {
+  const { name, identity } = shape;
+  const where = identity
+    .slice(0, depth)
+    .map(({ sql, isDescending }, nth) => `${sql} ${nth < depth - 1 ? "=" : isDescending ? "<" : ">"} ?`);
+  const order = identity
+    .slice(Math.max(0, depth - 1))
+    .map(({ sql, isDescending }) => `${sql} ${isDescending ? "DESC" : "ASC"}`);
+  return `SELECT ${message(shape, "insert", null, null)}, ${identity.map(({ sql }) => sql)} FROM main.${quoteName(name)} WHERE ${where.join(" AND ") || 1} ORDER BY ${order}`;
+}
+
+/** A row in SQL: one of a trigger's two, or null for the row that a query has selected. */
+type Row = string | null;
+
+function message(shape: TableShape, op: string, keyRow: Row, row: Row): string {
+  const [{ columns }, key] = [shape, shape.key.map(({ column }) => column)];
+  const start = `'op', '${op}', 'key', ${objectOf(keyRow, key)}`;
+  const size = columns.map((column) => `ifnull(octet_length(${fieldOf(row, column)}), 0)`).join(" + ");
+  const [whole, cut] = [objectOf(row, columns), `${objectOf(row, key)}, 'truncated', json('true')`];
+  return `iif(${size} <= ${CAPTURED_ROW_BYTES_MAX}, json_object(${start}, 'row', ${whole}), json_object(${start}, 'row', ${cut}))`;
+}
+
+function deletion({ key }: TableShape, row: Row): string {
+  return `json_object('op', 'delete', 'key', ${objectOf(
+    row,
+    key.map(({ column }) => column),
+  )})`;
+}
+
+/** `json_object` rejects blobs, and would embed text that came from a JSON function as JSON. `|| ''` makes that plain text. */
+function objectOf(row: Row, columns: readonly string[]): string {
+  const jsonOf = (value: string): string =>
+    `CASE typeof(${value}) WHEN 'blob' THEN json_object('hex', hex(${value})) WHEN 'text' THEN ${value} || '' ELSE ${value} END`;
+  return `json_object(${columns.map((column) => `${quoteText(column)}, ${jsonOf(fieldOf(row, column))}`)})`;
+}
+
+function fieldOf(row: Row, column: string): string {
+  return row === null ? quoteName(column) : `${row}.${quoteName(column)}`;
+}

@@ -1,0 +1,208 @@
+import { RESEND_BYTES } from "../data/limits.ts";
+import { StatementError, toErrorResult } from "../data/statement-error.ts";
+import { NOTHING_CHANGED, type SqlValue, type StatementResult, type StreamRequest } from "../data/types.ts";
+import type { DatabaseFile } from "../engine/database-file.ts";
+import { asciiLowerCase, quoteName } from "../sql/sql-tokens.ts";
+import {
+  COLUMNS_MAX,
+  CREATE_NOTES,
+  defineTriggers,
+  KEY_COLUMNS_MAX,
+  NOTES,
+  readShape,
+  selectInserts,
+  topicOf,
+} from "./capture-sql.ts";
+import type { StreamTable } from "./stream-table.ts";
+
+/** Tells readers that a table's rows have changed without messages. */
+const RESET = '{"op":"reset"}';
+const FORMATS =
+  "SELECT tbl_name, sql FROM sqlite_temp_schema WHERE name GLOB '_trivet_AFTER INSERT *' ORDER BY name";
+const TRIGGERS =
+  "SELECT name, substr(sql, length('CREATE TRIGGER ') + 1) FROM sqlite_temp_schema WHERE type = 'trigger'";
+const TABLES_MAX = 100;
+
+/**
+ * Keeps the triggers of `capture-sql.ts` in step with the schema. It remembers nothing about them between commands. They are created
+ * in the transaction that needs them, so a rollback restores them together with the tables.
+ */
+export class Capture {
+  /** The tables to capture, in lower case. Some may not exist yet. */
+  tables: readonly string[];
+  readonly #file: DatabaseFile;
+  readonly #stream: StreamTable;
+  /** The tables that the current command has dropped or renamed. If it rebuilds one, the rows that it copies back are no news. */
+  readonly #muted = new Set<string>();
+
+  constructor(file: DatabaseFile, stream: StreamTable) {
+    this.#file = file;
+    this.#stream = stream;
+    this.tables = JSON.parse(String(file.readMeta("captured") ?? "[]"));
+    if (this.isOn) this.#syncTriggers();
+  }
+
+  get isOn(): boolean {
+    return this.tables.length > 0;
+  }
+
+  /** The SQL that formats each captured table's messages, by the table's name. */
+  get formats(): ReadonlyMap<string, string> {
+    return new Map(this.#file.connection.readRows(FORMATS).map(([table = "", sql = ""]) => [table, sql]));
+  }
+
+  /** See `SchemaTraits.captured`. */
+  get topics(): ReadonlyMap<string, string | null> {
+    const topics = new Map<string, string | null>(this.tables.map((table) => [table, null]));
+    for (const table of this.isOn ? this.formats.keys() : [])
+      topics.set(asciiLowerCase(table), topicOf(table));
+    return topics;
+  }
+
+  /** Reports the rows that a REPLACE has deleted, and the tables that were rebuilt. Call this at the end of each SQL command. */
+  endCommand(timeMs: number): void {
+    if (!this.isOn) return;
+    this.#file.run(`DELETE FROM ${NOTES}`);
+    if (this.#muted.size === 0) return;
+    this.#muted.clear();
+    this.#renew(this.formats, timeMs);
+  }
+
+  /**
+   * Runs `change`, which may change the schema, and appends a reset for each captured table that has appeared, gone or changed its columns.
+   * If it throws, the caller must roll back. The triggers of the table `altered` are removed first, because they would block a DROP COLUMN.
+   */
+  followSchema<T>(timeMs: number, altered: string | null, change: () => T): T {
+    if (!this.isOn) return change();
+    const file = this.#file;
+    const [before, version] = [this.formats, file.readNumber("PRAGMA schema_version")];
+    if (altered !== null)
+      this.#dropTriggers((name) => asciiLowerCase(name.replace(/^\S+ \S+ /, "")) === asciiLowerCase(altered));
+    const result = change();
+    if (altered === null && file.readNumber("PRAGMA schema_version") === version) return result;
+    const rowid = file.connection.lastInsertRowid;
+    const after = this.#renew(before, timeMs);
+    for (const table of before.keys()) if (!after.has(table)) this.#muted.add(asciiLowerCase(table));
+    file.internals.resetCounters(file.connection, rowid);
+    return result;
+  }
+
+  /** Appends a reset for each of these tables. */
+  reset(tables: Iterable<string>, timeMs: number): void {
+    for (const table of new Set(tables)) this.#stream.append(topicOf(table), RESET, timeMs);
+  }
+
+  /** Applies a request. An error is the result, and changes nothing. */
+  run(request: StreamRequest, timeMs: number): StatementResult {
+    const { tables } = this;
+    try {
+      return this.#atomically(() => this.#run(request, timeMs));
+    } catch (error) {
+      this.tables = tables;
+      return toErrorResult(error);
+    }
+  }
+
+  #run(request: StreamRequest, timeMs: number): StatementResult {
+    if (request.kind === "configure") {
+      if (request.tables !== null) this.#choose(request.tables, timeMs);
+      this.#stream.limit(request.limitBytes);
+      return NOTHING_CHANGED;
+    }
+    const table = asciiLowerCase(request.table);
+    if (request.kind === "resend") return this.#resend(table, request.after, timeMs);
+    this.#choose(
+      request.isOn ? [...this.tables, table] : this.tables.filter((each) => each !== table),
+      timeMs,
+    );
+    if (!request.isOn || this.topics.get(table)) return NOTHING_CHANGED;
+    throw new StatementError(
+      "not-capturable",
+      `Cannot capture ${request.table}: it must be an ordinary table of at most ${COLUMNS_MAX} columns, with a primary key of at most ${KEY_COLUMNS_MAX}.`,
+    );
+  }
+
+  #choose(names: readonly string[], timeMs: number): void {
+    this.tables = [...new Set(names.map(asciiLowerCase))].sort();
+    if (this.tables.length > TABLES_MAX)
+      throw new StatementError("not-capturable", `At most ${TABLES_MAX} tables can be captured.`);
+    this.#file.writeMeta("captured", JSON.stringify(this.tables));
+    // A table that is no longer captured gets no reset, because its rows have not changed.
+    const kept = [...this.formats].filter(([table]) => this.tables.includes(asciiLowerCase(table)));
+    this.#renew(new Map(kept), timeMs);
+  }
+
+  #resend(table: string, after: readonly SqlValue[], timeMs: number): StatementResult {
+    const shape = this.topics.get(table) ? readShape(this.#file.connection, table) : null;
+    if (shape === null)
+      throw new StatementError("not-capturable", `The table ${table} is not being captured.`);
+    if (after.length === 0) this.reset([shape.name], timeMs);
+    let [rows, bytes, last] = [0, 0, after];
+    for (let depth = after.length; depth >= Math.min(after.length, 1) && bytes < RESEND_BYTES; depth--)
+      this.#file.read(selectInserts(shape, depth), after.slice(0, depth), (row) => {
+        const payload = String(row.readColumn(0));
+        this.#stream.append(topicOf(shape.name), payload, timeMs);
+        [rows, bytes] = [rows + 1, bytes + payload.length];
+        last = shape.identity.map((_, nth) => row.readColumn(nth + 1));
+        return bytes < RESEND_BYTES;
+      });
+    return { kind: "rows", columns: [], types: [], values: [[rows, ...last]] };
+  }
+
+  /** Updates the triggers, appends a reset for each table whose format differs from `before`, and returns the new formats. */
+  #renew(before: ReadonlyMap<string, string>, timeMs: number): ReadonlyMap<string, string> {
+    this.#syncTriggers();
+    const after = this.formats;
+    const tables = [...before.keys(), ...after.keys()];
+    this.reset(
+      tables.filter((table) => before.get(table) !== after.get(table)),
+      timeMs,
+    );
+    return after;
+  }
+
+  /** A table's triggers are replaced together or not at all, so the outcome is the same as on a node that has just started. */
+  #syncTriggers(): void {
+    const { connection } = this.#file;
+    const shapes = this.tables.flatMap(
+      (table) => (this.#muted.has(table) ? null : readShape(connection, table)) ?? [],
+    );
+    const present = new Set(connection.readRows(TRIGGERS).map(([, text]) => text));
+    const wanted = shapes.map(defineTriggers);
+    const isIntact = (texts: readonly string[]): boolean => texts.every((text) => present.has(text));
+    const kept = new Set(wanted.filter(isIntact).flat());
+    this.#dropTriggers((_, text) => !kept.has(text));
+    connection.run(CREATE_NOTES);
+    for (const texts of wanted.filter((each) => !isIntact(each))) {
+      try {
+        this.#atomically(() => {
+          for (const text of texts) connection.run(`CREATE TEMP TRIGGER ${text}`);
+        });
+      } catch (error) {
+        // A table that exceeds one of SQLite's limits is not captured. `toErrorResult` rethrows errors of this box.
+        toErrorResult(error);
+      }
+    }
+  }
+
+  #dropTriggers(isStale: (name: string, text: string) => boolean): void {
+    const { connection, statements } = this.#file;
+    statements.clear();
+    for (const [name = "", text = ""] of connection.readRows(TRIGGERS))
+      if (isStale(name, text)) connection.run(`DROP TRIGGER temp.${quoteName(name)}`);
+  }
+
+  #atomically<T>(act: () => T): T {
+    const { connection } = this.#file;
+    connection.run("SAVEPOINT capture");
+    try {
+      const result = act();
+      connection.run("RELEASE capture");
+      return result;
+    } catch (error) {
+      if (connection.inTransaction)
+        for (const verb of ["ROLLBACK TO", "RELEASE"]) connection.run(`${verb} capture`);
+      throw error;
+    }
+  }
+}

@@ -1,0 +1,105 @@
+import { ownBytes } from "../../platform/codec.ts";
+import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
+import { STREAM_AGE_MS, STREAM_BYTES } from "../data/limits.ts";
+import { MESSAGE_BODY, type StreamView } from "../data/stream.ts";
+import type { DatabaseFile } from "../engine/database-file.ts";
+
+/** `at` is in milliseconds since 1970. Its default is for triggers, which run while SQLite's clock shows the time of the log entry. */
+export const STREAM_SCHEMA = [
+  "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL) STRICT",
+] as const;
+
+/** The constant is roughly what SQLite needs for a message's id, time and header. */
+const SIZE = "octet_length(topic) + octet_length(payload) + 20";
+/** Trimming is done in batches: it starts once the oldest message is this much overdue, and frees this much more than it must. */
+const SLACK = { ms: 60_000, bytes: 16 * 1024 };
+/** One command trims at most this much more than it has appended, so that no write waits for a large backlog to be deleted. */
+const TRIM_BYTES_MAX = 256 * 1024;
+
+/**
+ * Stores the stream's messages, and keeps them within the size limit. Trimming happens while commands are applied, and depends only on the
+ * log, so all nodes have the same messages. The newest message always stays, so that SQLite never uses an id again.
+ */
+export class StreamTable {
+  readonly #file: DatabaseFile;
+  /** Only `settle` and `limit` change this. Dry runs call neither, so a rollback cannot make it stale. */
+  view: StreamView;
+  #oldestMs = 0;
+
+  constructor(file: DatabaseFile) {
+    this.#file = file;
+    this.view = {
+      revision: file.readNumber("SELECT max(id) FROM _trivet_stream") ?? 0,
+      compactedRevision: this.#findOldest(),
+      bytes: Number(file.readMeta("stream_bytes")),
+      limitBytes: Number(file.readMeta("stream_limit") ?? STREAM_BYTES),
+    };
+  }
+
+  /** The size of the messages that `settle` has not counted yet, and the id of the newest. */
+  get appended(): { readonly bytes: number; readonly last: number } {
+    const sql = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
+    const { revision } = this.view;
+    const found = this.#file.readRow(sql, [revision], (row) => [row.readColumn(0), row.readColumn(1)]);
+    return { bytes: Number(found?.[0]), last: Number(found?.[1] ?? revision) };
+  }
+
+  append(topic: string, payload: string, atMs: number): void {
+    this.#file.run("INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?)", [atMs, topic, payload]);
+  }
+
+  limit(limitBytes: number): void {
+    this.#file.writeMeta("stream_limit", limitBytes);
+    this.view = { ...this.view, limitBytes };
+  }
+
+  /** Counts the messages that a command has appended, if `mayHaveGrown`, and deletes the oldest if they are due. Call it after every command. */
+  settle(timeMs: number, mayHaveGrown: boolean): void {
+    const before = this.view;
+    const { bytes: added, last } = mayHaveGrown ? this.appended : { bytes: 0, last: before.revision };
+    if (last === 0) return;
+    const first = before.compactedRevision || this.#findOldest();
+    let [bytes, keptFrom] = [before.bytes + added, first];
+    // A message from the future counts as old too, or a clock that was wrong once would stop the trimming.
+    const isOlder = (atMs: number, ms: number): boolean => Math.abs(timeMs - atMs) > ms;
+    if (first < last && (bytes > before.limitBytes || isOlder(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
+      const floor = before.bytes - TRIM_BYTES_MAX;
+      this.#file.read(`SELECT at, ${SIZE} FROM _trivet_stream WHERE id < ? ORDER BY id`, [last], (row) => {
+        const isDue =
+          bytes > before.limitBytes - SLACK.bytes || isOlder(Number(row.readColumn(0)), STREAM_AGE_MS);
+        if (!isDue || bytes <= floor) return false;
+        bytes -= Number(row.readColumn(1));
+        keptFrom += 1;
+        return true;
+      });
+      this.#file.run("DELETE FROM _trivet_stream WHERE id < ?", [keptFrom]);
+      this.#findOldest();
+    }
+    if (last === before.revision && keptFrom === first) return;
+    this.#file.writeMeta("stream_bytes", bytes);
+    this.view = { ...before, revision: last, compactedRevision: keptFrom, bytes };
+  }
+
+  /** Returns the messages from the id `from` on, for all topics. */
+  history(from: number, limits: PageLimits): KvPage {
+    const page = new ChangePage(limits);
+    const sql =
+      "SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB) FROM _trivet_stream WHERE id >= ? ORDER BY id";
+    this.#file.read(sql, [from], (row) => {
+      const [key, payload] = [row.readColumn(2) as Uint8Array, row.readColumn(3) as Uint8Array];
+      const event = MESSAGE_BODY.encode({ atMs: Number(row.readColumn(1)), payload });
+      return page.add({ revision: Number(row.readColumn(0)), key, event: ownBytes(event) });
+    });
+    const { revision, compactedRevision } = this.view;
+    return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
+  }
+
+  /** Returns the id of the oldest message, or 0, and remembers its time. */
+  #findOldest(): number {
+    const sql = "SELECT id, at FROM _trivet_stream ORDER BY id LIMIT 1";
+    const [id = 0, atMs = 0] =
+      this.#file.readRow(sql, [], (row) => [0, 1].map((at) => Number(row.readColumn(at)))) ?? [];
+    this.#oldestMs = atMs;
+    return id;
+  }
+}
