@@ -103,7 +103,7 @@ async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>)
   }
 }
 
-/** The payload is JSON already, and is not parsed, which would round its 64-bit integers. */
+/** The payload is already JSON. It is copied as text, because parsing would round its 64-bit integers. */
 function toJson({ id, atMs, topic, payload }: StreamMessage): string {
   return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},"payload":${Buffer.from(payload)}}`;
 }

@@ -35,7 +35,7 @@ const publish: Command = {
   },
   async run(args) {
     const [directory, channel] = [args.operand, args.text("name") ?? "stable"];
-    const share = Number.parseFloat(args.text("share") ?? "100");
+    const share = Number((args.text("share") ?? "100").trim() || Number.NaN);
     if (plainName.parse(channel) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
     if (!(share >= 0 && share <= 100)) throw new UsageError("--share must be a percentage from 0 to 100");
     const path = join(directory, `${channel}.json`);

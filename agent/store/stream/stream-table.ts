@@ -9,7 +9,8 @@ export const STREAM_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL) STRICT",
 ] as const;
 
-/** The constant is roughly what SQLite needs for a message's id, time and header. */
+// These three affect the replicated data, so they must never change.
+/** A message's size. The constant is roughly what SQLite needs for the id, the time and the header. */
 const SIZE = "octet_length(topic) + octet_length(payload) + 20";
 /** Trimming is done in batches: it starts once the oldest message is this much overdue, and frees this much more than it must. */
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
