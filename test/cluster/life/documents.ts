@@ -13,6 +13,8 @@ import type { TestCluster } from "../test-cluster.ts";
 const ROOT = fileURLToPath(new URL("../../../../", import.meta.url));
 /** The default API address, which the documents use. */
 const USUAL = "127.0.0.1:4001";
+/** A command that never ends fails with its script in the error, instead of timing out the whole file. */
+const PAGE_MS = 180_000;
 /** `sh` blocks are run. `sh boxes` needs root or other boxes, and `sh npm` is slow, so only their commands and flags are checked. */
 const BLOCK = /^```(sh(?: \w+)?)\n(.*?)^```$/gms;
 
@@ -60,7 +62,7 @@ async function run(t: Test, cluster: TestCluster, page: string, blocks: readonly
   const begin = `set -e\ntrivet() { "${process.execPath}" "${BUNDLE}" "$@"; }\ncurl() { command curl -sS --fail-with-body "$@"; echo; }\n`;
   const script = begin + blocks.join("").replaceAll(USUAL, new URL(leader.url).host);
   const env = { ...process.env, TRIVET_API: leader.url, TRIVET_DATA: leader.directory };
-  const { stdout } = await promisify(execFile)("bash", ["-c", script], { cwd, env });
+  const { stdout } = await promisify(execFile)("bash", ["-c", script], { cwd, env, timeout: PAGE_MS });
   t.notMatch(stdout, /"error"/, page);
   t.comment(stdout);
 }
