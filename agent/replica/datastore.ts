@@ -1,6 +1,7 @@
 import type { KvReadRequest, Space } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ObjectReadRequest } from "../store/data/objects.ts";
+import type { StreamReadRequest } from "../store/data/stream.ts";
 import type { CommandResult, ResponseTo, SqlStatement, StateResponse } from "../store/data/types.ts";
 import type { Store } from "../store/store.ts";
 import type { Deadline } from "./deadline.ts";
@@ -34,6 +35,7 @@ export interface Datastore {
 export type DatastoreRequest =
   | ObjectReadRequest
   | KvReadRequest
+  | StreamReadRequest
   | { readonly kind: "query"; readonly statements: readonly SqlStatement[] }
   | { readonly kind: "revision"; readonly space: Space }
   /** Returns the schema details needed to plan a write that drops tables. */

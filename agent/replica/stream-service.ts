@@ -1,4 +1,10 @@
-import type { StreamView } from "../store/data/stream.ts";
+import type {
+  MessageBody,
+  STEP_OUTCOMES,
+  StreamReader,
+  StreamStep,
+  StreamView,
+} from "../store/data/stream.ts";
 import type { StatementResult, StreamRequest } from "../store/data/types.ts";
 import type { ObjectReadOptions } from "./objects-service.ts";
 
@@ -7,12 +13,15 @@ export interface StreamState extends StreamView {
   readonly tables: readonly (readonly [name: string, topic: string | null])[];
 }
 
-export interface StreamMessage {
+export interface StreamMessage extends MessageBody {
   readonly id: number;
-  /** The time of the log entry that appended it, in milliseconds since 1970. */
-  readonly atMs: number;
   readonly topic: string;
-  readonly payload: Uint8Array;
+}
+
+export interface StepResult {
+  readonly outcome: (typeof STEP_OUTCOMES)[number];
+  /** See `ReaderUpdate`. Only `open` sets it. */
+  readonly owner: number;
 }
 
 export interface StreamPage {
@@ -24,12 +33,24 @@ export interface StreamPage {
   readonly last: number;
 }
 
+/** The results of more steps would not fit into the response that a session keeps for a retry. */
+export const STEPS_MAX = 400;
+
 /** Gives any node access to the stream. */
 export interface StreamService {
   /** Rejects like `SqlService.query`. */
   state(options: ObjectReadOptions): Promise<StreamState>;
   /** Rejects with `not-capturable`, or like `SqlService.execute`. */
   write(request: StreamRequest, options: { readonly timeoutMs: number }): Promise<StatementResult>;
+  /** Applies up to `STEPS_MAX` steps in one command, and resolves with a result for each. Rejects like `SqlService.execute`. */
+  step(steps: readonly StreamStep[], options: { readonly timeoutMs: number }): Promise<readonly StepResult[]>;
+  /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
+  reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;
+  /** See `StreamReadRequest`. `last` is the id of the stream's newest message. Rejects like `SqlService.query`. */
+  retained(
+    topics: { readonly from: string; readonly to: string },
+    options: ObjectReadOptions,
+  ): Promise<Omit<StreamPage, "lost"> & { readonly isCut: boolean }>;
   /**
    * Returns the messages that follow the id `after`, and waits up to `waitMs` if there are none. No state is kept between calls, so a slow
    * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve it: continue on another node.

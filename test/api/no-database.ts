@@ -6,7 +6,7 @@ function none(): never {
 
 /** A stub for tests that use neither backups nor the stream. */
 export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> = {
-  stream: { state: none, write: none, read: none },
+  stream: { state: none, write: none, read: none, step: none, reader: none, retained: none },
   database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

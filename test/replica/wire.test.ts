@@ -82,6 +82,20 @@ pin("commands", COMMAND, [
   { kind: "stream", timeMs, session, request: { kind: "capture", table: "t", isOn: true } },
   { kind: "stream", timeMs, session, request: { kind: "configure", tables: ["t"], limitBytes: 5 } },
   { kind: "stream", timeMs, session, request: { kind: "resend", table: "t", after: [1, "x"] } },
+  {
+    ...{ kind: "stream", timeMs, session },
+    request: {
+      kind: "steps",
+      steps: [
+        { kind: "open", isFresh: true, name: "r", position: 1, lifeMs: null },
+        {
+          kind: "commit",
+          reader: { owner: 2, name: "r", position: 3, lifeMs: 4, state: Buffer.of(5) },
+          messages: [{ topic: "t", payload: Buffer.of(6), details: Buffer.of(7), isRetained: false }],
+        },
+      ],
+    },
+  },
 ]);
 t.test("format 1: the order of the key space's methods", async (t) => {
   t.equal(

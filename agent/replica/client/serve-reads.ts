@@ -59,6 +59,8 @@ export const READ_REQUEST = struct<ReadRequest>({
     "kv-hash": { at: uint, from: bytes, hash: uint },
     "kv-leases": { id: int64 },
     stream: {},
+    reader: { name: nullable(text) },
+    retained: { from: text, to: text },
   }),
 });
 

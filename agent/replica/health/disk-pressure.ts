@@ -2,6 +2,7 @@ import type { Context } from "../../platform/async/context.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
 import { LOAD_CHUNK_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
+import { publishes } from "../../store/data/stream-request.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import { type DiskWatch, describeSpace, nextDiskState, reserveBytes } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
@@ -177,7 +178,7 @@ export class DiskPressure {
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
       case "stream":
-        return proposal.request.kind !== "resend";
+        return proposal.request.kind !== "resend" && !publishes(proposal.request);
       case "load": {
         // The node that received the upload has already checked that it fits. Subtract 1, because a load's first chunk is empty. The final
         // entry has no chunk, and needs new space only if it adds tables.

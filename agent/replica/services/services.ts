@@ -1,19 +1,20 @@
 import type { Clock } from "../../platform/clock.ts";
+import { oneOf } from "../../platform/codec.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
-import { MESSAGE_BODY } from "../../store/data/stream.ts";
+import { MESSAGE_BODY, STEP_OUTCOMES } from "../../store/data/stream.ts";
 import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { KvService } from "../kv-service.ts";
-import type { ObjectChange, ObjectFilter, ObjectsService } from "../objects-service.ts";
+import type { ObjectChange, ObjectFilter, ObjectReadOptions, ObjectsService } from "../objects-service.ts";
 import { ParseQueue } from "../parse-queue.ts";
 import { checkProposal } from "../proposal.ts";
 import type { SqlService } from "../sql-service.ts";
-import type { StreamService } from "../stream-service.ts";
+import type { StreamMessage, StreamService } from "../stream-service.ts";
 import { planWrite, type WriteContext } from "./write-plan.ts";
 
 export interface Services {
@@ -186,25 +187,37 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
 
 function clusterStream(datastore: Datastore, clock: Clock): StreamService {
   const within = (ms: number): Deadline => new Deadline(clock, ms);
+  const at = ({ level, timeoutMs }: ObjectReadOptions) => ({ level, deadline: within(timeoutMs) });
+  const write: StreamService["write"] = async (request, { timeoutMs }) => {
+    const [result] = await datastore.write({ kind: "stream", session: null, request }, within(timeoutMs));
+    invariant(result !== undefined, "a stream command has no result");
+    if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
+    return result;
+  };
   return {
-    state: ({ level, timeoutMs }) =>
-      datastore.read({ kind: "stream" }, { level, deadline: within(timeoutMs) }),
-    async write(request, { timeoutMs }) {
-      const [result] = await datastore.write({ kind: "stream", session: null, request }, within(timeoutMs));
-      invariant(result !== undefined, "a stream command has no result");
-      if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
-      return result;
+    write,
+    state: (options) => datastore.read({ kind: "stream" }, at(options)),
+    reader: async (name, options) => (await datastore.read({ kind: "reader", name }, at(options))).reader,
+    async step(steps, options) {
+      const result = await write({ kind: "steps", steps }, options);
+      invariant(result.kind === "rows", "steps have no rows");
+      return result.values.map(([nth, owner]) => ({ outcome: STEP_OUTCOME.read(nth), owner: Number(owner) }));
+    },
+    async retained(topics, options) {
+      const { changes, revision, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));
+      return { messages: changes.map(toMessage), last: revision, isCut };
     },
     async read({ after, waitMs, signal }) {
       const all = { space: "stream", range: ALL_KEYS } as const;
       const page = await datastore.watch(all, after + 1, { deadline: within(waitMs), signal });
       const lost = (page.compactedRevision ?? after + 1) - after - 1;
-      const messages = page.changes.map(({ revision: id, key, event }) => ({
-        id,
-        topic: Buffer.from(key).toString(),
-        ...MESSAGE_BODY.decode(event),
-      }));
-      return { messages, lost, last: after + lost + messages.length };
+      return { messages: page.changes.map(toMessage), lost, last: after + lost + page.changes.length };
     },
   };
+}
+
+const STEP_OUTCOME = oneOf(STEP_OUTCOMES);
+
+function toMessage({ revision: id, key, event }: KvChange): StreamMessage {
+  return { id, topic: Buffer.from(key).toString(), ...MESSAGE_BODY.decode(event) };
 }

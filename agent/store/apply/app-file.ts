@@ -2,22 +2,24 @@ import { join } from "node:path";
 import { addDatabase } from "../backup/add-database.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import { stageRestored } from "../backup/restored-file.ts";
-import { changesTriggers } from "../data/stream.ts";
+import { changesTriggers } from "../data/stream-request.ts";
 import type { EntryOutcome, LoadCommand, StreamCommand } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { SchemaTraits } from "../store.ts";
 import { Capture } from "../stream/capture.ts";
+import { READERS_SCHEMA, StreamReaders } from "../stream/stream-readers.ts";
 import { STREAM_SCHEMA, StreamTable } from "../stream/stream-table.ts";
 import { CommandRunner } from "./command-runner.ts";
 import { type Executed, type Guarded, ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 
-export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA, ...STREAM_SCHEMA];
+export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA, ...STREAM_SCHEMA, ...READERS_SCHEMA];
 
 /** `app.db`, which holds the user's tables and the stream. */
 export class AppFile extends ReplicatedDatabase {
   readonly runner: CommandRunner;
   readonly stream: StreamTable;
+  readonly readers: StreamReaders;
   readonly capture: Capture;
   /** The state machine updates this after each entry that changes the schema. */
   schema: SchemaTraits;
@@ -28,6 +30,7 @@ export class AppFile extends ReplicatedDatabase {
   constructor(file: DatabaseFile, directory: string) {
     super(file);
     this.stream = new StreamTable(file);
+    this.readers = new StreamReaders(file, this.stream);
     this.capture = new Capture(file, this.stream);
     this.runner = new CommandRunner(file, this.capture);
     this.schema = readSchemaTraits(file, this.capture);
@@ -53,24 +56,34 @@ export class AppFile extends ReplicatedDatabase {
   override execute(index: number, command: Guarded, run: () => Executed): EntryOutcome {
     return super.execute(index, command, () => {
       const executed = run();
-      this.stream.settle(command.timeMs, this.capture.isOn);
+      this.stream.settle(command.timeMs, this.capture.isOn, this.readers.confirmed);
       return executed;
     });
   }
 
   writeStream(index: number, command: StreamCommand): EntryOutcome {
-    return this.execute(index, command, () => {
-      const result = this.capture.run(command.request, command.timeMs);
-      if (changesTriggers(command.request)) this.runner.noteSchemaChange();
+    const { request, timeMs } = command;
+    return super.execute(index, command, () => {
+      const result =
+        request.kind === "steps"
+          ? this.readers.run(request.steps, timeMs)
+          : this.capture.run(request, timeMs);
+      if (changesTriggers(request)) this.runner.noteSchemaChange();
+      this.stream.settle(timeMs, true, this.readers.confirmed);
       return { results: [result] };
     });
+  }
+
+  override moveSessions(ms: number): void {
+    super.moveSessions(ms);
+    this.readers.moveExpiries(ms);
   }
 
   /** Appends a reset for each table that is captured here, or was in the database that this one has replaced. */
   resetAfterRestore(formerTables: Iterable<string>, timeMs: number): void {
     this.file.begin();
     this.capture.reset([...formerTables, ...this.capture.formats.keys()], timeMs);
-    this.stream.settle(timeMs, true);
+    this.stream.settle(timeMs, true, this.readers.confirmed);
   }
 
   /** Applies the part of a load that belongs to `app.db`. */

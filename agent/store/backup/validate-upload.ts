@@ -38,7 +38,7 @@ export type ValidateResult =
 
 /** Selects the schema, omitting SQLite's and Trivet's own tables so that a quarantined `app.db` can be restored as it is. */
 const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
-  OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream')))`;
+  OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream', '_trivet_readers', '_trivet_retained')))`;
 
 /** Validates an uploaded database and rewrites it in the layout of `app.db`. Any defect that this misses would reach every node. */
 export function validateUpload(

@@ -168,3 +168,7 @@ export const STREAM_AGE_MS = 3_600_000;
 export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
 /** How much one command resends. */
 export const RESEND_BYTES = 256 * 1024;
+/** The number of named readers of the stream. */
+export const READERS_MAX = 10_000;
+/** The total size of the retained messages. */
+export const RETAINED_BYTES_MAX = 16 * 1024 * 1024;

@@ -1,17 +1,20 @@
-import { bool, bytes, list, nullable, struct, text, uint, union } from "../../platform/codec.ts";
-import { ROW } from "./codecs.ts";
-import type { SpaceView } from "./kv.ts";
-import type { StreamRequest } from "./types.ts";
+import { bytes, struct, uint } from "../../platform/codec.ts";
+import type { KvChange, SpaceView } from "./kv.ts";
 
 /**
  * The stream is a numbered list of messages in `app.db`. Watchers read it as a `Space`: a change's revision is the message's id, its key is
  * the topic, and its event is a `MESSAGE_BODY`. Ids start at 1 and have no gaps.
  */
 
-export const MESSAGE_BODY = struct<{ readonly atMs: number; readonly payload: Uint8Array }>({
-  atMs: uint,
-  payload: bytes,
-});
+export interface MessageBody {
+  /** The time of the log entry that appended the message, in milliseconds since 1970. */
+  readonly atMs: number;
+  readonly payload: Uint8Array;
+  /** The publisher's MQTT options, which the store does not interpret. Empty for a row change. */
+  readonly details: Uint8Array;
+}
+
+export const MESSAGE_BODY = struct<MessageBody>({ atMs: uint, payload: bytes, details: bytes });
 
 /** The topics of row changes begin with this. */
 export const ROWS_TOPIC = "$rows/";
@@ -23,13 +26,62 @@ export interface StreamView extends SpaceView {
   readonly limitBytes: number;
 }
 
-export const STREAM_REQUEST = union<StreamRequest>({
-  capture: { table: text, isOn: bool },
-  configure: { tables: nullable(list(text)), limitBytes: uint },
-  resend: { table: text, after: ROW },
-});
-
-/** True if the request may change which tables are captured. That counts as a change of the schema. */
-export function changesTriggers(request: StreamRequest): boolean {
-  return request.kind === "capture" || (request.kind === "configure" && request.tables !== null);
+/** A reader that keeps its place in the stream: an MQTT session, or head office. Its unread messages are kept until the stream is full. */
+export interface StreamReader {
+  readonly name: string;
+  /** The id of the last message that the reader has confirmed. */
+  readonly position: number;
+  /** Whatever else the reader must remember. The store does not interpret it. */
+  readonly state: Uint8Array;
 }
+
+export interface NewMessage extends Omit<MessageBody, "atMs"> {
+  readonly topic: string;
+  /** If true, the message also replaces its topic's retained message. An empty payload then only removes that. */
+  readonly isRetained: boolean;
+}
+
+/** A reader is removed `lifeMs` after its last step: at once if that is 0, and never if it is null. */
+export type StreamStep =
+  /**
+   * Makes the caller the reader's only owner. If the reader does not exist or `isFresh` is set, it gets this `state` and this
+   * `position`, or starts just before the oldest message if that is later.
+   */
+  | ({ readonly kind: "open"; readonly isFresh: boolean } & Omit<ReaderUpdate, "owner">)
+  /** Appends the messages and updates the reader, if there is one. Either both happen, or neither. */
+  | {
+      readonly kind: "commit";
+      readonly reader: ReaderUpdate | null;
+      readonly messages: readonly NewMessage[];
+    };
+
+export interface ReaderUpdate extends Omit<StreamReader, "state"> {
+  /** The number that `open` has returned. Each `open` returns a higher one than all before it. */
+  readonly owner: number;
+  readonly lifeMs: number | null;
+  /** If this is left out, the state stays as it is. */
+  readonly state?: Uint8Array | undefined;
+}
+
+/**
+ * - `resumed`: `open` has found the reader.
+ * - `fenced`: another `open` has taken the reader, or it has expired.
+ * - `full`: the step would exceed `READERS_MAX` or `RETAINED_BYTES_MAX`.
+ */
+export const STEP_OUTCOMES = ["done", "resumed", "fenced", "full"] as const;
+
+export type StreamReadRequest =
+  /** If `name` is null, returns the reader that is furthest behind. */
+  | { readonly kind: "reader"; readonly name: string | null }
+  /** Returns a page of the retained messages whose topics lie between `from` and `to`, inclusive, in the order of their topics. */
+  | { readonly kind: "retained"; readonly from: string; readonly to: string };
+
+export type StreamReadResponse =
+  | { readonly kind: "reader"; readonly reader: StreamReader | null }
+  /** `revision` is the id of the stream's newest message. */
+  | {
+      readonly kind: "retained";
+      readonly changes: readonly KvChange[];
+      readonly revision: number;
+      readonly isCut: boolean;
+    };

@@ -23,6 +23,8 @@ const TRIGGERS =
   "SELECT name, substr(sql, length('CREATE TRIGGER ') + 1) FROM sqlite_temp_schema WHERE type = 'trigger'";
 const TABLES_MAX = 100;
 
+type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" }>;
+
 /**
  * Keeps the triggers of `capture-sql.ts` in step with the schema. It remembers nothing about them between commands. They are created
  * in the transaction that needs them, so a rollback restores them together with the tables.
@@ -93,7 +95,7 @@ export class Capture {
   }
 
   /** Applies a request. An error is the result, and changes nothing. */
-  run(request: StreamRequest, timeMs: number): StatementResult {
+  run(request: CaptureRequest, timeMs: number): StatementResult {
     const { tables } = this;
     try {
       return this.#atomically(() => this.#run(request, timeMs));
@@ -103,7 +105,7 @@ export class Capture {
     }
   }
 
-  #run(request: StreamRequest, timeMs: number): StatementResult {
+  #run(request: CaptureRequest, timeMs: number): StatementResult {
     if (request.kind === "configure") {
       if (request.tables !== null) this.#choose(request.tables, timeMs);
       this.#stream.limit(request.limitBytes);

@@ -2,16 +2,17 @@ import { ownBytes } from "../../platform/codec.ts";
 import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
 import { STREAM_AGE_MS, STREAM_BYTES } from "../data/limits.ts";
 import { MESSAGE_BODY, type StreamView } from "../data/stream.ts";
+import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 /** `at` is in milliseconds since 1970. Its default is for triggers, which run while SQLite's clock shows the time of the log entry. */
 export const STREAM_SCHEMA = [
-  "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL) STRICT",
+  "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
 ] as const;
 
 // These three affect the replicated data, so they must never change.
 /** A message's size. The constant is roughly what SQLite needs for the id, the time and the header. */
-const SIZE = "octet_length(topic) + octet_length(payload) + 20";
+export const SIZE = "octet_length(topic) + octet_length(payload) + octet_length(details) + 20";
 /** Trimming is done in batches: it starts once the oldest message is this much overdue, and frees this much more than it must. */
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
 /** One command trims at most this much more than it has appended, so that no write waits for a large backlog to be deleted. */
@@ -45,8 +46,13 @@ export class StreamTable {
     return { bytes: Number(found?.[0]), last: Number(found?.[1] ?? revision) };
   }
 
-  append(topic: string, payload: string, atMs: number): void {
-    this.#file.run("INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?)", [atMs, topic, payload]);
+  append(
+    topic: string,
+    payload: string | Uint8Array,
+    atMs: number,
+    details: Uint8Array = new Uint8Array(),
+  ): void {
+    this.#file.run("INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?, ?)", [atMs, topic, payload, details]);
   }
 
   limit(limitBytes: number): void {
@@ -54,20 +60,24 @@ export class StreamTable {
     this.view = { ...this.view, limitBytes };
   }
 
-  /** Counts the messages that a command has appended, if `mayHaveGrown`, and deletes the oldest if they are due. Call it after every command. */
-  settle(timeMs: number, mayHaveGrown: boolean): void {
+  /**
+   * Counts the messages that a command has appended, if `mayHaveGrown`, and deletes the oldest if they are due. Call it after every command.
+   * `confirmed` returns the id up to which all readers have the messages.
+   */
+  settle(timeMs: number, mayHaveGrown: boolean, confirmed: (timeMs: number) => number): void {
     const before = this.view;
     const { bytes: added, last } = mayHaveGrown ? this.appended : { bytes: 0, last: before.revision };
     if (last === 0) return;
     const first = before.compactedRevision || this.#findOldest();
     let [bytes, keptFrom] = [before.bytes + added, first];
     // A message from the future counts as old too, or a clock that was wrong once would stop the trimming.
-    const isOlder = (atMs: number, ms: number): boolean => Math.abs(timeMs - atMs) > ms;
-    if (first < last && (bytes > before.limitBytes || isOlder(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
+    const isSpent = (atMs: number, ms: number): boolean =>
+      Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
+    if (first < last && (bytes > before.limitBytes || isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
       const floor = before.bytes - TRIM_BYTES_MAX;
       this.#file.read(`SELECT at, ${SIZE} FROM _trivet_stream WHERE id < ? ORDER BY id`, [last], (row) => {
         const isDue =
-          bytes > before.limitBytes - SLACK.bytes || isOlder(Number(row.readColumn(0)), STREAM_AGE_MS);
+          bytes > before.limitBytes - SLACK.bytes || isSpent(Number(row.readColumn(0)), STREAM_AGE_MS);
         if (!isDue || bytes <= floor) return false;
         bytes -= Number(row.readColumn(1));
         keptFrom += 1;
@@ -83,14 +93,7 @@ export class StreamTable {
 
   /** Returns the messages from the id `from` on, for all topics. */
   history(from: number, limits: PageLimits): KvPage {
-    const page = new ChangePage(limits);
-    const sql =
-      "SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB) FROM _trivet_stream WHERE id >= ? ORDER BY id";
-    this.#file.read(sql, [from], (row) => {
-      const [key, payload] = [row.readColumn(2) as Uint8Array, row.readColumn(3) as Uint8Array];
-      const event = MESSAGE_BODY.encode({ atMs: Number(row.readColumn(1)), payload });
-      return page.add({ revision: Number(row.readColumn(0)), key, event: ownBytes(event) });
-    });
+    const page = readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], limits);
     const { revision, compactedRevision } = this.view;
     return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
   }
@@ -103,4 +106,28 @@ export class StreamTable {
     this.#oldestMs = atMs;
     return id;
   }
+}
+
+/** Reads a page of messages. `source` is the SQL after FROM. */
+export function readMessages(
+  file: DatabaseFile,
+  source: string,
+  parameters: readonly SqlValue[],
+  limits: PageLimits,
+): ChangePage {
+  const page = new ChangePage(limits);
+  file.read(
+    `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details FROM ${source}`,
+    parameters,
+    (row) => {
+      const blob = (column: number) => row.readColumn(column) as Uint8Array;
+      const event = MESSAGE_BODY.encode({
+        atMs: Number(row.readColumn(1)),
+        payload: blob(3),
+        details: blob(4),
+      });
+      return page.add({ revision: Number(row.readColumn(0)), key: blob(2), event: ownBytes(event) });
+    },
+  );
+  return page;
 }

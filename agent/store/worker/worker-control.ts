@@ -122,7 +122,10 @@ export function responseBytes(response: StateResponse): number {
       return sum(response.objects, ({ body }) => body.byteLength);
     case "kv-range":
       return response.response.byteLength;
+    case "reader":
+      return response.reader?.state.byteLength ?? 0;
     case "history":
+    case "retained":
       return sum(response.changes, ({ event }) => event.byteLength);
     case "kv-leases":
       return sum(response.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
