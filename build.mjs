@@ -11,13 +11,18 @@ import { loadAll } from "js-yaml";
 const OUT_DIR = "dist";
 /** What every agent loads. */
 const LOADED_BYTES_MAX = 900_000;
-/** An agent loads these only if it uses them: multicast DNS, the stream over HTTP, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
+/** An agent loads these only if it uses them: multicast DNS, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
   "agent/cli/commands.ts",
   "agent/api/routes/stream-handler.ts",
+  "agent/api/routes/backup-handler.ts",
+  "agent/api/routes/load-handler.ts",
   "agent/fleet/site/fleet-site.ts",
   "agent/fleet/web-socket.ts",
+  "agent/parts/inspect.ts",
+  "agent/mqtt/device-broker.ts",
+  "agent/backup/offsite-backups.ts",
   "agent/update/updater.ts",
   "agent/update/workloads.ts",
   "agent/etcd/start-etcd-server.ts",
@@ -59,6 +64,8 @@ const STUBS = {
 const REPLACED_FILES = {
   // Leaves out `mqtt.connect` and its transports: the agent makes its own sockets.
   "mqtt/build/index.js": 'exports.MqttClient = require("./lib/client").default;',
+  // Only MQTT 5 needs these, and agents connect with 3.1.1.
+  "mqtt/build/lib/(?:topic-alias-send|topic-alias-recv|handlers/auth).js": NOTHING,
   // Serves brokers that share their subscriptions between processes.
   "aedes-persistence/broadcastPersistence.js": NOTHING,
   // Wraps the native build of qlobber, which is not installed.

@@ -1,3 +1,4 @@
+import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
 import type { AgentScore } from "../membership/view/agent-status.ts";
 import { Services } from "../membership/view/service.ts";
@@ -5,9 +6,9 @@ import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
 import { checkReadiness } from "./routes/agent-metrics.ts";
-import { BackupHandler } from "./routes/backup-handler.ts";
+import type { BackupHandler } from "./routes/backup-handler.ts";
 import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
-import { LoadHandler } from "./routes/load-handler.ts";
+import type { LoadHandler } from "./routes/load-handler.ts";
 import { getObject, listObjects, writeObject } from "./routes/object-handler.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 import { findLeader, listNodes, redirectToLeader, rqliteStatus } from "./routes/rqlite-discovery.ts";
@@ -23,6 +24,11 @@ export function isHotRoute(url: string): boolean {
   return HOT.test(url);
 }
 
+/** True for the upload routes, which are exempt from the usual limits on body size and request time. */
+export function takesLongBody({ url = "" }: IncomingMessage): boolean {
+  return /^\/(?:db\/load|db\/add|boot)(?:$|\?)/.test(url);
+}
+
 export interface RouterOptions extends ClusterRoutesOptions {
   readonly services?: Services;
   readonly score: () => AgentScore;
@@ -33,7 +39,18 @@ export interface RouterOptions extends ClusterRoutesOptions {
 /** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
 export function createRouter(api: RouteContext & RouterOptions, watches: WatchHandler): Router {
   const { services = new Services(), status, score, settings = () => [] } = api;
-  const [backups, loads] = [new BackupHandler(api), new LoadHandler(api)];
+  let backups: Promise<BackupHandler> | undefined;
+  let loads: Promise<LoadHandler> | undefined;
+  const download: Handler = async (request) => {
+    backups ??= import("./routes/backup-handler.ts").then(({ BackupHandler }) => new BackupHandler(api));
+    return (await backups).download(request);
+  };
+  const upload =
+    (kind: Parameters<LoadHandler["load"]>[1]): Handler =>
+    async (request) => {
+      loads ??= import("./routes/load-handler.ts").then(({ LoadHandler }) => new LoadHandler(api));
+      return (await loads).load(request, kind);
+    };
   const router = new Router();
   const orLeader = (handle: Handler): Handler => {
     return (request) => redirectToLeader(request, status) ?? handle(request);
@@ -43,8 +60,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const query = orLeader((request) => sql.query(api, request));
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
   // The reader role is enough: a reader can already query all the data in its backup.
-  const backup = orLeader((request) => backups.download(request));
-  router.route("/db/backup", read, backup);
+  router.route("/db/backup", read, orLeader(download));
 
   const write = { POST: "writer" } as const;
   const execute = orLeader((request) => sql.execute(api, request));
@@ -54,11 +70,10 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/db/session", write, (request) => sql.openSession(api, request));
 
   // Replacing the whole database requires more than the writer role.
-  const load = orLeader((request) => loads.load(request, "any"));
-  router.route("/db/load", { POST: "local" }, load);
-  router.route("/boot", { POST: "local" }, (request) => loads.load(request, "database"));
+  router.route("/db/load", { POST: "local" }, orLeader(upload("any")));
+  router.route("/boot", { POST: "local" }, upload("database"));
   // The writer role is enough, because this route only adds tables, which SQL can do too. `trivet sql` uses it for large dumps.
-  router.route("/db/add", write, (request) => loads.load(request, "addition"));
+  router.route("/db/add", write, upload("addition"));
 
   const objects: Handler = async (request) => {
     const { incoming, target, parameters, admit } = request;

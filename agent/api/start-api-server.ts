@@ -6,7 +6,7 @@ import { formatUrl, type ListenAddress, ListenerGroup, listenOn } from "../platf
 import { fitToMemory } from "../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
-import { createRouter, isHotRoute, type RouterOptions } from "./create-router.ts";
+import { createRouter, isHotRoute, type RouterOptions, takesLongBody } from "./create-router.ts";
 import type { Incoming, Outgoing } from "./http/api-request.ts";
 import { Authorizer, createRequestGuard } from "./http/authorizer.ts";
 import {
@@ -22,7 +22,6 @@ import { handleRequest } from "./http/handle-request.ts";
 import { type Handler, refuseExpectation } from "./http/router.ts";
 import { READING_PACE, type ReadingPace, UnsentResponses } from "./http/unsent-responses.ts";
 import type { Observer } from "./observer.ts";
-import { takesLongBody } from "./routes/load-handler.ts";
 import { QueuedWrites } from "./routes/queued-writes.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 import { WatchHandler } from "./routes/watch-handler.ts";

@@ -13,11 +13,6 @@ import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-cont
 const DATABASE_HEAD = "SQLite format 3\0";
 const GZIP_HEAD = [0x1f, 0x8b];
 
-/** True for the upload routes, which are exempt from the usual limits on body size and request time. */
-export function takesLongBody({ url = "" }: IncomingMessage): boolean {
-  return /^\/(?:db\/load|db\/add|boot)(?:$|\?)/.test(url);
-}
-
 /**
  * The kind of upload that a route accepts:
  * - `any`: a database, which replaces the current one, or an SQL script, which is run against it (`POST /db/load`);
