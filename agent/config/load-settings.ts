@@ -112,12 +112,14 @@ function findConflicts(
   if (!isLoopbackHost(settings.http.host)) report("http", quote(settings.http.host), needsLoopback);
   if ((settings.httpsCert === null) !== (settings.httpsKey === null))
     report("httpsCert", "only one file", "https-cert and https-key must be set together");
+  if (settings.backupTo !== null && settings.backupRecipient === null)
+    report("backupTo", "no backup-recipient", "backups leave the site only if they are encrypted");
   if (settings.key !== null || settings.token !== null || settings.tokenFile !== null || hasKeys)
     return problems;
-  if (settings.mqtt && !isLoopbackHost(settings.mqtt.host))
-    report("mqtt", quote(settings.mqtt.host), needsKey);
-  if (settings.etcd && !isLoopbackHost(settings.etcd.host))
-    report("etcd", quote(settings.etcd.host), needsKey);
+  for (const key of ["mqtt", "etcd", "deviceMqtt"] as const) {
+    const host = settings[key]?.host;
+    if (host && !isLoopbackHost(host)) report(key, quote(host), needsKey);
+  }
   if (settings.https !== null && settings.httpsCert === null)
     report(
       "https",

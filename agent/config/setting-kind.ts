@@ -94,12 +94,22 @@ export const optionalPath: SettingKind<string | null> = {
   parse: (found) => (isOff(found) ? null : directory.parse(found)),
 };
 
-/** Letters, digits, dashes and underscores. Null if unset. */
-export const optionalWord: SettingKind<string | null> = {
-  placeholder: "WORD",
-  allowed: "the value must contain only letters, digits, dashes and underscores",
-  parse: (found) => (typeof found === "string" && /^[A-Za-z0-9_-]+$/.test(found) ? found : undefined),
-};
+/** A string that satisfies `isValid`, which `what` describes. Null if unset. */
+export function optionalText(
+  placeholder: string,
+  what: string,
+  isValid: (text: string) => boolean,
+): SettingKind<string | null> {
+  return {
+    placeholder,
+    allowed: `the value must be ${what}`,
+    parse: (found) => (typeof found === "string" && isValid(found) ? found : undefined),
+  };
+}
+
+export const optionalWord = optionalText("WORD", "only letters, digits, dashes and underscores", (word) =>
+  /^[\w-]+$/.test(word),
+);
 
 /** An IANA time zone name that exists in this node's tzdata. Null if unset. */
 export const optionalTimeZone: SettingKind<string | null> = {

@@ -11,6 +11,7 @@ import {
   isAddress,
   isHostEntry,
   isHostName,
+  isWebUrl,
   labels,
   listenAddress,
   type NetworkAddress,
@@ -19,6 +20,7 @@ import {
   optionalListenAddress,
   optionalNetworkAddress,
   optionalPath,
+  optionalText,
   optionalTimeWindow,
   optionalTimeZone,
   optionalWebUrl,
@@ -308,6 +310,12 @@ export const SETTINGS = {
     defaultOf: (): "on" | "off" => "on",
     doc: "on: if there is a cluster key, the embedded broker requires TLS and accepts only nodes with that key. off: the broker accepts plain MQTT",
   },
+  deviceMqtt: {
+    name: "device-mqtt",
+    kind: optionalListenAddress,
+    defaultOf: (): HostPort | null => null,
+    doc: "address at which devices and programs speak MQTT, over TCP, TLS or WebSocket. They need an access token, except on loopback",
+  },
   certificateLifeS: {
     name: "certificate-life",
     remote: "restart",
@@ -440,6 +448,24 @@ export const SETTINGS = {
     kind: optionalDirectory,
     defaultOf: (): string | null => null,
     doc: "directory for scheduled backups, ideally on another disk. If not set, scheduled backups are disabled",
+  },
+  backupTo: {
+    name: "backup-to",
+    remote: "live",
+    kind: optionalText(
+      "URL",
+      "like https://KEY:SECRET@s3.example/BUCKET/PREFIX",
+      (url) => isWebUrl(url) && /\/\/[^/]+:[^/]+@/.test(url),
+    ),
+    defaultOf: (): string | null => null,
+    doc: "S3 bucket, with its login, to which the leader uploads backups",
+  },
+  backupRecipient: {
+    name: "backup-recipient",
+    remote: "live",
+    kind: optionalText("KEY", "a public key from age-keygen", (key) => /^age1[a-z0-9]{58}$/.test(key)),
+    defaultOf: (): string | null => null,
+    doc: "age public key for which uploaded backups are encrypted",
   },
   backupIntervalS: {
     name: "backup-interval",

@@ -31,7 +31,7 @@ const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
 export async function listenOn(
   server: Server,
   { host, port }: ListenAddress,
-  flag: "--http" | "--https" | "--etcd",
+  flag: `--${string}`,
 ): Promise<number> {
   try {
     await once(server.listen({ host, port }), "listening");

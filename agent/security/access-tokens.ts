@@ -1,9 +1,10 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Context } from "../platform/async/context.ts";
-import { type Codec, json, object, text } from "../platform/codec.ts";
+import { type Codec, json, list, object, optional, text } from "../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
+import { isTopicFilter } from "../replica/topic-filter.ts";
 
 /** Each valid access token is stored as an object `access//NAME` with a JSON body. */
 const KIND = "access";
@@ -20,10 +21,14 @@ interface RecordedAccess {
   readonly role: TokenRole;
   /** See `hashAccessToken`. */
   readonly hash: string;
+  /** If present, the token works only for MQTT, and only on the topics that match one of these filters. */
+  readonly topics?: readonly string[] | undefined;
 }
 
 /** The role is not validated, since a later release may add roles. See `includesRole`. */
-const ACCESS_BODY = json(object({ role: text as Codec<TokenRole>, hash: text }));
+const ACCESS_BODY = json(
+  object({ role: text as Codec<TokenRole>, hash: text, topics: optional(list(text)) }),
+);
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
@@ -44,8 +49,14 @@ export class AccessTokens {
     this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: readAccess });
   }
 
-  /** Returns the token's role, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
+  /** Returns the token's role in the HTTP API, or null if it has none. Throws like `find`. */
   findRole(token: string): TokenRole | null {
+    const record = this.find(token);
+    return record && !record.topics ? record.role : null;
+  }
+
+  /** Returns null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
+  find(token: string): RecordedAccess | null {
     const name = parseTokenName(token);
     if (name === undefined) return null;
     const known = this.#mirror.all;
@@ -56,7 +67,7 @@ export class AccessTokens {
       );
     }
     const record = known.get(name);
-    return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record.role : null;
+    return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
   }
 
   /** Calls `listener` whenever the result of `findRole` may have changed. Spurious calls are possible. */
@@ -71,18 +82,20 @@ export class AccessTokens {
   }
 
   /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
-  async create(name: string, role: TokenRole): Promise<string> {
+  async create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
     const token = newAccessToken(name);
     if (parseTokenName(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
       throw new TrivetError("bad-parameter", `The token name must be ${allowed}.`);
     }
+    if (topics?.every(isTopicFilter) === false)
+      throw new TrivetError("bad-parameter", "The topics must be MQTT filters, such as fridge/#.");
     if ((await this.list()).length >= TOKENS_MAX)
       throw new TrivetError(
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
       );
-    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token) });
+    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token), topics });
     const taken = new TrivetError(
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,

@@ -53,9 +53,18 @@ const FOLDERS = {
     folders: [
       ...["store/data/types.ts", "store/data/objects.ts"],
       ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
-      ...["config/duration.ts", "tls/sign-certificate.ts", "replica", "membership", "platform"],
+      ...["config/duration.ts", "tls", "replica", "membership", "platform"],
     ],
-    packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
+    packages: [
+      "node:buffer",
+      "node:crypto",
+      "node:events",
+      "node:http",
+      "node:net",
+      "node:stream",
+      "node:tls",
+      "node:zlib",
+    ],
   },
   etcd: {
     folders: ["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
@@ -89,9 +98,20 @@ const FOLDERS = {
     ],
     packages: ["node:*"],
   },
+  backup: {
+    folders: ["bus/encryption/keys.ts", "config", "membership", "replica", "platform"],
+    packages: ["node:*", "aws4fetch"],
+  },
+  mqtt: {
+    folders: [
+      ...["bus/bus.ts", "bus/broker/client-limiter.ts", "bus/mqtt-frames.ts", "store/data/stream.ts"],
+      ...["config", "security/access-tokens.ts", "tls", "membership", "replica", "platform"],
+    ],
+    packages: ["node:*", "mqtt-packet", "ws"],
+  },
   parts: { folders: ["*"], packages: ["node:*"] },
   cli: {
-    layers: [".", "sql", "fleet", "commands", "dev", "doctor", "commands.ts", "main.ts"],
+    layers: [".", "sql", "fleet", "collector", "commands", "dev", "doctor", "commands.ts", "main.ts"],
     folders: ["*"],
     packages: ["*"],
   },
@@ -126,6 +146,7 @@ const WITHOUT_RETRY = {
   "platform/async/retry.ts": "it is the implementation",
   "failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
   "fleet/firmware/installer.ts": "its loop runs the steps, and pauses only before repeating one",
+  "fleet/site/data-sender.ts": "a receipt or a reconnect ends its pause",
   "replica/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
   "replica/client/remote-datastore.ts": "it pauses only after every node has failed",
   "replica/snapshot/snapshot-manager.ts":

@@ -157,7 +157,7 @@ function noToken(): TrivetError {
 function wrongToken(): TrivetError {
   return new TrivetError(
     "wrong-token",
-    "Invalid access token. It may be mistyped, revoked, from another cluster, or a join token.",
+    "Invalid access token. It may be mistyped, revoked, from another cluster, only for MQTT, or a join token.",
   );
 }
 

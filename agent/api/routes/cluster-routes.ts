@@ -106,10 +106,16 @@ function addKeyRoutes(router: Router, control: ClusterControl): void {
 function addAccessRoutes(router: Router, access: AccessTokens): void {
   router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
     if (incoming.method !== "POST")
-      return json({ tokens: (await access.list()).map(({ name, role }) => ({ name, role })) });
+      return json({
+        tokens: (await access.list()).map(({ name, role, topics }) => ({ name, role, topics })),
+      });
     const name = parameters.text("name") ?? "";
     const role = parameters.choice("role", ROLES, "reader");
-    return json({ name, role, token: await access.create(name, role) });
+    return json({
+      name,
+      role,
+      token: await access.create(name, role, parameters.text("topics")?.split(",")),
+    });
   });
   router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
     const name = target.segments.at(-1) ?? "";

@@ -1,3 +1,4 @@
+import { isUtf8 } from "node:buffer";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { StreamMessage } from "../../replica/stream-service.ts";
 import { isTopicFilter, matchesTopic } from "../../replica/topic-filter.ts";
@@ -103,7 +104,19 @@ async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>)
   }
 }
 
-/** The payload is already JSON. It is copied as text, because parsing would round its 64-bit integers. */
 function toJson({ id, atMs, topic, payload }: StreamMessage): string {
-  return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},"payload":${Buffer.from(payload)}}`;
+  return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},${payloadField(topic, Buffer.from(payload))}}`;
+}
+
+/** A device may publish anything: JSON becomes `payload`, other text becomes `text`, and the rest becomes `hex`. */
+function payloadField(topic: string, bytes: Buffer): string {
+  if (!isUtf8(bytes)) return `"hex":"${bytes.toString("hex")}"`;
+  const text = bytes.toString();
+  try {
+    if (!topic.startsWith("$")) JSON.parse(text);
+    // Copy JSON as text, because parsing would round its 64-bit integers. It can have line breaks only between values.
+    return `"payload":${text.replace(/[\r\n]/g, " ")}`;
+  } catch {
+    return `"text":${JSON.stringify(text)}`;
+  }
 }

@@ -42,7 +42,11 @@ export class ClientLimiter {
   /** For each address, the time at which it is back within its rate limit. Every packet moves that time forward. In LRU order. */
   readonly #usedUntilMs = new Map<string, number>();
 
-  constructor(limits: BusLimits, clock: Clock, requiresCertificates = false) {
+  constructor(
+    limits: QuotaLimits & Pick<BusLimits, "brokerPacketsPerSecondMax">,
+    clock: Clock,
+    requiresCertificates = false,
+  ) {
     this.#clock = clock;
     this.#quota = new ConnectionQuota(limits);
     this.#strangers = requiresCertificates ? new ConnectionQuota(limits, true) : null;

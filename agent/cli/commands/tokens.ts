@@ -4,7 +4,7 @@ import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { drawTable } from "../text-table.ts";
+import { drawTable, printable } from "../text-table.ts";
 
 /** Enough digits to distinguish tokens. */
 const ID_DIGITS = 8;
@@ -85,6 +85,7 @@ function drawTokens(tokens: readonly ListedToken[]): readonly string[] {
 interface ListedAccess {
   readonly name: string;
   readonly role: string;
+  readonly topics?: readonly string[];
 }
 
 const createAccess: Command = {
@@ -96,6 +97,11 @@ const createAccess: Command = {
       name: "role",
       placeholder: "monitor|reader|writer|admin",
       doc: "monitor (status and metrics), reader (also queries), writer (also writes) or admin (everything); default reader",
+    },
+    {
+      name: "topics",
+      placeholder: "FILTER,...",
+      doc: "make a token for an MQTT device: it works only on these topics, and not for the API",
     },
     JSON_FLAG,
     DATA_FLAG,
@@ -109,6 +115,7 @@ const createAccess: Command = {
   },
   async run(args) {
     const query = new URLSearchParams({ name: args.operand, role: args.text("role") ?? "reader" });
+    if (args.has("topics")) query.set("topics", args.text("topics") ?? "");
     const response = await callAgent(apisForAdmin(args), `/cluster/access?${query}`);
     printResult(args, response, String(response["token"]));
   },
@@ -120,7 +127,10 @@ const listAccess: Command = {
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   async run(args) {
     const { tokens } = await callAgent(apisForAdmin(args), "/cluster/access", "GET");
-    const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
+    const rows = (tokens as readonly ListedAccess[]).map(({ name, role, topics }) => [
+      name,
+      topics ? `${role}, only on ${printable(topics.join(", "))}` : role,
+    ]);
     printResult(args, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
   },
 };

@@ -1,0 +1,103 @@
+import type { Scope, Task, Timeout } from "../platform/async/scope.ts";
+import { nextTurn } from "../platform/clock.ts";
+import { isTrivetError } from "../platform/trivet-error.ts";
+import { STEPS_MAX, type StepResult, type StreamService } from "../replica/stream-service.ts";
+import type { StreamStep } from "../store/data/stream.ts";
+
+/** A batch ends once it has reached one of these. Other writes wait while a batch is applied, so it must stay small. */
+const [MESSAGES_MAX, BYTES_MAX] = [256, 256 * 1024];
+const WRITE_MS = 10_000;
+const SAVE_MS = 1_000;
+const IDLE_MS = 3_600_000;
+
+export interface Writer {
+  /** Returns everything that the writer has to write now. The step is null if that is nothing. */
+  take(): { readonly step: StreamStep | null; readonly settle: (result: StepResult | Error) => void };
+}
+
+/**
+ * Collects the writes of all clients of this box, with one command in flight. So however many messages the devices send, an SQL write waits
+ * for at most one batch per box. The writers take turns, so one device cannot starve the others.
+ */
+export class Batcher {
+  readonly #scope: Scope;
+  readonly #stream: Pick<StreamService, "step">;
+  readonly #ready = new Set<Writer>();
+  readonly #later = new Set<Writer>();
+  readonly #task: Task;
+  readonly #saving: Timeout;
+
+  constructor(scope: Scope, stream: Pick<StreamService, "step">) {
+    this.#scope = scope;
+    this.#stream = stream;
+    this.#task = scope.every(IDLE_MS, () => this.#flush());
+    this.#saving = scope.timeout();
+  }
+
+  add(writer: Writer): void {
+    this.#ready.add(writer);
+    this.#task.wake();
+  }
+
+  /** Adds the writer within a second, together with all others that can wait. */
+  addLater(writer: Writer): void {
+    this.#later.add(writer);
+    this.#saving.setIfSooner(SAVE_MS, () => {
+      for (const each of this.#later) this.add(each);
+      this.#later.clear();
+    });
+  }
+
+  /** Resolves once the writers that are ready have been served. */
+  async drain(): Promise<void> {
+    while (this.#ready.size > 0 && !this.#scope.isClosed)
+      await Promise.all([this.#task.idle(), nextTurn(this.#scope.clock)]);
+    await this.#task.idle();
+  }
+
+  async #flush(): Promise<void> {
+    const taken: ReturnType<Writer["take"]>[] = [];
+    let [count, bytes] = [0, 0];
+    for (const writer of this.#ready) {
+      if (taken.length >= STEPS_MAX || count >= MESSAGES_MAX || bytes >= BYTES_MAX) break;
+      this.#ready.delete(writer);
+      const { step, settle } = writer.take();
+      if (step === null) settle({ outcome: "done", owner: 0 });
+      else taken.push({ step, settle });
+      if (step?.kind !== "commit") continue;
+      count += step.messages.length;
+      bytes += step.messages.reduce((sum, each) => sum + sizeOf(each), step.reader?.state?.length ?? 0);
+    }
+    if (taken.length > 0) await this.#write(taken);
+    if (this.#ready.size > 0) this.#task.wake();
+  }
+
+  async #write(taken: readonly ReturnType<Writer["take"]>[]): Promise<void> {
+    const results = await this.#stream
+      .step(
+        taken.flatMap(({ step }) => step ?? []),
+        { timeoutMs: WRITE_MS },
+      )
+      .catch((error: Error) => error);
+    if (!(results instanceof Error)) {
+      for (const [nth, result] of results.entries()) taken[nth]?.settle(result);
+      return;
+    }
+    // Without a quorum, each batch would take the whole timeout to fail, and the queue would grow. A full disk refuses only messages.
+    const waiting = isTrivetError(results, "disk-full") ? [] : [...this.#ready];
+    for (const writer of waiting) this.#ready.delete(writer);
+    for (const { settle } of [...taken, ...waiting.map((writer) => writer.take())]) settle(results);
+  }
+}
+
+export function sizeOf({
+  topic,
+  payload,
+  details,
+}: {
+  readonly topic: string;
+  readonly payload: Uint8Array;
+  readonly details: Uint8Array;
+}): number {
+  return topic.length + payload.length + details.length;
+}

@@ -1,0 +1,194 @@
+import type { Duplex } from "node:stream";
+import { generate, type Packet, parser } from "mqtt-packet";
+import { FrameGuard } from "../bus/mqtt-frames.ts";
+import type { Scope, Timeout } from "../platform/async/scope.ts";
+import { nextTurn, pauseAtMost } from "../platform/clock.ts";
+import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import { demand, MqttError, PACKET_BYTES_MAX, REASON, RETURN_CODES } from "./protocol.ts";
+
+/** The time for sending CONNECT, and the most bytes that a client may send until then. */
+const [CONNECT_MS, CONNECT_BYTES_MAX] = [10_000, 16 * 1024];
+/** The time that a client gets for reading the last packet. */
+const CLOSE_MS = 1_000;
+/** The connection yields to other work, including Raft, after this many packets. */
+const PACKETS_AT_ONCE = 64;
+/** For the rate limit, this many bytes count as one more packet. */
+const BYTES_PER_PACKET = 512;
+/** The connection stops reading while the client has not read this much, because most packets cause a response. */
+const UNREAD_BYTES_MAX = 1024 * 1024;
+
+export interface ConnectionOptions {
+  /** The connection closes the scope when it ends. */
+  readonly scope: Scope;
+  readonly socket: Duplex;
+  /** Charges the client's address for packets, and returns the milliseconds for which it must pause. */
+  readonly charge: (packets: number) => number;
+}
+
+/** The packets of one network connection, with its limits and timeouts. It knows nothing of sessions. */
+export class Connection {
+  /** The protocol level: 4 for MQTT 3.1.1, or 5. */
+  version = 4;
+  /** The largest packet that the client accepts. */
+  packetBytesMax = Infinity;
+  /** The reason why the connection ended, once it has. It is null after a DISCONNECT, or if the network failed. */
+  error: MqttError | null = null;
+  readonly #options: ConnectionOptions;
+  readonly #timer: Timeout;
+  readonly #waiting = new Set<() => void>();
+  #isAccepted = false;
+  /** When the client was last heard, or null while it waits for this agent. */
+  #heardMs: number | null;
+
+  constructor(options: ConnectionOptions) {
+    const { scope, socket } = options;
+    this.#options = options;
+    this.#timer = scope.timeout();
+    this.#heardMs = scope.clock.nowMs();
+    this.#expectWithin(CONNECT_MS);
+    socket.on("error", () => undefined).on("drain", () => this.changed());
+    socket.once("close", () => this.changed());
+  }
+
+  get signal(): AbortSignal {
+    return this.#options.scope.signal;
+  }
+
+  get backlogBytes(): number {
+    return this.#options.socket.writableLength;
+  }
+
+  /** Passes the packets to `handle`, one at a time, and reads nothing while that is pending. Resolves when the connection has ended. */
+  async serve(handle: (packet: Packet) => Promise<void> | undefined): Promise<void> {
+    const { socket, scope } = this.#options;
+    const [guard, packets] = [new FrameGuard(PACKET_BYTES_MAX), [] as (Packet | Error)[]];
+    const reader = parser()
+      .on("packet", (packet) => packets.push(packet))
+      .on("error", (error) => packets.push(error));
+    let unacceptedBytes = 0;
+    try {
+      for await (const chunk of socket.iterator({ destroyOnReturn: false })) {
+        for (let rest: Buffer = chunk; rest.length > 0; ) {
+          const taken = guard.take(rest, PACKETS_AT_ONCE);
+          demand(taken !== null, "tooLarge", `A packet exceeds the limit of ${PACKET_BYTES_MAX} bytes.`);
+          reader.parse(rest.subarray(0, taken));
+          rest = rest.subarray(taken);
+          let cost = taken / BYTES_PER_PACKET;
+          this.#heardMs = packets.length > 0 ? null : this.#heardMs;
+          for (const packet of packets.splice(0)) {
+            if (scope.isClosed) return;
+            if (packet instanceof Error) throw toMqttError(packet);
+            // A subscriber cannot choose how many messages it must acknowledge.
+            cost += packet.cmd === "puback" ? 0.1 : 1;
+            const pending = handle(packet);
+            if (pending) await pending;
+          }
+          unacceptedBytes += this.#isAccepted ? 0 : taken;
+          demand(unacceptedBytes <= CONNECT_BYTES_MAX, "tooLarge", "The CONNECT packet is too large.");
+          this.changed();
+          await this.spend(cost);
+          this.#heardMs ??= scope.clock.nowMs();
+          await this.until(() => this.backlogBytes < UNREAD_BYTES_MAX);
+          if (scope.isClosed) return;
+        }
+      }
+      this.close();
+    } catch (error) {
+      this.close(socket.destroyed && !(error instanceof MqttError) ? undefined : error);
+    }
+  }
+
+  /** Call this after sending a successful CONNACK. The client must then be heard within one and a half keep-alives [MQTT-3.1.2-24]. */
+  accept(keepAliveS: number): void {
+    this.#isAccepted = true;
+    if (keepAliveS > 0) this.#expectWithin(1_500 * keepAliveS);
+    else this.#timer.cancel();
+  }
+
+  /** Returns false if the packet is larger than the client accepts [MQTT5-3.1.2-24]. */
+  send(packet: Packet): boolean {
+    const { socket } = this.#options;
+    const bytes = generate(packet, { protocolVersion: this.version });
+    if (bytes.length > this.packetBytesMax) return false;
+    if (!socket.writable) return true;
+    // Send all packets of this tick with one system call.
+    if (socket.writableCorked === 0) {
+      socket.cork();
+      process.nextTick(() => socket.uncork());
+    }
+    socket.write(bytes);
+    return true;
+  }
+
+  /** Resolves once `isMet` holds, or the connection has ended. Call `changed` whenever it may have become true. */
+  async until(isMet: () => boolean): Promise<void> {
+    const { scope, socket } = this.#options;
+    while (!isMet() && !scope.isClosed) {
+      if (socket.destroyed) return this.close();
+      await new Promise<void>((resolve) => this.#waiting.add(resolve));
+    }
+  }
+
+  changed(): void {
+    for (const wake of this.#waiting) wake();
+    this.#waiting.clear();
+  }
+
+  /** Charges the client for packets, and resolves when it is its turn again. */
+  spend(packets: number): Promise<void> {
+    const { scope, charge } = this.#options;
+    const waitMs = charge(packets);
+    return waitMs > 0 ? pauseAtMost(scope.clock, waitMs, scope.signal) : nextTurn(scope.clock);
+  }
+
+  /** Ends the connection. If there is an `error`, the client is told as much of it as its version of MQTT allows. */
+  close(error?: unknown): void {
+    const { scope, socket } = this.#options;
+    if (scope.isClosed) return;
+    this.error = error === undefined ? null : toMqttError(error);
+    if (this.error !== null) this.#sendReason(this.error);
+    void scope.close();
+    this.changed();
+    const timer = scope.clock.setTimer(CLOSE_MS, () => socket.destroy());
+    // Keep reading. Closing a socket that has unread data would reset it, and the client might lose the reason.
+    socket
+      .once("close", () => timer.cancel())
+      .end()
+      .resume();
+  }
+
+  #sendReason({ reason, message }: MqttError): void {
+    const [returnCode, properties] = [RETURN_CODES[reason], { reasonString: message }];
+    if (this.version < 5) {
+      if (!this.#isAccepted && returnCode) this.send({ cmd: "connack", sessionPresent: false, returnCode });
+    } else if (this.#isAccepted) {
+      // A DISCONNECT has no code for "unavailable".
+      this.send({
+        cmd: "disconnect",
+        reasonCode: REASON[reason === "unavailable" ? "busy" : reason],
+        properties,
+      });
+    } else this.send({ cmd: "connack", sessionPresent: false, reasonCode: REASON[reason], properties });
+  }
+
+  #expectWithin(limitMs: number): void {
+    const { clock } = this.#options.scope;
+    const check = (): void => {
+      const leftMs = this.#heardMs === null ? limitMs : this.#heardMs + limitMs - clock.nowMs();
+      if (leftMs > 0) this.#timer.set(leftMs, check);
+      else this.close(new MqttError("keepAliveTimeout", "The client has been silent for too long."));
+    };
+    this.#timer.set(limitMs, check);
+  }
+}
+
+/** The cluster's errors make the server unavailable. Any other error comes from the parser, which may also throw. */
+function toMqttError(error: unknown): MqttError {
+  if (error instanceof MqttError) return error;
+  if (isTrivetError(error)) return new MqttError("unavailable", error.message);
+  // [MQTT-3.1.2-2]
+  return new MqttError(
+    /protocol version/.test(messageOf(error)) ? "unsupportedVersion" : "malformed",
+    messageOf(error),
+  );
+}

@@ -1,0 +1,143 @@
+import type { Bus } from "../bus/bus.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Task } from "../platform/async/scope.ts";
+import { bytes, list, text, uint, union } from "../platform/codec.ts";
+import { isTrivetError } from "../platform/trivet-error.ts";
+import type { StreamService } from "../replica/stream-service.ts";
+import type { NewMessage } from "../store/data/stream.ts";
+import { sizeOf } from "./batcher.ts";
+import { FilterTree } from "./filter-tree.ts";
+import { type Message, withDetails } from "./protocol.ts";
+
+/** The kind of the datagrams, and the service's name in a node's presence. */
+export const DEVICES = "devices";
+const DATAGRAM_BYTES = 32 * 1024;
+const [WAIT_MS, RETRY_MS, IDLE_MS] = [60_000, 1_000, 3_600_000];
+
+type News =
+  | ({ readonly kind: "message" } & Omit<NewMessage, "isRetained">)
+  /** A connection has taken a session, so older connections must close. */
+  | { readonly kind: "taken"; readonly name: string; readonly owner: number };
+
+const NEWS = list(
+  union<News>({
+    message: { topic: text, payload: bytes, details: bytes },
+    taken: { name: text, owner: uint },
+  }),
+);
+
+export interface Receiver {
+  /** Gets each new message that matches one of its filters. */
+  offer(message: Message): void;
+  /** Called before `head` skips messages that were trimmed. */
+  fallBehind(): void;
+}
+
+export interface FanOutOptions extends Pick<Context, "scope" | "clock" | "logger"> {
+  readonly stream: Pick<StreamService, "state" | "read">;
+  readonly bus: Pick<Bus, "peers" | "send" | "onDatagram">;
+  readonly clusterId: () => string | null;
+  readonly onTaken: (name: string, owner: number) => void;
+}
+
+/** Passes new messages to this box's subscribers. It reads the stream once for all of them, and exchanges QoS 0 messages with other boxes. */
+export class FanOut {
+  /** The id of the last message that was offered. Null while there are no subscribers, and the stream is not being read. */
+  head: number | null = null;
+  readonly #options: FanOutOptions;
+  readonly #tree = new FilterTree<Receiver>();
+  /** Each receiver, with the number of its filters. */
+  readonly #receivers = new Map<Receiver, number>();
+  readonly #following: Task;
+  #outgoing: News[] = [];
+  #outgoingBytes = 0;
+
+  constructor(options: FanOutOptions) {
+    const { scope, bus, logger } = options;
+    this.#options = options;
+    this.#following = scope.every(IDLE_MS, () =>
+      this.#follow().catch((reason: unknown) => {
+        logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot read the stream for MQTT clients.", {
+          reason,
+        });
+        return RETRY_MS;
+      }),
+    );
+    scope.defer(
+      bus.onDatagram(DEVICES, (from, body) => {
+        if (this.#isListener(from)) for (const news of NEWS.tryDecode(body) ?? []) this.#take(news);
+      }),
+    );
+  }
+
+  add(filter: string, receiver: Receiver): void {
+    this.#tree.add(filter, receiver);
+    this.#receivers.set(receiver, (this.#receivers.get(receiver) ?? 0) + 1);
+    this.#following.wake();
+  }
+
+  delete(filter: string, receiver: Receiver): void {
+    this.#tree.delete(filter, receiver);
+    const count = (this.#receivers.get(receiver) ?? 0) - 1;
+    if (count > 0) this.#receivers.set(receiver, count);
+    else this.#receivers.delete(receiver);
+  }
+
+  /** Delivers the news on this box at once, and on the others at most once. */
+  broadcast(news: News): void {
+    this.#take(news);
+    if (this.#outgoing.push(news) === 1) this.#options.clock.defer(() => this.#send());
+    this.#outgoingBytes += news.kind === "message" ? sizeOf(news) : news.name.length;
+    if (this.#outgoingBytes >= DATAGRAM_BYTES) this.#send();
+  }
+
+  #send(): void {
+    const { bus } = this.#options;
+    const others = [...bus.peers().keys()].filter((nodeId) => this.#isListener(nodeId));
+    const body = this.#outgoing.length > 0 && others.length > 0 && Buffer.from(NEWS.encode(this.#outgoing));
+    this.#outgoing = [];
+    this.#outgoingBytes = 0;
+    if (body) for (const nodeId of others) bus.send(nodeId, DEVICES, body);
+  }
+
+  #isListener(nodeId: string): boolean {
+    const { up, presence } = this.#options.bus.peers().get(nodeId) ?? {};
+    return (
+      up === true &&
+      presence?.clusterId === this.#options.clusterId() &&
+      presence.extra?.[DEVICES] !== undefined
+    );
+  }
+
+  #take(news: News): void {
+    if (news.kind === "taken") this.#options.onTaken(news.name, news.owner);
+    else this.#offer({ ...news, id: 0, atMs: this.#options.clock.wallMs() });
+  }
+
+  #offer(stored: Parameters<typeof withDetails>[0]): void {
+    const receivers = this.#tree.match(stored.topic);
+    if (receivers.size === 0) return;
+    const message = withDetails(stored);
+    for (const receiver of receivers) receiver.offer(message);
+  }
+
+  async #follow(): Promise<number> {
+    const { stream, scope } = this.#options;
+    while (this.#receivers.size > 0 && !scope.isClosed) {
+      this.head ??= (await stream.state({ level: "applied", timeoutMs: WAIT_MS })).revision;
+      const { messages, lost, last } = await stream.read({
+        after: this.head,
+        waitMs: WAIT_MS,
+        signal: scope.signal,
+      });
+      if (lost > 0) for (const receiver of this.#receivers.keys()) receiver.fallBehind();
+      for (const message of messages) {
+        this.#offer(message);
+        this.head = message.id;
+      }
+      this.head = last;
+    }
+    this.head = null;
+    return IDLE_MS;
+  }
+}

@@ -1,0 +1,51 @@
+/** A tree of MQTT topic filters, with one level per node. Finding the values for a topic does not slow down as filters are added. */
+export class FilterTree<Value> {
+  #values: Set<Value> | null = null;
+  #children: Map<string, FilterTree<Value>> | null = null;
+
+  get isEmpty(): boolean {
+    return !this.#values?.size && !this.#children?.size;
+  }
+
+  add(filter: string, value: Value): void {
+    let node: FilterTree<Value> = this;
+    for (const level of filter.split("/")) {
+      node.#children ??= new Map();
+      const child = node.#children.get(level) ?? new FilterTree();
+      node.#children.set(level, child);
+      node = child;
+    }
+    node.#values ??= new Set();
+    node.#values.add(value);
+  }
+
+  delete(filter: string, value: Value): void {
+    this.#delete(filter.split("/"), value);
+  }
+
+  /** Returns the values of all filters for which `matchesTopic` is true. */
+  match(topic: string): ReadonlySet<Value> {
+    const [levels, found] = [topic.split("/"), new Set<Value>()];
+    const take = (node: FilterTree<Value> | undefined): void => {
+      if (node !== undefined) for (const value of node.#values ?? []) found.add(value);
+    };
+    const visit = (node: FilterTree<Value> | undefined, depth: number): void => {
+      if (node === undefined) return;
+      const [level, children] = [levels[depth], node.#children];
+      const allowsWildcard = depth > 0 || !topic.startsWith("$");
+      if (allowsWildcard) take(children?.get("#"));
+      if (level === undefined) take(node);
+      else for (const key of allowsWildcard ? [level, "+"] : [level]) visit(children?.get(key), depth + 1);
+    };
+    visit(this, 0);
+    return found;
+  }
+
+  #delete([level, ...rest]: readonly string[], value: Value): void {
+    if (level === undefined) return void this.#values?.delete(value);
+    const child = this.#children?.get(level);
+    if (child === undefined) return;
+    child.#delete(rest, value);
+    if (child.isEmpty) this.#children?.delete(level);
+  }
+}

@@ -1,0 +1,254 @@
+import type { Clock } from "../platform/clock.ts";
+import type { StreamService } from "../replica/stream-service.ts";
+import { matchesTopic } from "../replica/topic-filter.ts";
+import type { Connection } from "./connection.ts";
+import type { FanOut, Receiver } from "./fan-out.ts";
+import { FilterTree } from "./filter-tree.ts";
+import { type Message, withDetails } from "./protocol.ts";
+import { READ_OPTIONS, type Session, type Subscription } from "./session.ts";
+
+/** Messages from the stream wait while the socket has this backlog. QoS 0 messages cannot wait, so they are dropped above the second. */
+const [BACKLOG_BYTES, DROP_BYTES] = [64 * 1024, 256 * 1024];
+const PACKET_IDS = 65_535;
+const READ_WAIT_MS = 1_000;
+/** A client that subscribes to this topic is told how many messages, of any topic, were trimmed before it could read them. */
+const LOST_TOPIC = "$lost";
+
+export interface SubscriberOptions {
+  readonly stream: Pick<StreamService, "read" | "retained">;
+  readonly fanOut: FanOut;
+  readonly clock: Clock;
+  /** Counts messages that a client will never get: QoS 0 messages that it was too slow for, or messages that were trimmed. */
+  readonly onMissed: (why: "slow" | "trimmed", count: number, session: string) => void;
+}
+
+interface ClientLimits {
+  /** The most QoS 1 messages that may be unacknowledged [MQTT5-3.3.4-9]. */
+  readonly window: number;
+  /** Returns false for a topic that the client's token does not cover. */
+  readonly allows: (topic: string) => boolean;
+}
+
+/**
+ * Sends a session's messages to its client, in order. While the client keeps up, it is live, and `FanOut` offers it each message. Otherwise
+ * it reads the stream at its own pace. So a slow client has no queue, and holds up nobody.
+ */
+export class Subscriber implements Receiver {
+  /** While this is true, messages from the stream wait. */
+  isPaused = false;
+  readonly #options: SubscriberOptions & ClientLimits;
+  readonly #session: Session;
+  readonly #connection: Connection;
+  readonly #tree = new FilterTree<Subscription>();
+  /** The unacknowledged messages by packet id, oldest first. The value is the message's id, or null for a retained message. */
+  readonly #inflight = new Map<number, number | null>();
+  /** The subscriptions whose retained messages are due, by filter. `since` is the newest id to send: later messages come from the stream. */
+  readonly #retainedDue = new Map<string, Subscription>();
+  /** The id up to which the stream has been searched for this client. While it is live, `FanOut.head` counts too. */
+  #cursor: number;
+  #isLive = true;
+
+  constructor(options: SubscriberOptions & ClientLimits, session: Session, connection: Connection) {
+    this.#options = options;
+    this.#session = session;
+    this.#connection = connection;
+    this.#cursor = session.position();
+    session.position = () =>
+      ([...this.#inflight.values()].find((id) => id !== null) ?? this.#searched + 1) - 1;
+    for (const subscription of session.subscriptions.values()) this.#index(subscription);
+    if (session.subscriptions.size > 0) this.#catchUp();
+    connection.signal.addEventListener("abort", () => {
+      this.fallBehind();
+      for (const filter of session.subscriptions.keys()) options.fanOut.delete(filter, this);
+    });
+  }
+
+  get #searched(): number {
+    return Math.max(this.#cursor, (this.#isLive ? this.#options.fanOut.head : null) ?? 0);
+  }
+
+  /** `newest` is the id of the stream's newest message. Returns false if the session already had the filter. */
+  subscribe(wanted: Omit<Subscription, "since">, newest: number): boolean {
+    const { subscriptions } = this.#session;
+    const old = subscriptions.get(wanted.filter);
+    if (subscriptions.size === 0) {
+      this.#cursor = newest;
+      this.#catchUp();
+    }
+    this.unsubscribe(wanted.filter);
+    // A subscription that is replaced keeps its unread messages [MQTT-3.8.4-3].
+    const subscription = { ...wanted, since: old?.since ?? Math.max(newest, this.#searched) };
+    subscriptions.set(wanted.filter, subscription);
+    this.#index(subscription);
+    return old === undefined;
+  }
+
+  /** Sends the retained messages of a subscription, before any message that is newer than the id `newest`. */
+  sendRetained(filter: string, newest: number): void {
+    const subscription = this.#session.subscriptions.get(filter);
+    if (subscription === undefined) return;
+    this.fallBehind();
+    this.#retainedDue.set(filter, {
+      ...subscription,
+      since: Math.max(newest, subscription.since, this.#cursor),
+    });
+  }
+
+  /** Returns false if the session does not have the filter. */
+  unsubscribe(filter: string): boolean {
+    const old = this.#session.subscriptions.get(filter);
+    if (old === undefined) return false;
+    this.#tree.delete(filter, old);
+    this.#options.fanOut.delete(filter, this);
+    this.#retainedDue.delete(filter);
+    return this.#session.subscriptions.delete(filter);
+  }
+
+  onAcknowledged(packetId: number): void {
+    if (this.#inflight.delete(packetId)) this.#saveLater();
+  }
+
+  offer(message: Message): void {
+    if (message.id === 0) {
+      if (this.#connection.backlogBytes < DROP_BYTES) this.#sendMatching(message);
+      else this.#options.onMissed("slow", 1, this.#session.name);
+    } else if (this.#isLive && message.id > this.#cursor) {
+      if (this.#hasRoom(message)) this.#sendNext(message);
+      else this.fallBehind();
+    }
+  }
+
+  fallBehind(): void {
+    this.#cursor = this.#searched;
+    this.#catchUp();
+  }
+
+  #index(subscription: Subscription): void {
+    this.#tree.add(subscription.filter, subscription);
+    this.#options.fanOut.add(subscription.filter, this);
+  }
+
+  /** Starts to read from `#cursor`, unless that is already under way. */
+  #catchUp(): void {
+    if (!this.#isLive) return;
+    this.#isLive = false;
+    this.#options.clock.defer(() => this.#read().catch((error: unknown) => this.#connection.close(error)));
+  }
+
+  async #read(): Promise<void> {
+    const { stream, fanOut, onMissed, clock } = this.#options;
+    const { signal } = this.#connection;
+    while (!signal.aborted) {
+      const [due] = this.#retainedDue.values();
+      if (due !== undefined) await this.#readRetained(due);
+      else if (this.#session.subscriptions.size === 0 || this.#cursor >= (fanOut.head ?? Infinity)) {
+        this.#isLive = true;
+        return;
+      } else {
+        const after = this.#cursor;
+        const { messages, lost, last } = await stream.read({
+          after,
+          waitMs: fanOut.head === null ? 0 : READ_WAIT_MS,
+          signal,
+        });
+        if (lost > 0 && this.#cursor === after) {
+          this.#cursor = last;
+          onMissed("trimmed", lost, this.#session.name);
+          const payload = Buffer.from(JSON.stringify({ first: after + 1, last, count: lost }));
+          this.#sendMatching({ ...NOTICE, atMs: clock.wallMs(), payload });
+        }
+        for (const message of messages.map(withDetails)) {
+          if (this.#tree.match(message.topic).size > 0)
+            await this.#connection.until(() => this.#hasRoom(message));
+          // A subscription that has arrived in the meantime gets its retained messages first.
+          if (signal.aborted || this.#retainedDue.size > 0) break;
+          if (message.id > this.#cursor) this.#sendNext(message);
+        }
+        await this.#connection.spend(1);
+      }
+    }
+  }
+
+  /** Sends the retained messages that match the filter [MQTT-3.3.1-6]. */
+  async #readRetained(subscription: Subscription): Promise<void> {
+    const { filter, since } = subscription;
+    // `a/#` also matches `a` [MQTT-4.7.1-2].
+    const prefix = filter.replace(/\/?#$|\+.*$/s, "");
+    const to = prefix === filter ? filter : `${prefix}\u{10FFFF}`;
+    const isDue = (): boolean =>
+      this.#retainedDue.get(filter) === subscription && !this.#connection.signal.aborted;
+    for (let from: string | null = prefix; from !== null && isDue(); ) {
+      const { messages, isCut } = await this.#options.stream.retained({ from, to }, READ_OPTIONS);
+      for (const message of messages.map(withDetails)) {
+        if (message.id > since || !matchesTopic(filter, message.topic)) continue;
+        await this.#connection.until(() => this.#hasRoom(message));
+        if (isDue()) this.#send(message, [subscription], true);
+      }
+      from = isCut ? `${messages.at(-1)?.topic}\u0001` : null;
+      await this.#connection.spend(1 + messages.length / 10);
+    }
+    if (isDue()) this.#retainedDue.delete(filter);
+  }
+
+  #hasRoom({ id }: Message): boolean {
+    const hasPacketId = this.#inflight.size < this.#options.window && !this.#inflight.has(packetIdOf(id));
+    return hasPacketId && !this.isPaused && this.#connection.backlogBytes < BACKLOG_BYTES;
+  }
+
+  #sendNext(message: Message): void {
+    this.#cursor = message.id;
+    if (!message.isDelivered && this.#sendMatching(message)) this.#saveLater();
+  }
+
+  #saveLater(): void {
+    if (this.#session.expiryMs > 0) this.#session.save();
+  }
+
+  #sendMatching(message: Message): boolean {
+    const wanting = [...this.#tree.match(message.topic)].filter(
+      ({ since }) => message.id === 0 || message.id > since,
+    );
+    return this.#send(message, wanting, false);
+  }
+
+  /** Sends one copy, with the highest QoS of the subscriptions [MQTT-3.3.5-1]. Returns false if the client does not get the message. */
+  #send(message: Message, subscriptions: readonly Subscription[], isRetainedCopy: boolean): boolean {
+    const { id, atMs, topic, payload, properties = {} } = message;
+    const session = this.#session;
+    const wanting = subscriptions.filter(({ isNoLocal }) => !isNoLocal || message.from !== session.name);
+    const { messageExpiryInterval: lifeS } = properties;
+    const leftS = lifeS && lifeS - Math.max(0, Math.floor((this.#options.clock.wallMs() - atMs) / 1_000));
+    // An expired message is dropped [MQTT5-3.3.2-5], and any other carries the time that it has left [MQTT5-3.3.2-6].
+    if (wanting.length === 0 || (lifeS && Number(leftS) <= 0) || !this.#options.allows(topic)) return false;
+    const qos = message.qos > 0 && wanting.some(({ qos }) => qos > 0) ? 1 : 0;
+    const subscriptionIdentifier = wanting.flatMap((each) => each.id || []);
+    // A packet that is too large for the client counts as delivered [MQTT5-3.1.2-25].
+    const isSent = this.#connection.send({
+      ...{
+        cmd: "publish",
+        topic,
+        qos,
+        payload: Buffer.from(payload.buffer, payload.byteOffset, payload.length),
+      },
+      messageId: packetIdOf(id),
+      dup: qos > 0 && !isRetainedCopy && id <= session.sent,
+      // [MQTT-3.3.1-8], [MQTT-3.3.1-9], [MQTT5-3.3.1-13]
+      retain: isRetainedCopy || (message.isRetained && wanting.some(({ keepsRetain }) => keepsRetain)),
+      properties: {
+        ...properties,
+        ...(leftS && { messageExpiryInterval: leftS }),
+        ...(subscriptionIdentifier.length > 0 && { subscriptionIdentifier }),
+      },
+    });
+    if (isSent && qos > 0) this.#inflight.set(packetIdOf(id), isRetainedCopy ? null : id);
+    if (!isRetainedCopy) session.sent = Math.max(session.sent, id);
+    return isSent;
+  }
+}
+
+const NOTICE = { id: 0, topic: LOST_TOPIC, qos: 0, isRetained: false, isDelivered: false, from: "" };
+
+/** A message that is sent again keeps its packet id [MQTT-4.4.0-1], on any box, although that is stored nowhere. */
+function packetIdOf(id: number): number {
+  return 1 + (id % PACKET_IDS);
+}
