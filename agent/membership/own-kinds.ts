@@ -12,6 +12,7 @@ const ROUTINE_KINDS: readonly string[] = [
   "kubernetes",
   "kubernetes-images",
   "failover",
+  "backup",
   "time-zone",
 ];
 

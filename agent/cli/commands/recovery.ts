@@ -1,9 +1,14 @@
+import { createReadStream, createWriteStream } from "node:fs";
 import { open, rm, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline/promises";
+import { text } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import { createGunzip } from "node:zlib";
+import { AGE_VERSION, decryptAge } from "../../backup/age.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { Loaded } from "../../replica/sql-service.ts";
+import type { Loaded, LoadRequest } from "../../replica/sql-service.ts";
 import { callAgent, getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
@@ -16,9 +21,10 @@ import {
   printResult,
   UsageError,
 } from "../command.ts";
+import { read } from "../fleet/with-broker.ts";
 import { parseStatus } from "../format-status.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { fetchBackup, sendDatabase } from "../whole-database.ts";
+import { createTemporaryDirectory, fetchBackup, sendDatabase } from "../whole-database.ts";
 
 const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
 
@@ -58,6 +64,7 @@ export const restoreCommand: Command = {
       placeholder: "PART",
       doc: "restore only one part: sql (the tables) or etcd (the keys)",
     },
+    { name: "identity", placeholder: "FILE", doc: "the age key that decrypts a backup from `backup-to`" },
     { name: "no-backup", doc: "skip the backup of the current data, which is normally saved next to FILE" },
     JSON_FLAG,
     DATA_FLAG,
@@ -65,6 +72,7 @@ export const restoreCommand: Command = {
   ],
   examples: {
     "trivet restore shop.db": "restores a backup, or any other SQLite database",
+    "trivet restore shop.db.gz.age --identity backup.key": "restores a backup that was downloaded from S3",
     "trivet sql < shop.sql": "loads an SQL dump instead, adding to the existing data",
   },
   async run(args) {
@@ -76,23 +84,46 @@ export const restoreCommand: Command = {
     // The WAL file holds the newest writes, which the restore would silently omit.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
-    const apis = apisForAdmin(args, await resolveClusterApis(args));
-    const warning = `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`;
-    await confirmCluster(warning, apis, args);
-    const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
-    const isBackedUp = !args.has("no-backup");
-    if (isBackedUp) await fetchBackup(apis, { hasKeys: true }, replaced);
-    const sent = { purpose: "replace", path, only } as const;
-    const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
-      const isNotApplied = isTrivetError(error) && error.code !== "outcome-unknown";
-      if (isBackedUp && isNotApplied) await rm(replaced, { force: true });
-      throw error;
-    });
-    const note = isBackedUp ? `\nThe previous data is saved in ${replaced}.` : "";
-    const response = { ...loaded, ...(isBackedUp && { replaced }) };
-    printResult(args, response, `Restored ${path}: ${describe(loaded)}.${note}`);
+    const isEncrypted = (await text(createReadStream(path, { end: AGE_VERSION.length - 1 }))) === AGE_VERSION;
+    if (!isEncrypted) return restore(args, path, only);
+    const { directory, remove } = await createTemporaryDirectory();
+    await unpack(path, args.text("identity"), directory)
+      .then((database) => restore(args, database, only))
+      .finally(remove);
   },
 };
+
+/** Decrypts and decompresses a backup into `directory`, and resolves with the new file's path. */
+async function unpack(path: string, identity: string | undefined, directory: string): Promise<string> {
+  if (identity === undefined)
+    throw new UsageError(`${path} is encrypted. Pass its age key with --identity FILE`);
+  const [keys, plain] = [read(identity), join(directory, "backup.db")];
+  await pipeline(decryptAge(keys, createReadStream(path)), createGunzip(), createWriteStream(plain)).catch(
+    (error: unknown) => {
+      throw new TrivetError("command-failed", `Cannot unpack ${path} into ${directory}: ${messageOf(error)}`);
+    },
+  );
+  return plain;
+}
+
+async function restore(args: ParsedArguments, database: string, only: LoadRequest["only"]): Promise<void> {
+  const path = args.operand;
+  const apis = apisForAdmin(args, await resolveClusterApis(args));
+  const warning = `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`;
+  await confirmCluster(warning, apis, args);
+  const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
+  const isBackedUp = !args.has("no-backup");
+  if (isBackedUp) await fetchBackup(apis, { hasKeys: true }, replaced);
+  const sent = { purpose: "replace", path: database, only } as const;
+  const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
+    const isNotApplied = isTrivetError(error) && error.code !== "outcome-unknown";
+    if (isBackedUp && isNotApplied) await rm(replaced, { force: true });
+    throw error;
+  });
+  const note = isBackedUp ? `\nThe previous data is saved in ${replaced}.` : "";
+  const response = { ...loaded, ...(isBackedUp && { replaced }) };
+  printResult(args, response, `Restored ${path}: ${describe(loaded)}.${note}`);
+}
 
 function describe({ rows, keys }: Partial<Loaded>): string {
   if (rows === null) return `${keys} etcd keys. The SQL tables are unchanged`;

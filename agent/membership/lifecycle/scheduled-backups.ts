@@ -70,6 +70,11 @@ export class ScheduledBackups implements Service {
     options.scope.every(SLEEP_MS_MAX, () => this.#run(), "now");
   }
 
+  /** The time of this node's newest backup in milliseconds since 1970, or null. */
+  get newestMs(): number | null {
+    return this.#newestMs;
+  }
+
   get report(): BackupReport {
     const { clock, directory } = this.#options;
     // Check the elapsed time too, because a backup to a hung disk never reports a failure.

@@ -1,0 +1,184 @@
+import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { createReadStream } from "node:fs";
+import { type IncomingMessage, request as requestPlainly } from "node:http";
+import { request as requestOverTls } from "node:https";
+import { pipeline } from "node:stream";
+import { createGzip } from "node:zlib";
+import { AwsV4Signer } from "aws4fetch";
+import type { Settings } from "../config/settings.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Condition } from "../membership/view/conditions.ts";
+import type { Service } from "../membership/view/service.ts";
+import type { Context } from "../platform/async/context.ts";
+import { Backoff } from "../platform/async/retry.ts";
+import { formatTimeStamp } from "../platform/clock.ts";
+import { json, object, text, uint } from "../platform/codec.ts";
+import type { Scratch } from "../platform/files/scratch-directory.ts";
+import type { MetricsText } from "../platform/metrics-text.ts";
+import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import type { DatabaseService } from "../replica/sql-service.ts";
+import { encryptAge } from "./age.ts";
+
+/** Records the last upload, so that the schedule survives a change of leader. `to` identifies the bucket and the age key. */
+const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;
+const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, url: text }));
+const POLL_MS = 10_000;
+/** Each attempt may send the whole database over a metered link, so the retries slow down. */
+const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
+const TIMEOUT = { timeoutMs: 60_000 };
+/** An upload fails if no byte has moved for this long. */
+const STALL_MS = 120_000;
+const ERROR_LENGTH_MAX = 4_096;
+
+interface OffsiteBackupsOptions extends Context {
+  /** These settings are read on each use, because they may change. */
+  readonly settings: Pick<Settings, "backupTo" | "backupRecipient" | "backupIntervalS" | "cluster">;
+  readonly database: Pick<DatabaseService, "backUp">;
+  readonly objects: Pick<ObjectsService, "get" | "write">;
+  readonly scratch: Scratch;
+  readonly status: () => AgentStatus;
+}
+
+/**
+ * The leader uploads a compressed and encrypted backup to an S3 bucket, with a single PUT under a new name. The site never lists, reads or
+ * deletes, so its credentials need no other right, and a stolen box cannot decrypt or remove backups.
+ */
+export class OffsiteBackups implements Service {
+  /** The time of the last upload in milliseconds since 1970, or 0. */
+  newestMs = 0;
+  readonly #options: OffsiteBackupsOptions;
+  readonly #backoff: Backoff;
+  /** The last attempt, if it has failed. New settings are tried at once. */
+  #failure: { readonly settings: string; readonly reason: string; readonly retryMs: number } | null = null;
+
+  constructor(options: OffsiteBackupsOptions) {
+    const { scope, logger, random } = options;
+    this.#options = options;
+    this.#backoff = new Backoff(RETRY_MS.min, RETRY_MS.max, random);
+    const onFailed = (reason: unknown) =>
+      logger.log("debug", "Cannot check the last upload yet.", { reason });
+    scope.every(POLL_MS, () => this.#reconcile().catch(onFailed));
+  }
+
+  conditions(): readonly Condition[] {
+    return this.#failure
+      ? [{ code: "backup-failed", text: `Cannot upload a backup: ${this.#failure.reason}` }]
+      : [];
+  }
+
+  metrics(text: MetricsText): void {
+    const help = "Unix time of the site's latest upload to `backup-to`, or 0 if there is none.";
+    text.gauge("trivet_backup_last_upload_timestamp_seconds", help, this.newestMs / 1_000);
+  }
+
+  async #reconcile(): Promise<void> {
+    const { settings, objects, status, clock, scope, logger } = this.#options;
+    const { backupTo, backupRecipient, backupIntervalS } = settings;
+    const found = await objects.get(LAST_UPLOAD, { level: "applied", ...TIMEOUT });
+    const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
+    this.newestMs = last?.atMs ?? 0;
+    const [to, current] = [
+      `${backupTo?.replace(/\/\/.*@/, "//")} ${backupRecipient}`,
+      `${backupTo} ${backupRecipient}`,
+    ];
+    // An upload that is dated in the future was made with a wrong clock.
+    const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
+    if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
+      this.#failure = null;
+      return this.#backoff.reset();
+    }
+    if (this.#failure?.settings === current && clock.nowMs() < this.#failure.retryMs) return;
+    try {
+      const atMs = clock.wallMs();
+      const url = await this.#upload(new URL(backupTo), backupRecipient, atMs);
+      const body = LAST_UPLOAD_BODY.encode({ atMs, to, url });
+      await objects.write([{ kind: "put", key: LAST_UPLOAD, body, revision: null }], TIMEOUT);
+      [this.newestMs, this.#failure] = [atMs, null];
+      logger.log("info", "Uploaded a backup.", { url });
+    } catch (error) {
+      if (scope.isClosed || isTrivetError(error, "not-serving", "no-leader")) return;
+      this.#failure = {
+        settings: current,
+        reason: messageOf(error),
+        retryMs: clock.nowMs() + this.#backoff.nextMs(),
+      };
+      logger.log("error", "Cannot upload a backup. Will retry.", { reason: error });
+    }
+  }
+
+  /** Resolves with the URL of the new file, without the login. */
+  async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
+    const { database, scratch, settings, status, scope } = this.#options;
+    const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
+    // The cluster's id keeps sites apart that share a prefix, and a rebuilt site apart from its predecessor.
+    const name = `${settings.cluster}-${formatTimeStamp(atMs)}-${status().cluster.id?.slice(0, 8)}.db.gz.age`;
+    const url = `${bucket.origin}${bucket.pathname.replace(/\/?$/, "/")}${name}`;
+    try {
+      await database.backUp(plain, { format: "database", level: "linearizable", ...TIMEOUT });
+      // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
+      const bytes = await scratch.write(
+        encrypted,
+        encryptAge(
+          recipient,
+          pipeline(createReadStream(plain), createGzip(), () => undefined),
+        ),
+      );
+      await scratch.remove(plain);
+      await put(url, bucket, { path: encrypted, bytes }, scope.signal);
+      return url;
+    } finally {
+      await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
+    }
+  }
+}
+
+/** Uploads a file with AWS Signature Version 4. The server checks the signed hash, so a success means that it has the whole file. */
+async function put(
+  url: string,
+  login: URL,
+  file: { readonly path: string; readonly bytes: number },
+  signal: AbortSignal,
+): Promise<void> {
+  const hash = createHash("sha256");
+  for await (const piece of createReadStream(file.path)) hash.update(piece);
+  const region = login.searchParams.get("region");
+  const signed = await new AwsV4Signer({
+    ...{ method: "PUT", url, service: "s3", headers: { "x-amz-content-sha256": hash.digest("hex") } },
+    ...{
+      accessKeyId: decodeURIComponent(login.username),
+      secretAccessKey: decodeURIComponent(login.password),
+    },
+    ...(region !== null && { region }),
+  }).sign();
+  const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes };
+  const request = (login.protocol === "https:" ? requestOverTls : requestPlainly)(url, {
+    method: "PUT",
+    headers,
+    signal,
+    timeout: STALL_MS,
+    agent: false,
+  });
+  request.on("timeout", () =>
+    request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
+  );
+  pipeline(createReadStream(file.path), request, () => undefined);
+  const [response] = (await once(request, "response")) as [IncomingMessage];
+  try {
+    // A captive portal may respond with 200 too, but only S3 adds an ETag to a PUT.
+    if (response.statusCode === 200 && response.headers.etag) return;
+    let body = "";
+    for await (const piece of response) {
+      body += piece;
+      if (body.length > ERROR_LENGTH_MAX) break;
+    }
+    const [, code = "no S3 error"] = /<Code>(\w+)</.exec(body) ?? [];
+    throw new TrivetError(
+      "backup-failed",
+      `${login.host} responded with HTTP ${response.statusCode} (${code}). Check \`backup-to\`.`,
+    );
+  } finally {
+    request.destroy();
+  }
+}
