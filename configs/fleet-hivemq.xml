@@ -33,6 +33,10 @@
         <permission><topic>trivet/1/fleet/+/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/+/site/${{username}}/online</topic></permission>
         <permission><topic>trivet/1/fleet/+/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/+/site/${{username}}/data</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/+/site/${{username}}/receipt</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/+/site/${{username}}/request</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/+/site/${{username}}/response</topic><activity>PUBLISH</activity></permission>
       </permissions>
     </role>
   </roles>

@@ -35,7 +35,7 @@ export const ONE_API_FLAG: FlagSpec = {
 };
 
 /** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
-export function resolveApis(args: ParsedArguments): readonly ApiAddress[] {
+export function resolveApis(args: ParsedArguments, flag = "api"): readonly ApiAddress[] {
   const tokenFile = args.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
   const token =
     (tokenFile ? read(tokenFile, "the access token") : process.env["TRIVET_API_TOKEN"])?.trim() || null;
@@ -43,7 +43,7 @@ export function resolveApis(args: ParsedArguments): readonly ApiAddress[] {
     throw new UsageError("invalid access token: only printable ASCII without spaces is allowed");
   const authorityFile = args.text("api-ca") ?? process.env["TRIVET_API_CA"];
   const authorities = authorityFile ? read(authorityFile, "the CA certificate") : null;
-  const named = explicitUrls(args);
+  const named = explicitUrls(args, flag);
   const urls = named.length > 0 ? named : [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
   const apis = urls.map((url) => ({ url, token, authorities }));
   if (token !== null) for (const api of apis) assertConfidential(api);
@@ -61,8 +61,8 @@ function assertConfidential(api: ApiAddress): void {
 }
 
 /** Returns the API URLs from `--api` or `TRIVET_API`. May be empty. */
-export function explicitUrls(args: ParsedArguments): readonly string[] {
-  if (args.has("api")) return args.list("api").map((text) => parseUrl(text, "--api"));
+export function explicitUrls(args: ParsedArguments, flag = "api"): readonly string[] {
+  if (args.has(flag)) return args.list(flag).map((text) => parseUrl(text, `--${flag}`));
   const fromEnv = (process.env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
   return fromEnv.filter((text) => text !== "").map((text) => parseUrl(text, "TRIVET_API"));
 }

@@ -4,7 +4,8 @@ import type { FleetReport, SoftwareReport } from "../fleet/site/fleet-report.ts"
 import type { FleetStatus } from "../fleet/site/fleet-service.ts";
 import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../membership/view/agent-status.ts";
-import { describeMissing, type StreamReport } from "../parts/cluster-stream.ts";
+import type { DevicesReport } from "../mqtt/device-broker.ts";
+import { type StreamReport, streamProblems } from "../parts/cluster-stream.ts";
 import { describeTime } from "../placement/plan/explain.ts";
 import { describeBytes } from "../placement/score.ts";
 import type { UpdateReport } from "../update/report.ts";
@@ -16,6 +17,7 @@ import { drawTable, printable } from "./text-table.ts";
 export type StatusResponse = AgentStatus & {
   readonly fleet?: FleetStatus | null;
   readonly stream?: StreamReport | null;
+  readonly devices?: DevicesReport;
   readonly update?: UpdateReport | null;
   readonly kubernetes?: KubernetesReport | null;
   readonly failover?: FailoverReport | null;
@@ -39,6 +41,10 @@ export function formatStatus(status: StatusResponse): string[] {
     // The fleet's report includes the software.
     ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
     ...titled("stream", status.stream ? streamLines(status.stream) : []),
+    ...titled(
+      "devices",
+      status.devices ? [`${status.devices.url}, ${status.devices.clients} connected to this box`] : [],
+    ),
     ...titled("members", cluster.placement.map(printable)),
     "",
     ...drawTable(
@@ -65,10 +71,15 @@ function titled(title: string, lines: readonly string[]): readonly string[] {
   return lines.map((line, nth) => `${(nth === 0 ? title : "").padEnd(8)} ${line}`);
 }
 
-function streamLines({ first, last, bytes, limitBytes, captured, missing }: StreamReport): readonly string[] {
+function streamLines(report: StreamReport): readonly string[] {
+  const { first, last, bytes, limitBytes, captured, behind } = report;
   const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}`;
   const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
-  return [summary, ...missing.map(describeMissing)].map(printable);
+  return [
+    summary,
+    ...streamProblems(report),
+    ...(behind?.lost ? [`${behind.lost} of them are gone.`] : []),
+  ].map(printable);
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {

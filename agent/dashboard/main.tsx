@@ -4,6 +4,7 @@ import { describeNote, type FleetNote } from "../fleet/site/fleet-note.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
+import { Sites } from "./sites.tsx";
 import { SqlBox } from "./sql-box.tsx";
 import { type Overview, useOverview } from "./use-overview.ts";
 
@@ -58,6 +59,7 @@ function Dashboard(): preact.JSX.Element {
       </header>
       <main>
         <Attention overview={overview} />
+        <Sites />
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />
         <Fleet report={overview.fleet} />

@@ -8,9 +8,8 @@ import { withoutBrackets } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { whyUntrusted } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
-import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";
 
-/** The allowance for the topic and the MQTT header in a document's packet. */
+/** The allowance for the topic and the MQTT header in a packet. */
 const HEADER_BYTES = 1_024;
 /** The timeout for each connection step: proxy, TCP and TLS. */
 const TIMEOUT_MS = 30_000;
@@ -35,19 +34,22 @@ export interface BrokerAccess {
  * Connects to the broker and resolves with a function that opens the MQTT stream. Call that function immediately, and attach an error
  * listener in the same tick, since the stream may fail right away. Rejects as `connectToBroker` does.
  *
- * The stream drops packets that are too large for a document, and calls `onDropped` for each.
+ * The stream drops packets whose payload exceeds `bytesMax`, and calls `onDropped` for each.
  */
 export async function prepareBrokerStream(
   access: BrokerAccess,
-  onDropped?: () => void,
-  signal?: AbortSignal,
+  {
+    bytesMax,
+    onDropped,
+    signal,
+  }: { readonly bytesMax: number; readonly onDropped?: () => void; readonly signal?: AbortSignal },
 ): Promise<() => Duplex> {
   const url = new URL(access.broker);
   const webSocket = url.protocol.startsWith("ws") ? await import("./web-socket.ts") : null;
   const socket = await connectToBroker(access, signal);
   return () => {
     const stream = webSocket?.openWebSocketStream(socket, url) ?? socket;
-    dropLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onDropped);
+    dropLargePackets(stream, bytesMax + HEADER_BYTES, onDropped);
     stream.once("data", ([type]: Buffer) => {
       if (type !== CONNACK)
         stream.destroy(new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`));

@@ -1,7 +1,14 @@
 import { isUtf8 } from "node:buffer";
 import { createPrivateKey, createPublicKey, type KeyObject } from "node:crypto";
 import { parseJsonObject } from "../platform/codec.ts";
-import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from "../platform/identity-key.ts";
+import {
+  isSignedBy,
+  nodeIdOfKey,
+  PUBLIC_KEY_BYTES,
+  publicKeyOf,
+  SIGNATURE_BYTES,
+  signAs,
+} from "../platform/identity-key.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /**
@@ -129,6 +136,17 @@ export function parseSigningKey(pem: string, path: string): KeyObject {
 /** Parses a public key, or derives it from a private key. */
 export function parseTrustedKey(pem: string, path: string): KeyObject {
   return parseKey(() => createPublicKey(pem), path, "public");
+}
+
+/** Returns the public half of a private key on one line, for a YAML document. It is the middle line of the PEM file. */
+export function formatKeyLine(key: KeyObject): string {
+  return createPublicKey(key).export({ type: "spki", format: "der" }).toString("base64");
+}
+
+/** Returns the raw public key, or null if `line` is not the result of `formatKeyLine`. */
+export function parseKeyLine(line: unknown): Buffer | null {
+  const isKey = typeof line === "string" && /^MCowBQYDK2VwAyEA[A-Za-z0-9+/]{43}=$/.test(line);
+  return isKey ? Buffer.from(line, "base64").subarray(-PUBLIC_KEY_BYTES) : null;
 }
 
 function parseKey(parse: () => KeyObject, path: string, kind: string): KeyObject {

@@ -19,6 +19,8 @@ export interface AgentOptions {
   /** Null if no service manager has started this process. */
   readonly manager: ServiceManager | null;
   readonly logger: Logger;
+  /** The newest lines of the log, for `trivet fleet ask`. */
+  readonly logLines: readonly string[];
   /** Node names by node ID. The agent fills this map, and the logger uses it to replace IDs with names. */
   readonly nodeNames: Map<string, string>;
   readonly signal: AbortSignal;

@@ -32,6 +32,8 @@ export interface StreamReport {
   readonly captured: readonly string[];
   /** The tables that should be captured, but do not exist or have no primary key. */
   readonly missing: readonly string[];
+  /** The reader that is furthest behind, if its unread messages fill half of the stream. `lost` counts those that are already deleted. */
+  readonly behind: { readonly reader: string; readonly lost: number } | null;
 }
 
 /** Reports the stream's state, serves `trivet capture`, and applies the leader's settings for the stream. */
@@ -53,6 +55,7 @@ export class ClusterStream implements Service {
   readonly #options: ClusterStreamOptions;
   readonly #task: Task;
   #state: StreamState | null = null;
+  #behind: StreamReport["behind"] = null;
   /** The role and the settings at the last status. A change is acted on at once. */
   #seen = "";
 
@@ -79,7 +82,7 @@ export class ClusterStream implements Service {
     if (last === 0 && tables.length === 0) return null;
     const captured = tables.flatMap(([, topic]) => topic ?? []);
     const missing = tables.flatMap(([name, topic]) => (topic === null ? name : []));
-    return { first, last, bytes, limitBytes, captured, missing };
+    return { first, last, bytes, limitBytes, captured, missing, behind: this.#behind };
   }
 
   metrics(text: MetricsText): void {
@@ -90,7 +93,8 @@ export class ClusterStream implements Service {
   }
 
   problems(): readonly string[] {
-    return this.status()?.missing.map(describeMissing) ?? [];
+    const report = this.status();
+    return report === null ? [] : streamProblems(report);
   }
 
   async #reconcile(): Promise<void> {
@@ -110,8 +114,16 @@ export class ClusterStream implements Service {
   }
 
   async #refresh(level: "applied" | "linearizable"): Promise<StreamState> {
-    this.#state = await this.#options.stream.state({ level, ...TIMEOUT });
-    return this.#state;
+    const { stream } = this.#options;
+    const state = await stream.state({ level, ...TIMEOUT });
+    const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
+    const slowest = bytes > limitBytes / 2 ? await stream.reader(null, { level, ...TIMEOUT }) : null;
+    const unread = last - (slowest?.position ?? last);
+    const isBehind = (bytes * unread) / (last - first + 1) > limitBytes / 2;
+    this.#behind =
+      slowest && isBehind ? { reader: slowest.name, lost: Math.max(0, first - 1 - slowest.position) } : null;
+    this.#state = state;
+    return state;
   }
 
   /** Takes `{"table", "off"}`, and responds with the topics of the tables that are captured afterwards. */
@@ -132,10 +144,15 @@ export class ClusterStream implements Service {
     return { captured: this.status()?.captured ?? [] };
   }
 
-  /** Takes `{"table", "after"}`, and responds with `{"rows", "after"}`. See `StreamRequest`. */
+  /**
+   * Takes `{"table", "after"}`, and responds with `{"rows", "after"}`: see `StreamRequest`. If a reader is far behind, more rows would push its
+   * messages out of the stream, so nothing is sent, and the response is `{"waitFor"}` with the reader's name.
+   */
   async #resend(body: Uint8Array): Promise<object> {
     const { table, after: cursor } = parseBody(body);
     const after = cursor === undefined ? [] : ROW.decode(Buffer.from(`${cursor}`, "base64"));
+    await this.#refresh("linearizable");
+    if (this.#behind !== null) return { waitFor: this.#behind.reader };
     const result = await this.#options.stream.write({ kind: "resend", table, after }, TIMEOUT);
     invariant(result.kind === "rows", "a resend has a result of another kind");
     const [rows, ...next] = result.values[0] ?? [];
@@ -143,8 +160,15 @@ export class ClusterStream implements Service {
   }
 }
 
-export function describeMissing(table: string): string {
-  return `The table ${table} is not captured: it does not exist, or has no primary key.`;
+/** The sentences have no figures, because each change to them would make the site send a report. */
+export function streamProblems({ missing, behind }: StreamReport): readonly string[] {
+  const fate = behind?.lost ? "is full, and is deleting messages" : "is half full of messages";
+  return [
+    ...missing.map(
+      (table) => `The table ${table} is not captured: it does not exist, or has no primary key.`,
+    ),
+    ...(behind ? [`The stream ${fate} that ${behind.reader} has not read.`] : []),
+  ];
 }
 
 function parseBody(body: Uint8Array) {

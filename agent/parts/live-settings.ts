@@ -66,7 +66,7 @@ export class LiveSettings {
   describe(): readonly SettingShown[] {
     return TABLE.map(([key, { name, fileKey = name }]) => {
       const value = key === "peers" ? this.settings.peers.map(({ url }) => url) : this.settings[key];
-      const shown = key === "token" && value !== null ? "(secret)" : value;
+      const shown = (key === "token" || key === "backupTo") && value !== null ? "(secret)" : value;
       return { name: fileKey, value: shown, source: this.sources.get(key) ?? "default" };
     });
   }

@@ -7,10 +7,12 @@ import { type ApiServer, startApiServer } from "../api/start-api-server.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { KubernetesMode, Settings } from "../config/settings.ts";
 import type { Failover } from "../failover/failover.ts";
+import type { Inspection, InspectionResult } from "../fleet/private-message.ts";
 import { FleetService } from "../fleet/site/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
+import type { ScheduledBackups } from "../membership/lifecycle/scheduled-backups.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import { Journal } from "../membership/view/journal.ts";
 import { findLags, handleLagRequests, nodeSummaries } from "../membership/view/node-summaries.ts";
@@ -36,6 +38,8 @@ import type { MeasuredBox, Network, OwnData } from "./core.ts";
  */
 const KUBERNETES_PROGRESS_MS = 60_000;
 
+const SETTING_POLL_MS = 10_000;
+
 interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
   readonly membership: Membership;
 }
@@ -47,6 +51,7 @@ interface ServiceContext extends CoreParts {
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
   readonly stream: StreamService;
+  readonly access: AccessTokens;
   readonly scratch: ScratchDirectory;
   readonly kubernetesMode: KubernetesMode;
 }
@@ -66,23 +71,41 @@ export async function startServices(core: CoreParts): Promise<void> {
     return service;
   };
   const updates = await add("update", installUpdates);
-  await add("fleet", (context) => followFleet(context, updates));
+  const backups: ({ readonly newestMs: number | null } | null)[] = [];
+  const backupMs = (): number => Math.max(0, ...backups.map((each) => each?.newestMs ?? 0));
+  const fleet = await add("fleet", (context) => followFleet(context, updates, backupMs));
   const api = await add("api", serveApi);
   await add("etcd", serveEtcd);
   const failover = await add("failover", runFailover);
   updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
   await add("kubernetes cleanup", retireKubernetes);
-  await add("backups", makeBackups);
+  backups.push(await add("backups", makeBackups));
   await add("stream", (context) => new ClusterStream(context));
+  await add("devices", (context) => serveDevices(context, fleet));
+  // The fleet may set `backup-to` at any time.
+  const awaitingSetting = node.scope.child();
+  awaitingSetting.every(
+    SETTING_POLL_MS,
+    async () => {
+      if (node.settings.backupTo === null) return;
+      const { OffsiteBackups } = await import("../backup/offsite-backups.ts");
+      const { database } = node.membership;
+      backups.push(await add("offsite backups", (context) => new OffsiteBackups({ ...context, database })));
+      void awaitingSetting.close();
+    },
+    "now",
+  );
   node.services.add("time zone", new ClusterTimeZone(node));
 }
 
 async function contextFor(core: CoreParts): Promise<ServiceContext> {
   const { settings, data, membership } = core;
+  const clusterId = (): string | null => data.clusterId;
   return {
     ...core,
     nodeId: data.identity.nodeId,
-    clusterId: () => data.clusterId,
+    clusterId,
+    access: new AccessTokens({ ...core, scope: core.scope.child(), objects: membership.objects, clusterId }),
     status: () => membership.status(),
     objects: membership.objects,
     stream: membership.stream,
@@ -99,10 +122,22 @@ function installUpdates(node: ServiceContext): UpdateService {
   return new UpdateService({ ...node, dataPath: data.path, database: membership.database });
 }
 
-function followFleet(node: ServiceContext, updates: UpdateService): Service {
-  const { settings, live, directory, membership, services } = node;
+function followFleet(node: ServiceContext, updates: UpdateService, backupMs: () => number): FleetService {
+  const { settings, live, directory, membership, services, bus, scope } = node;
+  const inspect = async (inspection: Inspection): Promise<InspectionResult> =>
+    (await import("./inspect.ts")).inspect(
+      { ...node, kubernetes: updates.kubernetes?.client ?? null },
+      inspection,
+    );
+  scope.defer(
+    bus.handle("inspect", async (_, body) =>
+      Buffer.from(JSON.stringify(await inspect(JSON.parse(`${Buffer.from(body)}`)))),
+    ),
+  );
   return new FleetService({
     ...node,
+    inspect,
+    backupMs,
     nodeName: settings.name,
     updates,
     apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
@@ -116,14 +151,13 @@ function followFleet(node: ServiceContext, updates: UpdateService): Service {
 }
 
 async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
-  const { settings, live, certificate, membership, scope } = node;
+  const { settings, live, certificate, membership } = node;
   const observer = observeNode(node);
   const api = await startApiServer({
     ...node,
     listen: settings.http,
     socketPath: settings.socket,
     network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
-    access: new AccessTokens({ ...node, scope: scope.child() }),
     observer,
     loopbackRole: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
     origins: settings.httpOrigins,
@@ -163,6 +197,18 @@ async function serveEtcd(node: ServiceContext): Promise<Service | null> {
   return server;
 }
 
+async function serveDevices(node: ServiceContext, fleet: FleetService): Promise<Service | null> {
+  const { settings, certificate } = node;
+  if (settings.deviceMqtt === null) return null;
+  const { DeviceBroker } = await import("../mqtt/device-broker.ts");
+  return DeviceBroker.start({
+    ...node,
+    listen: settings.deviceMqtt,
+    certificate: certificate || settings.httpsCert ? apiCertificate(settings, certificate) : null,
+    sentTopics: () => fleet.sentTopics,
+  });
+}
+
 async function runFailover(node: ServiceContext): Promise<Failover | null> {
   const { settings, kubernetesMode: mode } = node;
   if (settings.siteAddress === null && (mode === "off" || mode === "absent")) return null;
@@ -197,7 +243,7 @@ async function retireKubernetes(node: ServiceContext): Promise<null> {
   return null;
 }
 
-async function makeBackups(node: ServiceContext): Promise<Service | null> {
+async function makeBackups(node: ServiceContext): Promise<ScheduledBackups | null> {
   const { settings, membership } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;

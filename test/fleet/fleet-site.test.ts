@@ -3,7 +3,7 @@ import { connectAsync, type MqttClient } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/fleet/signature.ts";
-import { FleetSite } from "../../agent/fleet/site/fleet-site.ts";
+import { FleetSite, type FleetSiteOptions } from "../../agent/fleet/site/fleet-site.ts";
 import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
@@ -78,6 +78,11 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   const site = new FleetSite({
     scope: scopeFor(t, clock),
     updates: NO_UPDATES,
+    // These tests send no data, and ask nothing.
+    ...({ stream: { reader: async () => null }, backupMs: () => 0 } as unknown as Pick<
+      FleetSiteOptions,
+      "stream" | "inspect" | "backupMs"
+    >),
     ...{ objects, clusterId: () => "c", nodeName: "n1", apply, appDirectory: null, siteFile: null, clock },
     random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
     logger: { log: () => undefined },

@@ -6,6 +6,9 @@ import { findServiceManager } from "../../platform/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, EXIT_CODE } from "../command.ts";
 
+/** The limits on the log that is kept in memory. */
+const [LOG_LINES_MAX, LOG_LINE_LENGTH_MAX] = [500, 1_000];
+
 /** `trivet agent` runs one node in the foreground until a signal stops it. */
 export const agentCommand: Command = {
   name: "agent",
@@ -33,12 +36,17 @@ export const agentCommand: Command = {
     const journal = isJournal();
     const isWatched = process.stderr.isTTY === true;
     const nodeNames = new Map<string, string>();
+    const logLines: string[] = [];
     const logger = createLineLogger({
       nodeNames,
       level: () => settings.logLevel,
       journal,
       ...(journal || isWatched ? {} : { wallMs: systemClock.wallMs }),
-      write: (line) => process.stderr.write(`${line}\n`),
+      write: (line) => {
+        process.stderr.write(`${line}\n`);
+        const time = journal || isWatched ? `${new Date().toISOString()} ` : "";
+        if (logLines.push(`${time}${line}`.slice(0, LOG_LINE_LENGTH_MAX)) > LOG_LINES_MAX) logLines.shift();
+      },
     });
     for (const { message: reason } of faults)
       logger.log("warn", "Ignoring an unusable key or join token. Using the stored cluster keys.", {
@@ -67,7 +75,7 @@ export const agentCommand: Command = {
     const signal = stopSignal();
     const live = new LiveSettings({ settings, sources }, withRemote);
     const known = { settings, live, ...files, token: ownToken };
-    await runAgent({ ...known, manager, logger, nodeNames, signal });
+    await runAgent({ ...known, manager, logger, logLines, nodeNames, signal });
   },
 };
 

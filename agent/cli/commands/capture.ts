@@ -1,9 +1,14 @@
+import { setTimeout as delay } from "node:timers/promises";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { printable } from "../text-table.ts";
 import { Progress } from "../transfer.ts";
 
 const TIMEOUT_MS = 30_000;
+/** How long `--all` waits for a reader that is far behind, and how often it checks. */
+const [READER_WAIT_MS, POLL_MS] = [600_000, 1_000];
 
 export const captureCommand: Command = {
   name: "capture",
@@ -35,10 +40,26 @@ export const captureCommand: Command = {
     const lines = [`Topics of the captured tables: ${[captured].flat().join(", ") || "none"}.`];
     let total = 0;
     const progress = new Progress("");
-    for (let after: unknown, rows = Number(args.has("all")); rows > 0; total += rows) {
-      progress.show(`${total} rows sent`);
-      const piece = await post("/stream/resend", { table, after });
-      [rows, after] = [Number(piece["rows"]), piece["after"]];
+    for (
+      let [after, isDone, sinceMs]: [unknown, boolean, number] = [
+        undefined,
+        !args.has("all"),
+        performance.now(),
+      ];
+      !isDone;
+    ) {
+      const { rows = 0, waitFor, after: next = after } = await post("/stream/resend", { table, after });
+      [total, after, isDone] = [total + Number(rows), next, rows === 0 && !waitFor];
+      progress.show(`${total} rows sent${waitFor ? printable(`; waiting for ${waitFor}`) : ""}`);
+      if (!waitFor) sinceMs = performance.now();
+      else if (performance.now() - sinceMs < READER_WAIT_MS) await delay(POLL_MS);
+      else
+        throw new TrivetError(
+          "command-failed",
+          printable(
+            `Stopped after ${total} rows, because ${waitFor} is too far behind. Run this again when it has caught up.`,
+          ),
+        );
     }
     progress.show("");
     if (args.has("all")) lines.push(`Sent all ${total} rows of ${table} to the stream.`);

@@ -1,5 +1,6 @@
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
+import { collect } from "../collector/collect.ts";
 import {
   type CommandGroup,
   EXIT_CODE,
@@ -8,6 +9,7 @@ import {
   type ParsedArguments,
   printResult,
 } from "../command.ts";
+import { ask } from "../fleet/ask.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
@@ -165,6 +167,48 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet status 0421": "lists all problems of site 0421",
       },
       run: showSites,
+    },
+    {
+      name: "ask",
+      summary: "run a read-only command at a site: status, doctor, log, pods, log POD or sql STATEMENT",
+      operands: "SITE COMMAND [ARGUMENT]",
+      flags: [
+        KEY,
+        { name: "node", placeholder: "NAME", doc: "the box to ask (default: the one that holds the uplink)" },
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet ask 0421 log --node till-2 --key fleet.key":
+          "prints the last 500 lines of that agent's log",
+        "trivet fleet ask 0421 log shop/menu-0 --key fleet.key":
+          "prints a pod's log; name it as [NAMESPACE/]POD[:CONTAINER]",
+      },
+      run: ask,
+    },
+    {
+      name: "collect",
+      summary: "receive the sites' messages and reports at head office, until it is stopped",
+      flags: [
+        { ...KEY, doc: "the collector's own key, from trivet fleet keygen" },
+        {
+          ...API_FLAG,
+          name: "into",
+          isRequired: true,
+          doc: "the Trivet or rqlite to write to; repeat for failover. With -, prints JSON lines",
+        },
+        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
+        {
+          name: "metrics",
+          placeholder: "HOST:PORT",
+          doc: "serve Prometheus metrics about all sites at this address",
+        },
+        ...BROKER_FLAGS.filter((flag) => flag !== JSON_FLAG),
+      ],
+      examples: {
+        "trivet fleet collect --key office.key --into http://127.0.0.1:4001":
+          "fills the tables `message` and `site`",
+      },
+      run: collect,
     },
     {
       name: "get",

@@ -15,11 +15,14 @@ export interface DevNodePlan {
   readonly http: number;
   readonly mqtt: number;
   readonly etcd: number;
+  readonly devices: number;
 }
 
 const port = where(uint, "a port", (number) => number > 0 && number < 65_536);
 const PLAN_FILE_BODY = json(
-  object({ nodes: list(object<DevNodePlan>({ name: text, http: port, mqtt: port, etcd: port })) }),
+  object({
+    nodes: list(object<DevNodePlan>({ name: text, http: port, mqtt: port, etcd: port, devices: port })),
+  }),
 );
 
 interface DevPlan {
@@ -31,6 +34,7 @@ interface DevPlan {
 const FIRST_HTTP_PORT = 4001;
 const FIRST_MQTT_PORT = 18_831;
 const FIRST_ETCD_PORT = 23_791;
+const FIRST_DEVICES_PORT = 11_883;
 const PORTS_TRIED_MAX = 200;
 /** A site's id is hashed to one of `CLUSTERS` port ranges, each with `PORTS_PER_CLUSTER` ports. */
 const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
@@ -58,7 +62,7 @@ export async function loadDevPlan(directory: string, count: number, site: string
   const wanted = remembered ?? Array.from({ length: count }, (_, index) => freshNode(first + index, index));
   for (const node of remembered ?? []) await refuseIfRunning(node, directory);
 
-  const reserved = new Set(wanted.flatMap(({ http, mqtt, etcd }) => [http, mqtt, etcd]));
+  const reserved = new Set(wanted.flatMap(({ http, mqtt, etcd, devices }) => [http, mqtt, etcd, devices]));
   const notices: string[] = [];
   const nodes: DevNodePlan[] = [];
   for (const { name, ...old } of wanted) {
@@ -69,7 +73,8 @@ export async function loadDevPlan(directory: string, count: number, site: string
     };
     const http = await pick(old.http, "the API");
     const mqtt = await pick(old.mqtt, "the broker");
-    nodes.push({ name, http, mqtt, etcd: await pick(old.etcd, "the etcd API") });
+    const etcd = await pick(old.etcd, "the etcd API");
+    nodes.push({ name, http, mqtt, etcd, devices: await pick(old.devices, "MQTT devices") });
   }
   // Write atomically, because the nodes' data cannot be used if this file is corrupt.
   await replaceFileAt(path, `${JSON.stringify({ nodes }, null, 2)}\n`);
@@ -119,6 +124,7 @@ function freshNode(offset: number, index: number): DevNodePlan {
     http: FIRST_HTTP_PORT + offset,
     mqtt: FIRST_MQTT_PORT + offset,
     etcd: FIRST_ETCD_PORT + offset,
+    devices: FIRST_DEVICES_PORT + offset,
   };
 }
 

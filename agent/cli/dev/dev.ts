@@ -62,15 +62,20 @@ export const devCommand: Command = {
     const about = `${describeCount(count)}, data and logs in ${relative(process.cwd(), directory) || directory}`;
     const etcdctl = `etcdctl --endpoints=127.0.0.1:${plan.nodes[0]?.etcd} get / --prefix --keys-only`;
     const kubectl = `KUBECONFIG=${join(directory, "node-1", ADMIN_KUBECONFIG)} ${startedAs()} kubectl get nodes`;
+    const publish = hasKubernetes
+      ? []
+      : [`mosquitto_pub -p ${plan.nodes[0]?.devices} -q 1 -t fridge/1/celsius -m 4`];
     const hint = [
       `try: ${startedAs()} sql --api ${api} "SELECT sqlite_version()"`,
       hasKubernetes ? `and in half a minute: ${kubectl}` : `or with etcdctl: ${etcdctl}`,
+      ...publish.map((line) => `or with MQTT: ${line}`),
     ].join("\n");
     const flag = api === DEFAULT_API ? "" : ` --api ${api}`;
     const intro = [
       `Dashboard  ${api}`,
       `Try it     ${startedAs()} sql${flag} "SELECT sqlite_version()"`,
       hasKubernetes ? `Kubernetes ${kubectl}` : `etcd       ${etcdctl}`,
+      ...publish.map((line) => `MQTT       ${line}`),
       `Cluster    ${about}`,
     ];
     const failures: unknown[] = [];
@@ -153,6 +158,7 @@ function onLoopback(plan: DevNodePlan, plans: readonly DevNodePlan[], directory:
   const flags = [
     ...["--data", join(directory, plan.name), "--http", `127.0.0.1:${plan.http}`],
     ...["--mqtt", `127.0.0.1:${plan.mqtt}`, "--etcd", `127.0.0.1:${plan.etcd}`],
+    ...["--device-mqtt", `127.0.0.1:${plan.devices}`],
     ...others.flatMap(({ mqtt }) => ["--peer", `mqtts://127.0.0.1:${mqtt}`]),
   ];
   return { prefix: [], flags };

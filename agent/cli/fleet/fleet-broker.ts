@@ -3,6 +3,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { MqttClient, type OnMessageCallback } from "mqtt";
 import { type BrokerAccess, describeLinkFault, prepareBrokerStream } from "../../fleet/broker-stream.ts";
 import { type FleetDocument, openDocument } from "../../fleet/document/fleet-document.ts";
+import { PRIVATE_BYTES_MAX } from "../../fleet/private-message.ts";
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../fleet/site/uplink.ts";
@@ -42,6 +43,8 @@ interface PollOptions {
 /** The operator's connection to the fleet's broker. Others may publish there too, so unsigned documents and reports are ignored. */
 export class FleetBroker {
   readonly fleet: Fleet;
+  /** Resolves when the connection has ended. */
+  readonly closed: Promise<void>;
   readonly #client: MqttClient;
   readonly #url: string;
 
@@ -49,6 +52,7 @@ export class FleetBroker {
     this.fleet = fleet;
     this.#client = client;
     this.#url = url;
+    this.closed = new Promise((resolve) => client.once("close", resolve));
   }
 
   /** `login` is null for anonymous access or certificate authentication. Rejects with `broker-unreachable`. */
@@ -63,9 +67,11 @@ export class FleetBroker {
         "broker-unreachable",
         `Cannot connect to the broker ${url}: ${describeLinkFault(reason)}.`,
       );
-    const open = await prepareBrokerStream(access).catch((error: unknown) => {
-      throw unreachable(error);
-    });
+    const open = await prepareBrokerStream(access, { bytesMax: PRIVATE_BYTES_MAX }).catch(
+      (error: unknown) => {
+        throw unreachable(error);
+      },
+    );
     const client = new MqttClient(open, {
       protocolVersion: 4,
       reconnectPeriod: 0,
@@ -164,10 +170,21 @@ export class FleetBroker {
       [...topics].map(([site, { status, online }]) => {
         const key = parseTrustedKey(sites[site]?.key ?? "", "fleet.json");
         const bytes = polled.get(status);
-        const report = unlessInvalid(() => (bytes === undefined ? null : openReport(bytes, key)));
+        const report = bytes === undefined ? null : openReport(bytes, key);
         return [site, { isOnline: isOnline(online), hasAnswered: responded.has(status), report }];
       }),
     );
+  }
+
+  /** Calls `onMessage` for these topics until the connection ends. Resolves once their retained messages have arrived. */
+  follow(topics: readonly string[], onMessage: OnMessageCallback): Promise<void> {
+    this.#client.on("message", onMessage);
+    return this.#subscribe(topics);
+  }
+
+  /** Publishes with QoS 0. The packet is dropped if the connection has ended. */
+  post(topic: string, packet: Buffer): void {
+    if (this.#client.connected) this.#client.publish(topic, packet, () => undefined);
   }
 
   async close(): Promise<void> {
@@ -220,7 +237,11 @@ export class FleetBroker {
     });
     await this.#call((client) => client.subscribeAsync(echo, { qos: 0 }));
     await this.#send(echo, nonce, false);
-    const isHeard = await Promise.race([heard.then(() => true), delay(ECHO_MS, false, { ref: false })]);
+    const isHeard = await Promise.race([
+      heard.then(() => true),
+      this.closed,
+      delay(ECHO_MS, false, { ref: false }),
+    ]);
     if (!isHeard) throw this.#lost(new Error(`Timed out waiting for a test message on ${echo}.`));
   }
 
@@ -255,9 +276,10 @@ function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] 
   );
 }
 
-function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
+/** Returns null unless `bytes` is a report that `key` has signed. */
+export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
   const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
-  return parseReport(openJson("report", bytes, [key], unusable).content);
+  return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
 }
 
 function unlessInvalid<T>(open: () => T): T | null {

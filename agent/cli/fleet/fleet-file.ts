@@ -29,17 +29,17 @@ interface EnrolledSite {
   readonly flags?: readonly string[];
 }
 
-const FILE = "fleet.json";
+export const FLEET_FILE = "fleet.json";
 const LOCK_FILE = ".fleet.lock";
 const [LOCK_TIMEOUT_MS, LOCK_RETRY_MS] = [300_000, 50];
 
 /** Returns null if `fleet.json` does not exist. */
 export function readFleet(): Fleet | null {
-  if (!existsSync(FILE)) return null;
+  if (!existsSync(FLEET_FILE)) return null;
   try {
-    return JSON.parse(readFileSync(FILE, "utf8"));
+    return JSON.parse(readFileSync(FLEET_FILE, "utf8"));
   } catch (error) {
-    throw new UsageError(`Cannot read ${FILE}: ${messageOf(error)}`);
+    throw new UsageError(`Cannot read ${FLEET_FILE}: ${messageOf(error)}`);
   }
 }
 
@@ -47,23 +47,23 @@ export function knownFleet(): Fleet {
   const fleet = readFleet();
   if (fleet !== null) return fleet;
   throw new UsageError(
-    `No ${FILE} in this directory. Change to the fleet's directory, or create a fleet with trivet fleet enrol`,
+    `No ${FLEET_FILE} in this directory. Change to the fleet's directory, or create a fleet with trivet fleet enrol`,
   );
 }
 
 /** Returns `site`. Throws a `UsageError` if the fleet has no such site. */
 export function knownSite({ sites }: Fleet, site: string): string {
   if (Object.hasOwn(sites, site)) return site;
-  throw new UsageError(`${FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
+  throw new UsageError(`${FLEET_FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
 }
 
 /** The ids of the operator's keys. The last one is current, and the others are revoked. */
 export function keyIdsOf({ operators }: Fleet): readonly string[] {
-  return operators.map((pem) => idOfKey(parseTrustedKey(pem, FILE)));
+  return operators.map((pem) => idOfKey(parseTrustedKey(pem, FLEET_FILE)));
 }
 
 export async function writeFleet(fleet: Fleet): Promise<void> {
-  await replaceFileAt(FILE, toText(fleet));
+  await replaceFileAt(FLEET_FILE, toText(fleet));
 }
 
 /**

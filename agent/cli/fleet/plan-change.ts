@@ -62,8 +62,8 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
 
 /** Returns the values that apply at `place`, by keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
-  const { settings, apps, software } = desiredState(documents, place);
-  const members = { broker: desiredBroker(documents), labels: documents.site?.labels };
+  const { settings, apps, software, send } = desiredState(documents, place);
+  const members = { broker: desiredBroker(documents), labels: documents.site?.labels, send };
   return new Map([
     ...Object.entries(members).flatMap(([member, values]) =>
       Object.entries(values ?? {}).map(([name, value]) => [`${member}/${name}`, value] as const),

@@ -51,7 +51,7 @@ export function prepareRollout({ pilots, shares, key, version, ...documents }: R
   if (fixedPartOf(documents.before) !== fixedPartOf(documents.after))
     throw new TrivetError(
       "document-refused",
-      "A rollout can only change `settings`, `apps` and `software`. Publish other changes to `rules` or `broker` first, with trivet fleet publish.",
+      "A rollout can only change `settings`, `apps`, `software` and `send`. Publish other changes to `rules` or `broker` first, with trivet fleet publish.",
     );
   const { before } = documents;
   const changed = changedSoftware(before, documents.after);
@@ -60,6 +60,7 @@ export function prepareRollout({ pilots, shares, key, version, ...documents }: R
   const set: DesiredConfig = {
     settings: patchFrom(before.settings ?? {}, after.settings ?? {}, false),
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
+    ...(!isDeepStrictEqual(before.send, after.send) && { send: after.send ?? null }),
   };
   const first = pilots.length === 0 ? [] : [{ site: pilots }];
   const everyone = { label: "all sites", for: [] };

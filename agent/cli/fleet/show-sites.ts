@@ -26,7 +26,7 @@ const STATES = [
   "applied",
 ] as const;
 
-interface SiteStatus extends PolledSite {
+export interface SiteStatus extends PolledSite {
   readonly site: string;
   readonly health: (typeof CONDITIONS)[number];
   readonly state: (typeof STATES)[number];
@@ -61,7 +61,7 @@ export async function showSites(args: ParsedArguments): Promise<number> {
 }
 
 /** `published` has the versions of the fleet and site documents on the broker. `keys` has the IDs of the keys in fleet.json. */
-function summarizeSite(
+export function summarizeSite(
   site: string,
   polled: PolledSite,
   published: Record<"fleet" | "site", number | undefined>,
@@ -97,7 +97,7 @@ function hasFailed(state: SiteStatus["state"]): boolean {
 }
 
 /** Returns a sort key, worst first. A site whose document failed ranks after sites with an outage, but before silent or degraded ones. */
-function rankOf({ health, state }: SiteStatus): number {
+export function rankOf({ health, state }: SiteStatus): number {
   const rank = CONDITIONS.indexOf(health);
   const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;
   return 2 * STATES.length * worst + STATES.indexOf(state);
@@ -107,8 +107,7 @@ const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGE
 
 /** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
 function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
-  const lastSeen =
-    report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
+  const lastSeen = report && (hasAnswered ? "now" : formatTime(report.at));
   const { seen, nodes, agent, software = {} } = report ?? {};
   const cells = [
     site,
@@ -132,10 +131,18 @@ function formatTable(sites: readonly SiteStatus[]): readonly string[] {
   return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
 }
 
+function formatTime(unixS: number): string {
+  return new Date(1_000 * unixS).toJSON()?.replace(".000", "") ?? "-";
+}
+
 function formatDetails(site: SiteStatus): readonly string[] {
+  const { backupAt, unsentSince, lost } = site.report ?? {};
   const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
   return [
     ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
+    ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
+    ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
     ...site.problems.map((problem) => line("problem", printable(problem))),
   ];
 }

@@ -8,6 +8,7 @@ import {
   isSealedValue,
   type NextBroker,
   type Rule,
+  type SendConfig,
   type SoftwareEntry,
 } from "./fleet-document.ts";
 
@@ -33,6 +34,7 @@ export interface DesiredState {
   readonly settings: ReadonlyMap<string, { readonly value: unknown; readonly origin: Origin }>;
   readonly apps: JsonObject;
   readonly software: ReadonlyMap<string, SoftwareEntry>;
+  readonly send: SendConfig | null;
 }
 
 /**
@@ -50,6 +52,7 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
   };
   const settings = new Map<string, { readonly value: unknown; readonly origin: Origin }>();
   let apps: JsonObject = {};
+  let send: SendConfig | null = null;
   const software = new Map<string, SoftwareEntry>();
   for (const { origin, wanted } of [
     ...listLayers(channel, "fleet"),
@@ -65,8 +68,9 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
       else settings.set(name, { value, origin });
     }
     apps = mergePatch(apps, wanted.apps ?? {}) as JsonObject;
+    if (wanted.send !== undefined) send = wanted.send;
   }
-  return { settings, apps, software };
+  return { settings, apps, software, send };
 }
 
 /** Returns the broker that the site should use, or null if no document names one. The URL is normalized, and the site's document wins. */
@@ -98,7 +102,7 @@ export function ruleMatches(
 }
 
 /** Maps a site to a stable, pseudo-random number from 0 to 100. */
-function sitePercentile(fleet: string, site: string): number {
+export function sitePercentile(fleet: string, site: string): number {
   return (100 * createHash("sha256").update(`${fleet}/${site}`).digest().readUInt32BE()) / 2 ** 32;
 }
 

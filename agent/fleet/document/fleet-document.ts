@@ -5,11 +5,19 @@ import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { isTopicFilter } from "../../replica/topic-filter.ts";
 import { decryptWith, encryptFor } from "../../security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
 import { SHA256 } from "../artifact.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
-import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
+import {
+  openJson,
+  parseKeyLine,
+  parseTrustedKey,
+  SIGNATURES_MAX,
+  type SignedJson,
+  signJson,
+} from "../signature.ts";
 
 /** The desired configuration in a document or rule. Each field is a JSON Merge Patch (RFC 7396) on the earlier documents and rules. */
 export interface DesiredConfig {
@@ -19,6 +27,16 @@ export interface DesiredConfig {
   readonly apps?: JsonObject;
   /** The artifacts to install, by name. An entry replaces the earlier one as a whole. */
   readonly software?: Readonly<Record<string, SoftwareEntry | null>>;
+  /** What the site sends to head office. It replaces the earlier value as a whole, and null stops the sending. */
+  readonly send?: SendConfig | null;
+}
+
+export interface SendConfig {
+  /** MQTT topic filters. */
+  readonly topics: readonly string[];
+  /** The collector's public key: see `formatKeyLine`. */
+  readonly to: string;
+  readonly "kbit-per-second"?: number;
 }
 
 export interface SoftwareEntry {
@@ -87,7 +105,8 @@ const ENTRY_FIELDS: readonly string[] = [
   "version",
   "attempt",
 ] satisfies (keyof SoftwareEntry)[];
-const PARTS: readonly string[] = ["settings", "apps", "software"] satisfies (keyof DesiredConfig)[];
+const SEND_FIELDS: readonly string[] = ["topics", "to", "kbit-per-second"] satisfies (keyof SendConfig)[];
+const PARTS: readonly string[] = ["settings", "apps", "software", "send"] satisfies (keyof DesiredConfig)[];
 const MEMBERS: readonly string[] = [
   "fleet",
   "site",
@@ -172,17 +191,18 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
     faults.push("each value in a rule's `for` must be a string or a list of strings (numbers need quotes)");
   if (
     (node !== undefined || "arch" in condition) &&
-    ("apps" in set || "time-zone" in Object(set["settings"]))
+    ("apps" in set || "send" in set || "time-zone" in Object(set["settings"]))
   )
     faults.push(
-      "a rule for a `node` or an `arch` cannot set `apps` or `time-zone`, which apply to the whole site",
+      "a rule for a `node` or an `arch` cannot set `apps`, `send` or `time-zone`, which apply to the whole site",
     );
   notes.push(...unknownMembers(set, PARTS, "field"));
   checkConfig(set, faults, notes);
 }
 
 function checkConfig(config: JsonObject, faults: string[], notes: string[]): void {
-  const { settings = {}, apps = {}, software = {} } = config;
+  const { settings = {}, apps = {}, software = {}, send = null } = config;
+  if (send !== null) checkSend(isJsonObject(send) ? send : {}, faults, notes);
   if (!isJsonObject(software) || Object.keys(software).length > SOFTWARE_MAX)
     faults.push(`\`software\` must be an object with at most ${SOFTWARE_MAX} entries`);
   else for (const [name, entry] of Object.entries(software)) checkEntry(name, entry, faults, notes);
@@ -208,6 +228,21 @@ function checkEntry(name: string, entry: unknown, faults: string[], notes: strin
   notes.push(...unknownMembers(fields, ENTRY_FIELDS, `software/${name} field`));
 }
 
+function checkSend(send: JsonObject, faults: string[], notes: string[]): void {
+  const { topics, to, "kbit-per-second": rate = 1 } = send;
+  if (
+    !Array.isArray(topics) ||
+    topics.length === 0 ||
+    !topics.every((each) => isText(each) && isTopicFilter(each))
+  )
+    faults.push('`send.topics` must be a list of MQTT topic filters, such as ["$rows/#"]');
+  if (parseKeyLine(to) === null)
+    faults.push("`send.to` must be the collector's public key: the middle line of its .pem file");
+  if (typeof rate !== "number" || rate < 1)
+    faults.push("`send.kbit-per-second` must be a number of at least 1");
+  notes.push(...unknownMembers(send, SEND_FIELDS, "`send` field"));
+}
+
 function checkSettings(settings: JsonObject, faults: string[], notes: string[]): void {
   for (const [name, value] of Object.entries(settings)) {
     const setting = findSetting(name);
@@ -216,7 +251,11 @@ function checkSettings(settings: JsonObject, faults: string[], notes: string[]):
       notes.push(`unknown setting ${JSON.stringify(name)}${didYouMean(name, names)}`);
     } else if (setting.remote === undefined)
       faults.push(`${name} can only be set on the box, because a wrong value could make the box unreachable`);
-    else if (value !== null && setting.kind.parse(value) === undefined)
+    else if (setting === SETTINGS.backupTo && isText(value))
+      faults.push(
+        `${name} has a secret, which the broker could read: encrypt the value with trivet fleet seal`,
+      );
+    else if (value !== null && !isSealedValue(value) && setting.kind.parse(value) === undefined)
       faults.push(`invalid value ${JSON.stringify(value)} for ${name}: ${setting.kind.allowed}`);
   }
 }
@@ -299,7 +338,7 @@ interface SiteKey {
 
 const encryptionPurpose = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
 
-/** Encrypts a text so that only this site can read it. The result can be used anywhere in a document's `apps`. */
+/** Encrypts a text so that only this site can read it. The result can be a setting's value, or stand anywhere in `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);

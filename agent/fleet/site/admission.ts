@@ -1,12 +1,13 @@
 import { createHash, type KeyObject } from "node:crypto";
 import type { JsonObject } from "../../platform/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { SiteDocuments } from "../document/desired-state.ts";
+import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import {
   type CheckedDocument,
   checkDocument,
   type FleetDocument,
   openDocument,
+  openSealedValues,
   refused,
 } from "../document/fleet-document.ts";
 import { findSigners, idOfKey, parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
@@ -121,7 +122,7 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
         // document is checked alone, so that the two can be fixed one at a time.
         const isPaired =
           name === "site" && canDecrypt({ fleet, site: stored?.content ?? null }, known.enrolment);
-        appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
+        assertDecryptable({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
         if (name === "fleet") fleet = content;
         documents[name] = body;
       }
@@ -135,9 +136,14 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
   return { documents, enrolmentText, faults };
 }
 
+function assertDecryptable(documents: SiteDocuments, enrolment: Enrolment): void {
+  appTexts(documents, enrolment);
+  openSealedValues([...desiredState(documents, { ...enrolment, node: null }).settings], enrolment);
+}
+
 function canDecrypt(documents: SiteDocuments, enrolment: Enrolment): boolean {
   try {
-    appTexts(documents, enrolment);
+    assertDecryptable(documents, enrolment);
     return true;
   } catch {
     return false;

@@ -4,6 +4,7 @@ import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { announcedConditions, CONDITIONS, type Condition } from "../../membership/view/conditions.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
+import type { SenderStatus } from "./data-sender.ts";
 import type { FleetNote } from "./fleet-note.ts";
 
 /** Worst first. */
@@ -11,8 +12,14 @@ const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
 /** A report must fit into one message, on a metered link. */
 const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
 
+/** How much of the site's data would survive the site. */
+interface DataStatus extends SenderStatus {
+  /** The Unix time in seconds of the newest scheduled backup. Left out if there is none. */
+  readonly backupAt?: number;
+}
+
 /** The fleet status that each node announces in its presence. */
-export interface NodeFleetStatus {
+export interface NodeFleetStatus extends DataStatus {
   /** The etag of the documents that the node has applied, or null if there are none. */
   readonly etag: string | null;
   readonly notes: readonly FleetNote[];
@@ -44,7 +51,7 @@ export interface SoftwareReport {
   readonly notes: readonly FleetNote[];
 }
 
-export interface FleetReport {
+export interface FleetReport extends DataStatus {
   readonly site: string;
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
@@ -121,6 +128,7 @@ export function isGap({ is }: FleetNote): boolean {
 }
 
 const NOT_MOVED = "the site will switch once the new broker delivers a document";
+const UNSENT = "head office is more than ten minutes behind: check that trivet fleet collect runs";
 const REVOKED = "the document is signed with a revoked key. Publish it again with the current key";
 
 /** Builds the site's report. The result is the same on every node. */
@@ -183,8 +191,16 @@ export function buildReport(input: {
     agent,
     software: updates?.software ?? {},
     failed,
+    ...highest(all, "backupAt"),
+    ...highest(all, "unsentSince"),
+    ...highest(all, "lost"),
     notes,
   };
+}
+
+function highest(statuses: readonly (DataStatus | null)[], field: keyof DataStatus): DataStatus {
+  const value = Math.max(...statuses.map((status) => status?.[field] ?? 0));
+  return value > 0 ? { [field]: value } : {};
 }
 
 export interface SiteView {
@@ -212,6 +228,7 @@ export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): S
   const problems = [
     ...(outage === null ? [] : [outage.problem]),
     ...(own === null ? [] : [...listNodeProblems(view, statuses), ...view.serviceProblems()]),
+    ...([...statuses.values()].some((status) => status?.unsentSince) ? [UNSENT] : []),
   ];
   return {
     nodeId: node.id,

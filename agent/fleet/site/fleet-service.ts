@@ -54,6 +54,11 @@ export class FleetService implements Service {
     });
   }
 
+  /** The filters of the topics that head office wants. */
+  get sentTopics(): readonly string[] {
+    return this.#site?.sentTopics ?? [];
+  }
+
   presence(): NodeFleetStatus | null {
     return this.#site?.nodeStatus ?? null;
   }

@@ -9,6 +9,7 @@ import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { ARCHITECTURE } from "../artifact-policy.ts";
 import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
+import { openSealedValues } from "../document/fleet-document.ts";
 import { idOfKey } from "../signature.ts";
 import {
   type Admission,
@@ -69,6 +70,8 @@ export interface FleetSiteOptions extends LinkOptions {
     follow(fleet: SiteFleet | null): Promise<void>;
     status(): SoftwareReport | null;
   };
+  /** Returns the time of the newest backup that this node knows, in milliseconds since 1970, or 0. */
+  readonly backupMs: () => number;
   /** See `LiveSettings.overridden`. */
   readonly overridden?: () => ReadonlyMap<string, string>;
   /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
@@ -82,6 +85,8 @@ export interface FleetSiteOptions extends LinkOptions {
  * documents, which stay in effect however long the broker is unreachable.
  */
 export class FleetSite {
+  /** The filters of the topics that head office wants. */
+  sentTopics: readonly string[] = [];
   readonly #options: FleetSiteOptions;
   readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
   #known: StoredFleet | null = null;
@@ -117,6 +122,7 @@ export class FleetSite {
     if (this.#known === null) return null;
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
     const link = this.#link.status(this.#known);
+    const backupAt = Math.floor(this.#options.backupMs() / 1_000);
     const notes = [
       ...link.notes,
       ...(this.#fault ? [{ what: "settings", node, is: "failed", why: this.#fault, digest } as const] : []),
@@ -130,6 +136,7 @@ export class FleetSite {
     ];
     return {
       ...link,
+      ...(backupAt > 0 && { backupAt }),
       etag: this.#applied,
       notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
       holder: this.#isLeader ? link.holder : null,
@@ -261,9 +268,15 @@ export class FleetSite {
       if (known.etag !== this.#applied) {
         const { enrolment, etag } = known;
         const documents = documentContents(known);
-        const { settings } = desiredState(documents, { ...enrolment, node: nodeName, arch: ARCHITECTURE });
+        const { settings, send } = desiredState(documents, {
+          ...enrolment,
+          node: nodeName,
+          arch: ARCHITECTURE,
+        });
+        this.sentTopics = send?.topics ?? [];
+        const applySettings = async () => apply(openSettings(settings, enrolment));
         // Software comes after the settings, which may set the update window. A box with the turn must go on even if they fail.
-        this.#waiting = await apply(settings).finally(() => updates.follow({ enrolment, documents, etag }));
+        this.#waiting = await applySettings().finally(() => updates.follow({ enrolment, documents, etag }));
         if (appDirectory !== null)
           await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
         this.#applied = etag;
@@ -326,4 +339,14 @@ export class FleetSite {
 
 function desiredApps(known: StoredFleet): JsonObject {
   return desiredState(documentContents(known), { ...known.enrolment, node: null }).apps;
+}
+
+/** Throws `document-refused` if a value is sealed for another site. */
+function openSettings(settings: DesiredState["settings"], enrolment: Enrolment): DesiredState["settings"] {
+  return new Map(
+    [...settings].map(([name, { value, origin }]) => [
+      name,
+      { value: openSealedValues(value, enrolment), origin },
+    ]),
+  );
 }

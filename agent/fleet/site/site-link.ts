@@ -1,7 +1,8 @@
 import type { Context } from "../../platform/async/context.ts";
-import type { Task, Timeout } from "../../platform/async/scope.ts";
+import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
-import { desiredBroker } from "../document/desired-state.ts";
+import type { StreamService } from "../../replica/stream-service.ts";
+import { desiredBroker, desiredState } from "../document/desired-state.ts";
 import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
 import { signJson } from "../signature.ts";
 import {
@@ -12,9 +13,11 @@ import {
   documentContents,
   type StoredFleet,
 } from "./admission.ts";
+import { DataSender } from "./data-sender.ts";
 import type { Enrolment } from "./enrolment.ts";
 import type { FleetNote } from "./fleet-note.ts";
 import { type FleetReport, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
+import { RequestHandler, type RequestHandlerOptions } from "./request-handler.ts";
 import { Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */
@@ -30,8 +33,8 @@ const SOME_DOCUMENT = "document";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
-export interface LinkOptions extends Context {
-  readonly nodeName: string;
+export interface LinkOptions extends Context, RequestHandlerOptions {
+  readonly stream: StreamService;
   /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: () => number;
 }
@@ -46,7 +49,7 @@ interface Site {
 
 /**
  * This node's connections to the fleet's broker. One node of the site holds the uplink: it stores the documents that arrive, publishes the
- * site's report, and moves the site to a new broker.
+ * site's report and its data, responds to the operator, and moves the site to a new broker.
  */
 export class SiteLink {
   readonly #options: LinkOptions;
@@ -54,7 +57,10 @@ export class SiteLink {
   readonly #holder: LinkHolder;
   readonly #storing: Task;
   readonly #requestedReport: Timeout;
+  readonly #requests: RequestHandler;
   #uplink: Uplink | null = null;
+  /** The sender for the documents with this etag. */
+  #sending: { readonly etag: string; readonly scope: Scope; readonly sender: DataSender } | null = null;
   /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
   #outageUplink: Uplink | null = null;
@@ -73,6 +79,7 @@ export class SiteLink {
     this.#options = options;
     this.#site = site;
     this.#holder = new LinkHolder(options);
+    this.#requests = new RequestHandler(options);
     this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
     this.#requestedReport = scope.timeout();
     scope.defer(() => Promise.all([this.drop(this.#isOnlyNode), this.#closeOutageUplink()]));
@@ -88,7 +95,13 @@ export class SiteLink {
       ),
     ];
     const tried = uplink?.isServed || uplink?.fault ? (enrolment.joinId ?? null) : null;
-    return { notes, isLinked: uplink?.isReaching === true, tried, holder: this.#holder.nodeId };
+    return {
+      notes,
+      isLinked: uplink?.isReaching === true,
+      tried,
+      holder: this.#holder.nodeId,
+      ...this.#sending?.sender.status,
+    };
   }
 
   /** Opens and closes the connections, and publishes the report if it has changed. */
@@ -106,6 +119,7 @@ export class SiteLink {
     const uplinks = [this.#uplink, this.#nextUplink];
     this.#uplink = null;
     this.#nextUplink = null;
+    this.#stopSending();
     this.#lastReport = "";
     this.#offered = {};
     this.#refused.clear();
@@ -130,11 +144,41 @@ export class SiteLink {
     if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
       void this.drop(false);
     this.#uplink ??= this.#connect(known, null);
+    this.#keepSending(known);
     const next = findNextBroker(known);
     const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
     // The operator may have changed or withdrawn the next broker.
     if (broker !== next?.broker || authorities !== next?.authorities) this.#dropNextUplink();
     if (next !== null) this.#nextUplink ??= this.#connect(known, next);
+  }
+
+  #keepSending(known: StoredFleet): void {
+    const { etag, enrolment, fault } = known;
+    // An unusable document must not be taken for one without `send`, or head office would lose its place in the stream.
+    if (this.#sending?.etag === etag || fault !== null) return;
+    this.#stopSending();
+    const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
+    const scope = this.#options.scope.child();
+    const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
+    this.#sending = {
+      etag,
+      scope,
+      sender: new DataSender({ ...this.#options, scope, enrolment, send, publish }),
+    };
+  }
+
+  #stopSending(): void {
+    void this.#sending?.scope.close();
+    this.#sending = null;
+  }
+
+  async #respond(request: Buffer, enrolment: Enrolment): Promise<void> {
+    try {
+      const response = await this.#requests.respond(request, enrolment);
+      if (response !== null) this.#uplink?.send("response", response);
+    } catch (reason) {
+      this.#options.logger.log("warn", "Cannot respond to the fleet's operator.", { reason });
+    }
   }
 
   #dropNextUplink(): void {
@@ -187,6 +231,9 @@ export class SiteLink {
       onConnected: () => {
         if (next?.broker === enrolment.broker) void this.#moveTo(next);
       },
+      onSubscribed: () => this.#sending?.sender.resend(),
+      onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
+      onRequest: (request) => void this.#respond(request, enrolment),
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
       onReportRequested: (withinMs) =>

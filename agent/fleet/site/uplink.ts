@@ -5,6 +5,7 @@ import type { Context } from "../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { describeLinkFault, prepareBrokerStream } from "../broker-stream.ts";
+import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
 import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
 
@@ -35,6 +36,12 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     poll: `${root}/ask`,
     /** Requests a report from this site only. `poll` asks all sites, some of which may be on metered links. */
     pollSite: `${root}/site/${site}/ask`,
+    /** Carries the stream's messages to the collector, which confirms them on `receipt`. */
+    data: `${root}/site/${site}/data`,
+    receipt: `${root}/site/${site}/receipt`,
+    /** `trivet fleet ask` uses these two. */
+    request: `${root}/site/${site}/request`,
+    response: `${root}/site/${site}/response`,
     /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
     echo: `${root}/echo`,
   } as const;
@@ -52,6 +59,10 @@ interface UplinkOptions extends Context {
   readonly onTooLarge: () => void;
   /** Called when the operator requests a report within `withinMs`. */
   readonly onReportRequested: (withinMs: number) => void;
+  /** Called when the site's subscriptions are in place, after each connect. */
+  readonly onSubscribed?: () => void;
+  readonly onReceipt?: (receipt: Buffer) => void;
+  readonly onRequest?: (packet: Buffer) => void;
 }
 
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
@@ -113,6 +124,12 @@ export class Uplink {
     if (this.isConnected) this.#publishRetained("status", report);
   }
 
+  /** Publishes with QoS 0, so that the broker needs no queue. The packet is dropped if there is no connection. */
+  send(where: "data" | "response", packet: Buffer): void {
+    if (this.isConnected && !this.#scope.isClosed)
+      this.#client?.publish(this.#topics[where], packet, () => undefined);
+  }
+
   /** Pass `markOffline` if no other node will take over the uplink. */
   async close(markOffline: boolean): Promise<void> {
     void this.#scope.close();
@@ -135,8 +152,12 @@ export class Uplink {
 
   #connect(): void {
     this.#isReaching = false;
-    const { enrolment, onTooLarge } = this.#options;
-    prepareBrokerStream(enrolment, onTooLarge, this.#scope.signal).then(
+    const { enrolment, onTooLarge: onDropped } = this.#options;
+    prepareBrokerStream(enrolment, {
+      bytesMax: DOCUMENT_BYTES_MAX,
+      onDropped,
+      signal: this.#scope.signal,
+    }).then(
       (open) => {
         if (this.#scope.isClosed)
           open()
@@ -219,13 +240,18 @@ export class Uplink {
   }
 
   #subscribe(client: MqttClient): void {
-    const { fleet, site, online, poll, pollSite } = this.#topics;
+    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
     let isRefused = false;
-    client.subscribe([fleet, site, online, poll, pollSite], { qos: 1 }, (error, granted) => {
-      if (error === null && granted?.every(({ qos }) => qos !== 128) === true) return;
-      isRefused = true;
-      this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
-    });
+    client.subscribe(
+      [fleet, site, online, poll, pollSite, receipt, request],
+      { qos: 1 },
+      (error, granted) => {
+        if (error === null && granted?.every(({ qos }) => qos !== 128) === true)
+          return this.#options.onSubscribed?.();
+        isRefused = true;
+        this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
+      },
+    );
     this.#publishRetained("online", "online");
     if (this.#report !== null) this.#publishRetained("status", this.#report);
     this.#hasEcho = false;
@@ -246,7 +272,7 @@ export class Uplink {
   }
 
   #onMessage(topic: string, payload: Buffer): void {
-    const { fleet, site, online, poll, pollSite } = this.#topics;
+    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
     if (topic === fleet || topic === site) {
       // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
       if (payload.length === 0) return;
@@ -258,6 +284,8 @@ export class Uplink {
       if (payload.toString() === "offline") this.#publishRetained("online", "online");
     } else if (topic === poll || topic === pollSite)
       this.#options.onReportRequested(1_000 * (Number(payload.toString()) || 0));
+    else if (topic === receipt) this.#options.onReceipt?.(payload);
+    else if (topic === request) this.#options.onRequest?.(payload);
   }
 
   #deliverDocuments(): void {

@@ -206,9 +206,14 @@ export class KubernetesBox implements Service {
     );
   }
 
+  /** The client for this box's API server, or null while that does not serve. */
+  get client(): KubeClient | null {
+    return this.#local?.isServing ? this.#local.client : null;
+  }
+
   /** The client for this box's API server, while this box runs the controllers. Otherwise null. */
   get controlling(): KubeClient | null {
-    return this.#state.hasControllers && this.#local?.isServing ? this.#local.client : null;
+    return this.#state.hasControllers ? this.client : null;
   }
 
   /** Evicts this box's pods. `isCordoned` must be true. Rejects as `drain` does. */

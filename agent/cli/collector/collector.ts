@@ -1,0 +1,239 @@
+import type { KeyObject } from "node:crypto";
+import { decryptMessage, LOST_TOPIC, PLAIN_BYTES_MAX, signReceipt } from "../../fleet/private-message.ts";
+import { parseTrustedKey } from "../../fleet/signature.ts";
+import type { FleetReport } from "../../fleet/site/fleet-report.ts";
+import { fleetTopics } from "../../fleet/site/uplink.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Task } from "../../platform/async/scope.ts";
+import { publicKeyOf } from "../../platform/identity-key.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
+import { RateLimiter } from "../../platform/rate-limiter.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
+import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
+import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
+import type { CollectedMessage, Sink } from "./sink.ts";
+
+/** The limit on the packets that wait for the database. Further ones are dropped, and their sites send them again. */
+const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
+/** The most sites in one write. It limits the time for which decrypting their packets blocks the connection. */
+const SITES_AT_ONCE = 500;
+const RETRY_MS = 1_000;
+/** All rows of the table `site` are rewritten this often, so that the dashboard can tell if the collector has stopped. */
+const REFRESH_MS = 600_000;
+const NO_DOCUMENTS = { fleet: undefined, site: undefined };
+
+export interface CollectorOptions extends Pick<Context, "scope" | "clock" | "logger"> {
+  readonly broker: Pick<FleetBroker, "fleet" | "follow" | "post">;
+  /** The sites that this collector serves. */
+  readonly sites: readonly string[];
+  readonly key: KeyObject;
+  readonly sink: Sink;
+}
+
+interface Site {
+  readonly name: string;
+  isOnline: boolean;
+  /** The newest message on the site's `status` topic. It is verified when the site's row is written. */
+  signedReport: Buffer | null;
+  report: FleetReport | null;
+  /** Parsed on first use, because parsing thousands of keys would delay the start. */
+  key?: KeyObject;
+  rawKey?: Uint8Array;
+}
+
+interface Batch {
+  readonly site: Site;
+  readonly packet: Buffer;
+  readonly messages: readonly CollectedMessage[];
+  /** The size of the messages as JSON. */
+  readonly bytes: number;
+}
+
+/**
+ * Receives the sites' data and reports over one connection to the broker, and stores them. It keeps nothing that matters: a site gets its
+ * receipt only after the commit, and sends a batch again until it has one.
+ */
+export class Collector {
+  readonly #options: CollectorOptions;
+  readonly #sites: ReadonlyMap<string, Site>;
+  /** The newest packet of each site, in the order of arrival. A site sends one batch at a time. */
+  readonly #queue = new Map<Site, Buffer>();
+  #queuedBytes = 0;
+  /** The batches that were decrypted, and have not been stored yet. */
+  readonly #opened: Batch[] = [];
+  /** The sites whose rows are out of date. */
+  readonly #changed = new Set<Site>();
+  readonly #statuses = new Map<Site, SiteStatus>();
+  readonly #storing: Task;
+  readonly #warnings: RateLimiter;
+  readonly #counts = { messages: 0, rejected: 0 };
+
+  constructor(options: CollectorOptions) {
+    const { sites, scope, clock } = options;
+    this.#options = options;
+    this.#sites = new Map(
+      sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null }]),
+    );
+    this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
+    this.#storing = scope.every(REFRESH_MS, () => this.#orRetry(this.#storeMessages()));
+  }
+
+  /** Resolves once the collector has subscribed. Rejects with `broker-unreachable`. */
+  async start(): Promise<void> {
+    const { broker, sites, scope } = this.#options;
+    const topics = sites.flatMap((site) => {
+      const { data, status, online } = fleetTopics({ ...broker.fleet, site });
+      return [data, status, online];
+    });
+    await broker.follow(topics, (topic, payload) => this.#onMessage(topic, payload));
+    // Write the rows only now. Before the retained messages have arrived, every site would seem to be offline.
+    const refresh = (): void => this.#sites.forEach((site) => void this.#changed.add(site));
+    scope.every(REFRESH_MS, refresh, "now");
+    scope.every(RETRY_MS, () => this.#orRetry(this.#storeSites()), "now");
+  }
+
+  metrics(text: MetricsText): void {
+    const sites = [...this.#statuses.values()];
+    const each = (name: string, help: string, field: keyof FleetReport): void => {
+      const figure = (value: unknown): number | null => (typeof value === "number" ? value : null);
+      text.gauge(
+        `trivet_site_${name}`,
+        help,
+        sites.map(({ site, report }) => [{ site }, figure(report?.[field])]),
+      );
+    };
+    text.gauge(
+      "trivet_site_info",
+      "Always 1. The labels are as in trivet fleet status.",
+      sites.map(({ site, health, state }) => [{ site, health, state }, 1]),
+    );
+    each("failures_tolerated", "How many more voters may fail.", "tolerates");
+    each("backup_timestamp_seconds", "Unix time of the newest scheduled backup.", "backupAt");
+    each(
+      "unsent_timestamp_seconds",
+      "Unix time of the oldest unconfirmed message, if that is ten minutes old.",
+      "unsentSince",
+    );
+    each("lost_messages", "Messages that never reached head office.", "lost");
+    text.counter(
+      "trivet_collector_messages_total",
+      "Messages that were confirmed, including repeated ones.",
+      this.#counts.messages,
+    );
+    text.counter(
+      "trivet_collector_rejected_total",
+      "Packets that were forged, or meant for another key.",
+      this.#counts.rejected,
+    );
+  }
+
+  #onMessage(topic: string, payload: Buffer): void {
+    const [name = "", kind] = topic.split("/").slice(-2);
+    const site = this.#sites.get(name);
+    if (site === undefined) return;
+    if (kind === "data") this.#enqueue(site, payload);
+    else if (kind === "online") site.isOnline = payload.toString() === "online";
+    // Copy the payload, which is a view of a whole chunk from the socket.
+    else site.signedReport = Buffer.from(payload);
+    if (kind !== "data") this.#changed.add(site);
+  }
+
+  #enqueue(site: Site, packet: Buffer): void {
+    const bytes = this.#queuedBytes + packet.length - (this.#queue.get(site)?.length ?? 0);
+    if (bytes > QUEUED_BYTES_MAX) return;
+    this.#queuedBytes = bytes;
+    this.#queue.set(site, Buffer.from(packet));
+    this.#storing.wake();
+  }
+
+  async #orRetry(write: Promise<number>): Promise<number> {
+    return write.catch((reason: unknown) => {
+      this.#warn(messageOf(reason), "Cannot write to the database. Retrying.", { reason });
+      return RETRY_MS;
+    });
+  }
+
+  /** Stores the oldest batches in one write, and then confirms them. Resolves with the delay until the next run. */
+  async #storeMessages(): Promise<number> {
+    const { broker, key, sink, logger } = this.#options;
+    const batches = this.#nextBatches();
+    if (batches.length > 0) await sink.writeMessages(batches.flatMap(({ messages }) => messages));
+    this.#opened.splice(0, batches.length);
+    for (const { site, packet, messages } of batches) {
+      broker.post(fleetTopics({ ...broker.fleet, site: site.name }).receipt, signReceipt(packet, key));
+      this.#counts.messages += messages.length;
+      for (const { topic, text } of messages)
+        if (topic === LOST_TOPIC)
+          logger.log("warn", "A site has lost messages.", { site: site.name, ids: text });
+    }
+    return this.#queue.size + this.#opened.length > 0 ? 0 : REFRESH_MS;
+  }
+
+  /** Returns the first of the opened batches: as many as fit into one request. */
+  #nextBatches(): readonly Batch[] {
+    const opened = this.#opened;
+    let bytes = opened.reduce((sum, batch) => sum + batch.bytes, 0);
+    for (const [site, packet] of this.#queue) {
+      if (bytes > PLAIN_BYTES_MAX || opened.length >= SITES_AT_ONCE) break;
+      this.#queue.delete(site);
+      this.#queuedBytes -= packet.length;
+      const batch = this.#open(site, packet);
+      if (batch !== null) opened.push(batch);
+      bytes += batch?.bytes ?? 0;
+    }
+    return opened.slice(0, bytes > PLAIN_BYTES_MAX && opened.length > 1 ? -1 : undefined);
+  }
+
+  #open(site: Site, packet: Buffer): Batch | null {
+    const { broker, key } = this.#options;
+    site.rawKey ??= publicKeyOf(this.#keyOf(site));
+    const channel = { kind: "data", fleet: broker.fleet.fleet, site: site.name } as const;
+    const sent = decryptMessage(channel, packet, { from: [site.rawKey], to: key });
+    const messages = sent?.map((message) => ({ ...message, site: site.name }));
+    if (messages) return { site, packet, messages, bytes: Buffer.byteLength(JSON.stringify(messages)) };
+    this.#counts.rejected += 1;
+    this.#warn(
+      site.name,
+      `Rejected a packet. It is forged, or \`send.to\` or the site's key in ${FLEET_FILE} is wrong.`,
+      { site: site.name },
+    );
+    return null;
+  }
+
+  async #storeSites(): Promise<number> {
+    const { broker, sink } = this.#options;
+    if (this.#changed.size === 0) return RETRY_MS;
+    const keyIds = keyIdsOf(broker.fleet);
+    const taken = new Map<Site, SiteStatus>();
+    let bytes = 0;
+    for (const site of this.#changed) {
+      if (taken.size >= SITES_AT_ONCE || bytes > PLAIN_BYTES_MAX / 2) break;
+      this.#changed.delete(site);
+      // A report that fails the check does not replace the last good one.
+      if (site.signedReport !== null)
+        site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
+      site.signedReport = null;
+      const { name, isOnline, report } = site;
+      const status = summarizeSite(name, { isOnline, hasAnswered: isOnline, report }, NO_DOCUMENTS, keyIds);
+      taken.set(site, status);
+      this.#statuses.set(site, status);
+      bytes += JSON.stringify(status).length;
+    }
+    await sink.writeSites([...taken.values()]).catch((error: unknown) => {
+      for (const site of taken.keys()) this.#changed.add(site);
+      throw error;
+    });
+    return this.#changed.size > 0 ? 0 : RETRY_MS;
+  }
+
+  #keyOf(site: Site): KeyObject {
+    site.key ??= parseTrustedKey(this.#options.broker.fleet.sites[site.name]?.key ?? "", FLEET_FILE);
+    return site.key;
+  }
+
+  /** Logs at most one warning a minute about each subject. */
+  #warn(subject: string, message: string, fields: Readonly<Record<string, unknown>>): void {
+    if (this.#warnings.allows(subject)) this.#options.logger.log("warn", message, fields);
+  }
+}

@@ -1,0 +1,104 @@
+import type { SentMessage } from "../../fleet/private-message.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { errorFromResponse, requestApi, rotateTo } from "../api-client.ts";
+import type { ApiAddress } from "../api-flags.ts";
+import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
+
+export type CollectedMessage = SentMessage & { readonly site: string };
+
+/** Where the collector stores what it receives. Each method resolves once the data is durable, and is safe to repeat. */
+export interface Sink {
+  writeMessages(messages: readonly CollectedMessage[]): Promise<void>;
+  writeSites(sites: readonly SiteStatus[]): Promise<void>;
+}
+
+/** Prints a JSON line for each message. A message is printed again if the site has not got the receipt for it. */
+export const LINES_SINK: Sink = {
+  writeMessages: (messages) =>
+    new Promise((resolve, reject) => {
+      const lines = messages.map(
+        ({ site, id, at, topic, text, hex }) =>
+          `${JSON.stringify({ site, id, at, topic, text: text ?? undefined, hex })}\n`,
+      );
+      process.stdout.write(lines.join(""), (error) => (error ? reject(error) : resolve()));
+    }),
+  writeSites: async () => undefined,
+};
+
+/** The time is part of a message's key, because a site that is rebuilt uses its ids again. `seq` is the order of arrival. */
+const MESSAGE_TABLE =
+  "CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, site TEXT NOT NULL, id INTEGER NOT NULL, at INTEGER NOT NULL, topic TEXT NOT NULL, payload NOT NULL, UNIQUE (site, id, at))";
+/** Unlike `OR IGNORE`, this ignores only duplicates. The `WHERE` keeps SQLite from reading `ON` as a join. */
+const INSERT_MESSAGES = `INSERT INTO message (site, id, at, topic, payload)
+  SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, ifnull(value ->> 4, unhex(value ->> 5)) FROM json_each(?) WHERE true
+  ON CONFLICT (site, id, at) DO NOTHING`;
+
+/** The dashboard reads this table. `rank` is lowest for the worst site. `checked` is the Unix time at which the collector wrote the row. */
+const SITE_TABLE =
+  "CREATE TABLE IF NOT EXISTS site (site TEXT PRIMARY KEY, rank REAL, health TEXT, state TEXT, problem TEXT, checked INTEGER, report TEXT)";
+/** If the broker has lost a site's report, the row keeps the one from before. */
+const UPSERT_SITES = `INSERT INTO site (site, rank, health, state, problem, checked, report)
+  SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6 FROM json_each(?) WHERE true
+  ON CONFLICT (site) DO UPDATE SET (rank, state, problem, checked) = (excluded.rank, excluded.state, excluded.problem, excluded.checked),
+    health = iif(excluded.report IS NULL AND report IS NOT NULL, 'no uplink', excluded.health), report = ifnull(excluded.report, report)`;
+
+const TIMEOUT_MS = 30_000;
+
+/** Writes to a Trivet or rqlite cluster. Each write is one statement, whose only parameter is the rows as JSON. */
+export class SqlSink implements Sink {
+  #apis: readonly ApiAddress[];
+  #hasTables = false;
+
+  constructor(apis: readonly ApiAddress[]) {
+    this.#apis = apis;
+  }
+
+  writeMessages(messages: readonly CollectedMessage[]): Promise<void> {
+    return this.#write(
+      INSERT_MESSAGES,
+      messages.map(({ site, id, at, topic, text, hex }) => [site, id, at, topic, text, hex]),
+    );
+  }
+
+  writeSites(sites: readonly SiteStatus[]): Promise<void> {
+    const checked = Math.floor(Date.now() / 1_000);
+    const toRow = (each: SiteStatus) => [
+      each.site,
+      rankOf(each),
+      each.health,
+      each.state,
+      each.problems.join("; "),
+      checked,
+      each.report,
+    ];
+    return this.#write(UPSERT_SITES, sites.map(toRow));
+  }
+
+  async #write(sql: string, rows: readonly unknown[]): Promise<void> {
+    try {
+      if (!this.#hasTables) await this.#execute([MESSAGE_TABLE, SITE_TABLE]);
+      this.#hasTables = true;
+      await this.#execute([[sql, JSON.stringify(rows)]]);
+    } catch (error) {
+      // The database may have been replaced.
+      this.#hasTables = false;
+      throw error;
+    }
+  }
+
+  async #execute(statements: readonly unknown[]): Promise<void> {
+    const request = {
+      path: "/db/execute",
+      body: JSON.stringify(statements),
+      timeoutMs: TIMEOUT_MS,
+      retry: "idempotent",
+    } as const;
+    const response = await requestApi(this.#apis, request);
+    this.#apis = rotateTo(response.api, this.#apis);
+    const results = response.status === 200 ? parseJsonObject(response.text)?.["results"] : null;
+    if (!Array.isArray(results) || results.length !== statements.length) throw errorFromResponse(response);
+    const failure = results.find((result) => Object(result).error !== undefined);
+    if (failure) throw new TrivetError("sql-error", failure.error);
+  }
+}

@@ -1,0 +1,219 @@
+import { isUtf8 } from "node:buffer";
+import type { Context } from "../../platform/async/context.ts";
+import { Backoff } from "../../platform/async/retry.ts";
+import { pause, pauseAtMost } from "../../platform/clock.ts";
+import { uint } from "../../platform/codec.ts";
+import { invariant } from "../../platform/invariant.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
+import type { StreamMessage, StreamService } from "../../replica/stream-service.ts";
+import { matchesTopic } from "../../replica/topic-filter.ts";
+import type { SendConfig } from "../document/fleet-document.ts";
+import {
+  encryptMessage,
+  isReceiptFor,
+  LOST_TOPIC,
+  PLAIN_BYTES_MAX,
+  type SentMessage,
+} from "../private-message.ts";
+import { parseKeyLine } from "../signature.ts";
+import type { Enrolment } from "./enrolment.ts";
+
+/** The reader's name in the stream. Its state is the number of messages that it has lost. */
+const READER = "head office";
+/** A site that is not behind sends at most one batch in this time, because each costs a signature, a receipt and a write to the log. */
+const BATCH_MS = 10_000;
+const RETRY_MS = 1_000;
+const RESEND_MS = { min: 10_000, max: 300_000 };
+const IDLE_WAIT_MS = 60_000;
+const KBIT_PER_SECOND = 200;
+/** The report mentions unsent messages once the oldest is this old. Mentioning younger ones would change it with every batch. */
+const LATE_MS = 600_000;
+/** The most pages to read for one batch, so that the position is saved even if few messages are wanted. */
+const PAGES_MAX = 100;
+const TIMEOUT = { timeoutMs: 10_000 };
+const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
+
+export interface DataSenderOptions extends Context {
+  readonly stream: StreamService;
+  readonly enrolment: Enrolment;
+  /** If null, the sender only removes head office's place in the stream. */
+  readonly send: SendConfig | null;
+  /** Publishes a packet on the site's `data` topic, or drops it if there is no connection. */
+  readonly publish: (packet: Buffer) => void;
+}
+
+export interface SenderStatus {
+  /** The Unix time in seconds of the oldest message that head office has not confirmed. Left out unless that is late. */
+  readonly unsentSince?: number;
+  /** The number of messages that never reached head office, since the site began to send. Left out if there are none. */
+  readonly lost?: number;
+}
+
+interface Place {
+  readonly owner: number;
+  readonly position: number;
+  readonly lost: number;
+}
+
+/** The messages up to the id `last` that head office wants. `lost` counts those that the `LOST_TOPIC` messages stand for. */
+interface Batch {
+  readonly messages: readonly (SentMessage & { readonly lost?: number })[];
+  readonly last: number;
+  readonly hasMore: boolean;
+}
+
+/**
+ * Sends the stream to head office, one batch at a time. The position moves only after the collector's receipt, so a batch may be sent many
+ * times, by this node or by the next one that holds the uplink. The collector ignores the messages that it already has.
+ */
+export class DataSender {
+  readonly #options: DataSenderOptions;
+  readonly #backoff: Backoff;
+  #place: Place | null = null;
+  /** The packet that waits for its receipt. */
+  #pending: { readonly packet: Buffer; readonly to: Uint8Array; readonly sinceMs: number } | null = null;
+  /** Aborted to end the wait for a receipt. */
+  #waiting = new AbortController();
+  /** The time at which the rate limit allows the next packet. */
+  #allowedMs = 0;
+
+  constructor(options: DataSenderOptions) {
+    const { scope, random, logger, send } = options;
+    this.#options = options;
+    this.#backoff = new Backoff(2 * RESEND_MS.min, RESEND_MS.max, random);
+    scope.defer(() => this.#waiting.abort());
+    const run = (): Promise<number> => (send === null ? this.#forget() : this.#sendNext(send));
+    const onFailed = (reason: unknown): number => {
+      this.#place = null;
+      logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot send to head office yet.", { reason });
+      return RETRY_MS;
+    };
+    scope.every(RETRY_MS, () => run().catch(onFailed), "now");
+  }
+
+  get status(): SenderStatus {
+    const [sinceMs, lost] = [this.#pending?.sinceMs ?? Infinity, this.#place?.lost];
+    const isLate = this.#options.clock.wallMs() - sinceMs > LATE_MS;
+    return { ...(isLate && { unsentSince: Math.floor(sinceMs / 1_000) }), ...(lost && { lost }) };
+  }
+
+  /** Call this after a reconnect, so that the pending batch does not wait for its next attempt. */
+  resend(): void {
+    this.#backoff.reset();
+    this.#waiting.abort();
+  }
+
+  onReceipt(receipt: Uint8Array): void {
+    const pending = this.#pending;
+    if (pending === null || !isReceiptFor(pending.packet, receipt, pending.to)) return;
+    this.#pending = null;
+    this.resend();
+  }
+
+  /** Removes the reader, which would otherwise keep the stream from being trimmed. */
+  async #forget(): Promise<number> {
+    const { stream } = this.#options;
+    if ((await stream.reader(READER, CURRENT)) !== null)
+      await stream.step([{ kind: "open", name: READER, isFresh: true, position: 0, lifeMs: 0 }], TIMEOUT);
+    return IDLE_WAIT_MS * 60;
+  }
+
+  /** Resolves with the delay until the next batch. */
+  async #sendNext(send: SendConfig): Promise<number> {
+    const { stream, logger } = this.#options;
+    this.#place ??= await this.#open();
+    const { owner, position, lost: lostBefore } = this.#place;
+    const { messages, last, hasMore } = await this.#deliver(await this.#gather(position, send), send);
+    if (last === position) return 0;
+    const count = messages.reduce((sum, { lost = 0 }) => sum + lost, 0);
+    const place = { owner, position: last, lost: lostBefore + count };
+    const reader = { name: READER, owner, position: last, lifeMs: null, state: uint.encode(place.lost) };
+    const [result] = await stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
+    if (count > 0) logger.log("warn", "Some messages never reached head office.", { count });
+    // A node that held the uplink before may have opened the reader late. Take it back with the next batch.
+    this.#place = result?.outcome === "done" ? place : null;
+    return hasMore ? 0 : BATCH_MS;
+  }
+
+  async #open(): Promise<Place> {
+    const { stream } = this.#options;
+    const step = {
+      kind: "open",
+      name: READER,
+      isFresh: false,
+      position: 0,
+      lifeMs: null,
+      state: uint.encode(0),
+    } as const;
+    const [result] = await stream.step([step], TIMEOUT);
+    const reader = await stream.reader(READER, CURRENT);
+    if (!result || !reader) throw new Error("The stream has too many readers. Remove some MQTT sessions.");
+    return { owner: result.owner, position: reader.position, lost: uint.decode(reader.state) };
+  }
+
+  /** Waits for the messages after `position`, and reads as many as a packet can hold if they compress well. */
+  async #gather(position: number, { topics }: SendConfig): Promise<Batch> {
+    const { stream, scope } = this.#options;
+    const messages: Batch["messages"][number][] = [];
+    let [after, last, bytes] = [position, position, 0];
+    for (let pages = 0; pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
+      const page = await stream.read({ after, waitMs: pages === 0 ? IDLE_WAIT_MS : 0, signal: scope.signal });
+      if (page.last === after) return { messages, last, hasMore: false };
+      for (const message of page.messages) {
+        if (message.id > last + 1) messages.push(lossOf(last + 1, message.id - 1, message.atMs));
+        last = message.id;
+        if (!topics.some((filter) => matchesTopic(filter, message.topic))) continue;
+        messages.push(toSent(message));
+        bytes += message.topic.length + message.payload.length;
+      }
+      after = page.last;
+    }
+    return { messages, last, hasMore: true };
+  }
+
+  /** Sends as much of the batch as fits into a packet, and resolves with that part once head office has confirmed it. */
+  async #deliver(batch: Batch, send: SendConfig): Promise<Batch> {
+    const { enrolment, publish, scope, clock } = this.#options;
+    const [first, to] = [batch.messages[0], parseKeyLine(send.to)];
+    invariant(to !== null, "`checkDocument` has accepted an invalid key");
+    if (first === undefined) return batch;
+    const packet = await encryptMessage({ ...enrolment, kind: "data" }, batch.messages, {
+      from: enrolment.identity,
+      to,
+    });
+    if (packet === null) return this.#deliver(shrink(batch), send);
+    const transferMs = (8 * packet.length) / (send["kbit-per-second"] ?? KBIT_PER_SECOND);
+    this.#pending = { packet, to, sinceMs: first.at };
+    for (;;) {
+      await pause(clock, Math.max(0, this.#allowedMs - clock.nowMs()), scope.signal);
+      if (this.#pending === null) return batch;
+      this.#allowedMs = clock.nowMs() + transferMs;
+      this.#waiting = new AbortController();
+      publish(packet);
+      await pauseAtMost(clock, transferMs + this.#backoff.nextMs(), this.#waiting.signal);
+      // Save the position without waiting for the rate limit.
+      if (this.#pending === null) return batch;
+    }
+  }
+}
+
+/** Halves a batch. A single message that is too large for any packet would block all later ones, so it is reported as lost. */
+function shrink({ messages }: Batch): Batch {
+  const kept = messages.slice(0, Math.ceil(messages.length / 2));
+  const { id = 0, at = 0 } = kept.at(-1) ?? {};
+  return { messages: messages.length > 1 ? kept : [lossOf(id, id, at)], last: id, hasMore: true };
+}
+
+function lossOf(first: number, last: number, at: number): Batch["messages"][number] {
+  const count = last - first + 1;
+  return { id: last, at, topic: LOST_TOPIC, text: JSON.stringify({ first, last, count }), lost: count };
+}
+
+function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {
+  const bytes = Buffer.from(payload);
+  // SQLite's text ends at a NUL.
+  const isText = isUtf8(bytes) && !bytes.includes(0);
+  return isText
+    ? { id, at, topic, text: bytes.toString() }
+    : { id, at, topic, text: null, hex: bytes.toString("hex") };
+}

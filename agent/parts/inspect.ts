@@ -1,0 +1,148 @@
+import { execFile } from "node:child_process";
+import { text as readText } from "node:stream/consumers";
+import type { Bus } from "../bus/bus.ts";
+import { formatStatus } from "../cli/format-status.ts";
+import { formatResult } from "../cli/sql/sql-mode.ts";
+import { drawTable, printable } from "../cli/text-table.ts";
+import type { Inspection, InspectionResult } from "../fleet/private-message.ts";
+import type { KubeClient } from "../kubernetes/node/kube-client.ts";
+import type { Membership } from "../membership/lifecycle/membership.ts";
+import { Semaphore } from "../platform/async/semaphore.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+import type { AgentContext } from "./agent-context.ts";
+
+const TEXT_BYTES_MAX = 64 * 1024;
+const POD_LOG_LINES = 500;
+const [QUERY_MS, DOCTOR_MS, FORWARD_MS] = [10_000, 40_000, 50_000];
+const USAGE =
+  "The commands are: status, doctor, log, pods, log [NAMESPACE/]POD[:CONTAINER] and sql STATEMENT.";
+/** `doctor` runs as a second process, for which a small box has room only once. */
+const DOCTOR = new Semaphore(1);
+
+export interface InspectedNode extends Pick<AgentContext, "settings" | "services" | "logLines"> {
+  readonly bus: Pick<Bus, "peers" | "request">;
+  readonly membership: Pick<Membership, "status" | "sql">;
+  /** Null unless this box runs a Kubernetes API server. */
+  readonly kubernetes: KubeClient | null;
+}
+
+/** Runs a command of `trivet fleet ask`, here or on the box that it names. Every command only reads. Never rejects. */
+export async function inspect(here: InspectedNode, inspection: Inspection): Promise<InspectionResult> {
+  const { name } = here.settings;
+  try {
+    if ((inspection.node ?? name) !== name) return await forward(here, inspection);
+    return {
+      node: name,
+      isOk: true,
+      text: fit(await run(here, inspection.words), inspection.words[0] === "log"),
+    };
+  } catch (error) {
+    return { node: name, isOk: false, text: fit([messageOf(error)], false) };
+  }
+}
+
+async function forward(
+  { bus, settings, membership }: InspectedNode,
+  { node, words }: Inspection,
+): Promise<InspectionResult> {
+  const { id } = membership.status().cluster;
+  const others = [...bus.peers().values()].filter(({ up, presence }) => up && presence?.clusterId === id);
+  const target = others.find(({ presence }) => presence?.name === node);
+  const names = [settings.name, ...others.map(({ presence }) => presence?.name)].sort().join(", ");
+  if (target === undefined)
+    throw new TrivetError("unknown-node", `No box named ${node} is reachable. These are: ${names}.`);
+  const body = Buffer.from(JSON.stringify({ node: null, words }));
+  return JSON.parse(
+    Buffer.from(await bus.request(target.nodeId, "inspect", body, { timeoutMs: FORWARD_MS })).toString(),
+  );
+}
+
+async function run(here: InspectedNode, [command, argument]: readonly string[]): Promise<readonly string[]> {
+  const { membership, services, logLines } = here;
+  if (argument !== undefined) {
+    if (command === "sql") return query(here, argument);
+    if (command === "log") return readPodLog(requireKubernetes(here), argument);
+  } else {
+    if (command === "status") return formatStatus({ ...membership.status(), ...services.status() });
+    if (command === "doctor") return DOCTOR.run(runDoctor);
+    if (command === "log") return logLines;
+    if (command === "pods") return listPods(requireKubernetes(here));
+  }
+  throw new TrivetError("bad-parameter", USAGE);
+}
+
+async function query({ membership }: InspectedNode, sql: string): Promise<readonly string[]> {
+  const [result] = await membership.sql.query([{ sql, parameters: [] }], {
+    level: "linearizable",
+    timeoutMs: QUERY_MS,
+  });
+  if (result?.kind !== "rows")
+    throw new TrivetError(
+      "sql-error",
+      result?.kind === "error" ? result.message : "Only queries are allowed.",
+    );
+  const show = (value: unknown) =>
+    value instanceof Uint8Array ? `x'${Buffer.from(value).toString("hex")}'` : value;
+  return formatResult({ ...result, values: result.values.map((row) => row.map(show)) }, "table");
+}
+
+/** The child gets this agent's own flags and environment, so it finds the same settings. */
+function runDoctor(): Promise<readonly string[]> {
+  const [, program = "", , ...flags] = process.argv;
+  return new Promise((resolve, reject) =>
+    execFile(process.execPath, [program, "doctor", ...flags], { timeout: DOCTOR_MS }, (error, stdout) =>
+      // `doctor` exits with 3 if it has found a problem.
+      stdout === "" ? reject(error) : resolve(stdout.trimEnd().split("\n")),
+    ),
+  );
+}
+
+function requireKubernetes({ kubernetes }: InspectedNode): KubeClient {
+  if (kubernetes !== null) return kubernetes;
+  throw new TrivetError("kubernetes-api", "This box runs no Kubernetes API server. Try another with --node.");
+}
+
+/** Asks the API server for the table that `kubectl get pods` prints. */
+async function listPods(client: KubeClient): Promise<readonly string[]> {
+  const headers = { accept: "application/json;as=Table;g=meta.k8s.io;v=v1" };
+  const table: {
+    readonly columnDefinitions: readonly { readonly name: string }[];
+    readonly rows: readonly {
+      readonly cells: readonly unknown[];
+      readonly object: { readonly metadata: { readonly namespace: string } };
+    }[];
+  } = JSON.parse(await readText(await client.open({ path: "/api/v1/pods", headers })));
+  const columns = ["Name", "Ready", "Status", "Restarts", "Age", "Node"];
+  const indexes = columns.map((wanted) => table.columnDefinitions.findIndex(({ name }) => name === wanted));
+  return drawTable(
+    ["Namespace", ...columns].map((title) => title.toUpperCase()),
+    table.rows.map(({ cells, object }) => [
+      object.metadata.namespace,
+      ...indexes.map((nth) => printable(`${cells[nth]}`)),
+    ]),
+  );
+}
+
+async function readPodLog(client: KubeClient, name: string): Promise<readonly string[]> {
+  const [, namespace = "default", pod, container] =
+    /^(?:([a-z0-9-]+)\/)?([a-z0-9][a-z0-9.-]*)(?::([a-z0-9-]+))?$/.exec(name) ?? [];
+  if (pod === undefined) throw new TrivetError("bad-parameter", USAGE);
+  const parameters = new URLSearchParams({
+    tailLines: `${POD_LOG_LINES}`,
+    limitBytes: `${16 * TEXT_BYTES_MAX}`,
+    ...(container && { container }),
+  });
+  return (await client.request("GET", `/api/v1/namespaces/${namespace}/pods/${pod}/log?${parameters}`))
+    .trimEnd()
+    .split("\n");
+}
+
+/** Joins the lines, and cuts the text to the limit. A log keeps its end, and anything else its beginning. */
+function fit(lines: readonly string[], keepsEnd: boolean): string {
+  const bytes = Buffer.from(lines.join("\n"));
+  if (bytes.length <= TEXT_BYTES_MAX) return bytes.toString();
+  const notice = `[${bytes.length - TEXT_BYTES_MAX} bytes left out]`;
+  return keepsEnd
+    ? `${notice}\n${bytes.subarray(-TEXT_BYTES_MAX)}`
+    : `${bytes.subarray(0, TEXT_BYTES_MAX)}\n${notice}`;
+}
