@@ -32,6 +32,8 @@ export interface MosquittoOptions {
   readonly files?: Readonly<Record<string, string>>;
   /** Lines to append to the configuration. `DIR/` stands for the directory of the files. */
   readonly more?: string;
+  /** Lines to append to the access list. */
+  readonly moreRules?: string;
   /** Passwords by user name. Null: every client may connect and do everything. */
   readonly users: Readonly<Record<string, string>> | null;
   /** Saves each retained message at once, and keeps them all over a restart. Not for `fleet-mosquitto`. */
@@ -65,7 +67,7 @@ export class Mosquitto {
       .concat("\nuser root\n", more.replaceAll("DIR/", `${directory}/`));
     const open = here.replace("allow_anonymous false", "allow_anonymous true").replace(/^\w+_file .*$/gm, "");
     await writeFile(join(directory, "mosquitto.conf"), users === null ? open : here);
-    await writeFile(join(directory, `${config}.acl`), acl ?? "");
+    await writeFile(join(directory, `${config}.acl`), `${acl}${options.moreRules ?? ""}`);
     for (const [name, text] of Object.entries(files)) await writeFile(join(directory, name), text);
     const [, passwords = ""] = /^password_file .*\/(.*)$/m.exec(here) ?? [];
     const scheme = here.includes("\ncertfile ") ? "mqtts" : "mqtt";

@@ -16,7 +16,18 @@ export interface Suite {
 }
 
 /** Most files in these folders start agents, so they belong to the second suite. */
-const SLOW_FOLDERS = ["arm", "cluster", "etcd", "fleet", "hosts", "image", "network", "update", "wine"];
+const SLOW_FOLDERS = [
+  "arm",
+  "cluster",
+  "data",
+  "etcd",
+  "fleet",
+  "hosts",
+  "image",
+  "network",
+  "update",
+  "wine",
+];
 /** Each of these files keeps a core busy for ten seconds or more, so it belongs to the second suite too. */
 export const SLOW_FILES = [
   "cli/command-line",
@@ -96,6 +107,14 @@ export const SUITES: Readonly<Record<string, Suite>> = {
     about: "the long form of the etcd API tests",
     prepare: [BUILD],
     includes: inFolder("etcd"),
+    env: LONG,
+    jobs: 2,
+    timeoutSeconds: 3_600,
+  },
+  data: {
+    about: "the long form of the tests of MQTT for devices, head office and off-site backups",
+    prepare: [BUILD],
+    includes: inFolder("data"),
     env: LONG,
     jobs: 2,
     timeoutSeconds: 3_600,
