@@ -6,6 +6,7 @@ import { LeaseWatch } from "./checks/lease-watch.ts";
 import { ObjectWatch } from "./checks/object-watch.ts";
 import { Recovery } from "./checks/recovery.ts";
 import { ReplicaWatch } from "./checks/replica-watch.ts";
+import { StreamWatch } from "./checks/stream-watch.ts";
 import { type Counts, Tally } from "./checks/tally.ts";
 import { ValueWatch } from "./checks/value-watch.ts";
 import { type FailureKind, failureKindOf, Violation } from "./checks/violation.ts";
@@ -27,6 +28,7 @@ import { SimNetwork } from "./model/sim-network.ts";
 import { SimNode } from "./model/sim-node.ts";
 import { peersSeenFrom } from "./model/sim-presence.ts";
 import { SimRandom } from "./model/sim-random.ts";
+import { StreamClients } from "./model/stream-clients.ts";
 import { NOBODY, World } from "./model/world.ts";
 import { runTurns } from "./turn-run.ts";
 
@@ -102,6 +104,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     replicas,
     objects,
     kv: new KvWatch(new LeaseWatch(() => world.nowMs, mix.clock)),
+    stream: new StreamWatch(),
     values,
     nodeIds,
     lost: new Set(),
@@ -170,6 +173,8 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
       }),
   );
   const kvClients = new KvClients(env, nodes, tally);
+  // The other runs keep their quiet periods, in which the cluster rests.
+  const streamClients = seed % 3 === 0 ? [new StreamClients(env, nodes, tally)] : [];
   const chaos = new Chaos({
     world,
     random: random.fork(),
@@ -189,7 +194,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     nodes,
     clients: [...clients, ...objectClients],
     watchers,
-    kvClients,
+    followers: [kvClients, ...streamClients],
     clientOptions,
     objects,
     replicas,
@@ -202,7 +207,8 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     log: (text) => write("world ", text),
   });
   for (const node of nodes) node.start();
-  for (const client of [...clients, ...objectClients, ...watchers, kvClients]) client.start();
+  for (const client of [...clients, ...objectClients, ...watchers, kvClients, ...streamClients])
+    client.start();
   chaos.start();
   new SpaceChaos({
     world,

@@ -31,7 +31,8 @@ export interface RecoveryOptions {
   readonly nodes: readonly SimNode[];
   readonly clients: readonly Pick<Client, "stop">[];
   readonly watchers: readonly ObjectWatcher[];
-  readonly kvClients: KvClients;
+  /** Clients that must catch up with all changes in the end. */
+  readonly followers: readonly Pick<KvClients, "settle">[];
   readonly clientOptions: Omit<ClientOptions, "name">;
   readonly replicas: ReplicaWatch;
   readonly objects: ObjectWatch;
@@ -169,10 +170,11 @@ export class Recovery {
       log,
     }).run();
     await write();
-    await this.#options.kvClients.settle(
-      () => this.#members(),
-      (what, isMet) => this.#until(what, async () => isMet()),
-    );
+    for (const clients of this.#options.followers)
+      await clients.settle(
+        () => this.#members(),
+        (what, isMet) => this.#until(what, async () => isMet()),
+      );
     await this.#loseWrites();
   }
 

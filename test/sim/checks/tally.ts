@@ -14,6 +14,8 @@ export const REQUEST_KINDS = [
   "kv range",
   "kv write",
   "page of kv changes",
+  "publish",
+  "page of the stream",
   "change of members",
 ] as const;
 export type RequestKind = (typeof REQUEST_KINDS)[number];

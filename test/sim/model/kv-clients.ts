@@ -217,7 +217,9 @@ export class KvClients {
     const { mix, isFaultPhase } = this.#env;
     const nodes = this.#nodes();
     const process = nodes.length > 0 ? this.#random.pick(nodes).process : null;
-    const service = process?.kv({ asSpare: isFaultPhase() && this.#random.isTrue(mix.kv.spareRate) });
+    const service = process?.services({
+      asSpare: isFaultPhase() && this.#random.isTrue(mix.kv.spareRate),
+    })?.kv;
     return process && service ? { process, service } : null;
   }
 

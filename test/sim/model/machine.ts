@@ -3,6 +3,7 @@ import type { ClusterWatch } from "../checks/cluster-watch.ts";
 import type { KvWatch } from "../checks/kv-watch.ts";
 import type { ObjectWatch } from "../checks/object-watch.ts";
 import type { ReplicaWatch } from "../checks/replica-watch.ts";
+import type { StreamWatch } from "../checks/stream-watch.ts";
 import type { ValueWatch } from "../checks/value-watch.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import type { StoreHang } from "../faults/store-hang.ts";
@@ -27,6 +28,7 @@ export interface SimEnvironment {
   readonly replicas: ReplicaWatch;
   readonly objects: ObjectWatch;
   readonly kv: KvWatch;
+  readonly stream: StreamWatch;
   readonly values: ValueWatch;
   readonly nodeIds: readonly string[];
   /** The founding members of the cluster. */

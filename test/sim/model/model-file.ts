@@ -13,6 +13,7 @@ import type {
   SqlCommand,
   StoredConfiguration,
   StoreEntry,
+  StreamCommand,
 } from "../../../agent/store/data/types.ts";
 import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../store/kv-model.ts";
 import type { Written } from "../checks/value-watch.ts";
@@ -49,6 +50,12 @@ interface Taken {
 /** Appears in the taint of a file with a flipped bit. */
 export const FLIP = "flip";
 
+/** The model's stream keeps only this many messages, so that readers often lose some. */
+const STREAM_LENGTH = 20;
+
+/** A message of the stream, which is nothing but its topic. */
+export type ModelMessage = readonly [id: number, topic: string];
+
 const NO_EFFECT: Effect = { result: [], written: [], events: [], kvEvents: [] };
 
 /** The content of one database file at a log position. */
@@ -63,6 +70,7 @@ interface Content {
   isFlipped: boolean;
   timeMs: number;
   kv: KvState;
+  stream: readonly ModelMessage[];
   readonly values: Map<string, string>;
   readonly sessions: ModelSessions;
   readonly objects: ModelObjects;
@@ -103,6 +111,7 @@ export class ModelFile {
       isFlipped: false,
       timeMs: 0,
       kv: EMPTY_KV,
+      stream: [],
       values: new Map(),
       sessions: new ModelSessions(),
       objects: new ModelObjects(history),
@@ -137,6 +146,10 @@ export class ModelFile {
 
   get kv(): KvState {
     return this.#current.kv;
+  }
+
+  get stream(): readonly ModelMessage[] {
+    return this.#current.stream;
   }
 
   get objects(): ModelObjects {
@@ -264,7 +277,7 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
     case "load":
       throw new Error("the model loads no databases");
     case "stream":
-      throw new Error("the model has no stream");
+      return kind === "app" ? publish(content, command) : NO_EFFECT;
     case "kv":
       return kind === "state" ? writeKv(content, command) : NO_EFFECT;
     case "objects":
@@ -277,6 +290,21 @@ function runSql(content: Content, { session, statements, timeMs }: SqlCommand): 
   const runAll = () => statements.map((statement) => runOperation(content, operationOf(statement), written));
   const result = session === null ? runAll() : content.sessions.guard(session, timeMs, runAll);
   return { ...NO_EFFECT, result, written };
+}
+
+function publish(content: Content, { session, timeMs, request }: StreamCommand): Effect {
+  const [step] = request.kind === "steps" ? request.steps : [];
+  if (step?.kind !== "commit") throw new Error("the model's stream only takes messages");
+  const append = (): CommandResult => {
+    const last = content.stream.at(-1)?.[0] ?? 0;
+    const added = step.messages.map(({ topic }, nth) => [last + nth + 1, topic] as const);
+    content.stream = [...content.stream, ...added].slice(-STREAM_LENGTH);
+    return [{ kind: "rows", columns: [], types: [], values: [[0, 0]] }];
+  };
+  return {
+    ...NO_EFFECT,
+    result: session === null ? append() : content.sessions.guard(session, timeMs, append),
+  };
 }
 
 function writeObjects(content: Content, index: number, command: ObjectsCommand): Effect {

@@ -1,12 +1,21 @@
 import { FORMAT } from "../../../agent/platform/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { Changes, KvChange, KvView, SpaceView } from "../../../agent/store/data/kv.ts";
+import {
+  ChangePage,
+  type Changes,
+  type HistoryRequest,
+  type KvChange,
+  type KvPage,
+  type KvView,
+  type SpaceView,
+} from "../../../agent/store/data/kv.ts";
 import type {
   SnapshotFileName,
   SnapshotManifest,
   SnapshotReceiver,
   StoreSnapshot,
 } from "../../../agent/store/data/snapshot.ts";
+import { MESSAGE_BODY } from "../../../agent/store/data/stream.ts";
 import type {
   CommandResult,
   LogPosition,
@@ -65,7 +74,7 @@ export class ModelStore implements Store {
   readonly #work: ModelWork;
   readonly #listeners = new Set<ChangeListener>();
   /** The views as of the last notification of the listeners. */
-  #views: Pick<Store, "objects" | "kv">;
+  #views: Pick<Store, "objects" | "kv" | "stream">;
   readonly #dryRuns = new DryRunWatch();
   #openSnapshots = 0;
   #damage: string | null = null;
@@ -96,7 +105,6 @@ export class ModelStore implements Store {
 
   readonly schema: SchemaTraits;
   readonly dataBytes = 0;
-  readonly stream = { revision: 0, compactedRevision: 0, bytes: 0, limitBytes: 0 };
 
   apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
     return this.#work.do("change", () => {
@@ -205,6 +213,10 @@ export class ModelStore implements Store {
     return this.#views.kv;
   }
 
+  get stream(): Store["stream"] {
+    return this.#views.stream;
+  }
+
   readState<Request extends StateRequest>(
     request: Request,
     options: { readonly timeoutMs: number },
@@ -223,17 +235,34 @@ export class ModelStore implements Store {
     if (kind === "list-objects") return { kind, revision, ...objects.list(request.range.kind) };
     if (kind === "history" && request.space === "objects")
       return { kind, ...objects.history(request, revision) };
+    if (kind === "history" && request.space === "stream") return { kind, ...this.#readStream(request) };
     if (kind === "history") {
       // mark: model of the store: a watcher of the key space reads the history
     }
     return askKv(this.#files.state.kv, request);
   }
 
-  #currentViews(): Pick<Store, "objects" | "kv"> {
+  #readStream({ revision: from, limits }: HistoryRequest): KvPage {
+    const page = new ChangePage(limits);
+    const event = Buffer.from(MESSAGE_BODY.encode({ atMs: 0, payload: Buffer.of(), details: Buffer.of() }));
+    for (const [revision, topic] of this.#files.app.stream)
+      if (revision >= from && !page.add({ revision, key: Buffer.from(topic), event })) break;
+    const { revision, compactedRevision } = this.#currentViews().stream;
+    return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
+  }
+
+  #currentViews(): Pick<Store, "objects" | "kv" | "stream"> {
     const { position, objects, kv } = this.#files.state;
+    const { stream } = this.#files.app;
     return {
       objects: { revision: position.index, compactedRevision: objects.compactedRevision },
       kv: kvViewOf(kv),
+      stream: {
+        revision: stream.at(-1)?.[0] ?? 0,
+        compactedRevision: stream[0]?.[0] ?? 0,
+        bytes: 0,
+        limitBytes: 0,
+      },
     };
   }
 

@@ -106,13 +106,13 @@ export class SimProcess {
   }
 
   /** Served locally or by other nodes, as the agent chooses. With `asSpare`, always by other nodes. */
-  kv({ asSpare }: { readonly asSpare: boolean }): Services["kv"] | null {
+  services({ asSpare }: { readonly asSpare: boolean }): Services | null {
     const member = this.#member;
     if (member === null || this.#stopped !== null) return null;
     this.#others ??= this.#openOthers();
     const others = this.#others;
     const datastore = asSpare ? others.datastore : routedDatastore(async () => chooseServers(member, others));
-    return createServices(datastore, this.#clock).kv;
+    return createServices(datastore, this.#clock);
   }
 
   /** Opens the storage and starts the member, as `Membership` does. */

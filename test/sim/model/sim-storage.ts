@@ -210,6 +210,7 @@ export class SimStorage implements DamagedData {
         replicas.applied(memberId, file.kind, entry.index, file.state);
         objects.happened(effect.events);
         if (file.kind === "state") env.kv.applied(memberId, entry, file.kv, effect);
+        else env.stream.applied(memberId, file.stream);
         values.happened(entry.index, effect.written);
       },
     });

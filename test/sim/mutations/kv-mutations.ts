@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Bugs that only the clients of the key space can find. Bugs in the change feed, which objects share, are in `REPLICA_MUTATIONS`. */
+/** Bugs that only the clients of the key space and of the stream can find. Bugs in the change feed, which objects share, are in `REPLICA_MUTATIONS`. */
 export const KV_MUTATIONS: readonly Mutation[] = [
   {
     name: "a range is read from a stale replica",
@@ -22,6 +22,20 @@ export const KV_MUTATIONS: readonly Mutation[] = [
     find: "{ ...proposal, session }",
     replace: 'proposal.kind === "kv" ? proposal : { ...proposal, session }',
     seeds: 200,
+  },
+  {
+    name: "a message of the stream is repeated without its session",
+    file: "replica/client/leader-client.ts",
+    find: "{ ...proposal, session }",
+    replace: 'proposal.kind === "stream" ? proposal : { ...proposal, session }',
+    seeds: 400,
+  },
+  {
+    name: "a reader of the stream skips the first message after a loss",
+    file: "replica/services/services.ts",
+    find: "(page.compactedRevision ?? after + 1) - after - 1",
+    replace: "(page.compactedRevision ?? after) - after",
+    seeds: 100,
   },
   {
     name: "a page of changes ends within a revision",
