@@ -25,7 +25,7 @@
 #key:
 
 # Join token for a new node (see trivet token create). Prefer --token-file, because other users of
-# this machine can see flags. The value must contain only letters, digits, dashes and underscores.
+# this machine can see flags. The value must be only letters, digits, dashes and underscores.
 # (TRIVET_TOKEN)
 #token:
 
@@ -159,6 +159,11 @@
 # key. off: the broker accepts plain MQTT. The value must be one of on, off. (TRIVET_MQTT_TLS)
 #mqtt-tls: on
 
+# Address at which devices and programs speak MQTT, over TCP, TLS or WebSocket. They need an access
+# token, except on loopback. The value must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port
+# 0 to 65535, where 0 picks a free port), or "off". (TRIVET_DEVICE_MQTT)
+#device-mqtt:
+
 # Lifetime of this node's certificate, which is renewed after two thirds of that time. The value
 # must be a duration from 10s to 3650d, in whole seconds (the default unit).
 # (TRIVET_CERTIFICATE_LIFE)
@@ -248,6 +253,14 @@
 # Directory for scheduled backups, ideally on another disk. If not set, scheduled backups are
 # disabled. The value must be a directory path. (TRIVET_BACKUP_DIR)
 #backup-dir:
+
+# S3 bucket, with its login, to which the leader uploads backups. The value must be like
+# https://KEY:SECRET@s3.example/BUCKET/PREFIX. (TRIVET_BACKUP_TO)
+#backup-to:
+
+# Age public key for which uploaded backups are encrypted. The value must be a public key from
+# age-keygen. (TRIVET_BACKUP_RECIPIENT)
+#backup-recipient:
 
 # Interval between scheduled backups. The value must be a duration from 1m to 365d, in whole seconds
 # (the default unit). (TRIVET_BACKUP_INTERVAL)

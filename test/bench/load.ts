@@ -68,7 +68,7 @@ export function usageOf(contender: Contender, since: Usage = { cpuMs: 0, diskByt
 }
 
 /** The bytes that all members have written or queued to the block layer since they started (proc(5), `write_bytes`). */
-function diskBytesOf({ members }: Contender): number {
+export function diskBytesOf({ members }: { readonly members: readonly { readonly pid: number }[] }): number {
   return members.reduce((sum, { pid }) => {
     const io = readFileSync(`/proc/${pid}/io`, "utf8");
     return sum + Number(/^write_bytes: (\d+)/m.exec(io)?.[1]);

@@ -26,6 +26,8 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     env: AS_SERVICE,
   },
   capture: { about: "what capturing a table adds to a write", scripts: ["capture.js"], env: AS_SERVICE },
+  mqtt: { about: "1,000 MQTT devices, against Mosquitto", scripts: ["mqtt.js"], env: AS_SERVICE },
+  collector: { about: "10,000 sites that send data to head office", scripts: ["collector.js"] },
   etcd: { about: "the etcd API against etcd", scripts: ["etcd-api.js"], env: AS_SERVICE },
   kubernetes: { about: "the cost of three idle boxes with Kubernetes", scripts: ["kubernetes.js"] },
   failover: {

@@ -1,0 +1,161 @@
+import { once } from "node:events";
+import { connect, type Socket } from "node:net";
+import { setTimeout as delay } from "node:timers/promises";
+import { generate, type Packet, parser } from "mqtt-packet";
+import { freePorts } from "../cluster/free-ports.ts";
+import { newKeyFile } from "../cluster/key-cluster.ts";
+import { TestCluster } from "../cluster/test-cluster.ts";
+import { Mosquitto } from "../network/mosquitto.ts";
+import { compare, KIB, median, print } from "./compare.ts";
+import { diskBytesOf } from "./load.ts";
+import { memoryOf } from "./process-memory.ts";
+
+/**
+ * 1,000 devices and one subscriber, on three agents and on one Mosquitto. All devices connect to one follower, as they would at the site
+ * address, and the subscriber to another box. Mosquitto keeps its messages in memory only.
+ */
+const [DEVICES, PAYLOAD_BYTES, SECONDS] = [1_000, 100, 8];
+/** The rate at which latency is measured, in messages a second. */
+const STEADY_RATE = 500;
+
+interface Broker {
+  readonly members: readonly { readonly pid: number }[];
+  /** The devices' port, and the subscriber's. */
+  readonly ports: readonly [number, number];
+}
+
+interface Device {
+  readonly socket: Socket;
+  onPacket: (packet: Packet) => void;
+}
+
+async function enter(port: number, nth: number, filter: string): Promise<Device> {
+  const socket = connect({
+    port,
+    host: "127.0.0.1",
+    localAddress: `127.3.${nth >> 7}.${1 + (nth & 127)}`,
+    noDelay: true,
+  });
+  const device: Device = { socket, onPacket: () => socket.emit("packet") };
+  const reader = parser().on("packet", (packet) => device.onPacket(packet));
+  socket.on("data", (chunk) => reader.parse(chunk));
+  const subscribe: Packet = { cmd: "subscribe", messageId: 1, subscriptions: [{ topic: filter, qos: 1 }] };
+  for (const packet of [{ cmd: "connect", clientId: `device-${nth}`, keepalive: 0 } as const, subscribe]) {
+    socket.write(generate(packet));
+    await once(socket, "packet");
+  }
+  return device;
+}
+
+function publish({ socket }: Device, nth: number, qos: 0 | 1): void {
+  const payload = Buffer.alloc(PAYLOAD_BYTES);
+  payload.writeDoubleBE(performance.now());
+  socket.write(
+    generate({
+      cmd: "publish",
+      topic: `sensor/${nth}/value`,
+      payload,
+      qos,
+      messageId: 1,
+      dup: false,
+      retain: false,
+    }),
+  );
+}
+
+async function measure(broker: Broker): Promise<ReadonlyMap<string, number | null>> {
+  const figures = new Map<string, number | null>();
+  const rss = () => memoryOf(broker.members[0]?.pid ?? 0).rss;
+  await delay(3_000);
+  const emptyMiB = rss();
+  const devices: Device[] = [];
+  while (devices.length < DEVICES)
+    devices.push(
+      ...(await Promise.all(
+        Array.from({ length: 50 }, (_, nth) =>
+          enter(broker.ports[0], devices.length + nth, `command/${devices.length + nth}`),
+        ),
+      )),
+    );
+  await delay(5_000);
+  figures.set("MiB more for 1,000 idle devices", rss() - emptyMiB);
+
+  const subscriber = await enter(broker.ports[1], DEVICES, "sensor/#");
+  let latencies: number[] = [];
+  let onDelivered: (nth: number) => void = () => undefined;
+  subscriber.onPacket = (packet) => {
+    if (packet.cmd !== "publish") return;
+    latencies.push(performance.now() - Buffer.from(packet.payload).readDoubleBE());
+    if (packet.qos > 0)
+      subscriber.socket.write(generate({ cmd: "puback", messageId: packet.messageId ?? 0 }));
+    onDelivered(Number(packet.topic.split("/")[1]));
+  };
+  const untilQuiet = async (): Promise<void> => {
+    for (let count = -1; count !== latencies.length; await delay(1_000)) count = latencies.length;
+    latencies = [];
+  };
+
+  for (const qos of [1, 0] as const) {
+    // Each device sends its next message once the last is acknowledged, or with QoS 0 once it is delivered.
+    let [done, isOn] = [0, true];
+    const next = (nth: number): void => {
+      const device = devices[nth];
+      done += 1;
+      if (isOn && device) publish(device, nth, qos);
+    };
+    for (const [nth, device] of devices.entries()) device.onPacket = () => next(nth);
+    onDelivered = qos === 0 ? next : () => undefined;
+    devices.forEach((_, nth) => void next(nth));
+    await delay(3_000);
+    const [doneBefore, deliveredBefore, diskBefore] = [done, latencies.length, diskBytesOf(broker)];
+    await delay(1_000 * SECONDS);
+    isOn = false;
+    if (qos === 1) figures.set("QoS 1, acknowledged a second", (done - doneBefore) / SECONDS);
+    figures.set(`QoS ${qos}, delivered a second`, (latencies.length - deliveredBefore) / SECONDS);
+    figures.set(
+      `QoS ${qos}, KiB to disk per message, all boxes`,
+      (diskBytesOf(broker) - diskBefore) / KIB / (done - doneBefore),
+    );
+    await untilQuiet();
+
+    const [startMs, steadyDisk] = [performance.now(), diskBytesOf(broker)];
+    for (let sent = 0; sent < STEADY_RATE * SECONDS; await delay(1))
+      for (; sent < (STEADY_RATE * (performance.now() - startMs)) / 1_000; sent++)
+        publish(devices[sent % DEVICES] ?? subscriber, sent % DEVICES, qos);
+    const sorted = latencies.toSorted((a, b) => a - b);
+    figures.set(`QoS ${qos} at ${STEADY_RATE} a second, median ms to the subscriber`, median(sorted));
+    figures.set(
+      `QoS ${qos} at ${STEADY_RATE} a second, 99th percentile ms`,
+      sorted[Math.floor(0.99 * sorted.length)] ?? null,
+    );
+    figures.set(
+      `QoS ${qos} at ${STEADY_RATE} a second, KiB to disk per message`,
+      (diskBytesOf(broker) - steadyDisk) / KIB / sorted.length,
+    );
+    await untilQuiet();
+  }
+  figures.set("MiB of the devices' process in the end", rss());
+  for (const { socket } of [...devices, subscriber]) socket.destroy();
+  return figures;
+}
+
+const [port = 0, ...ports] = await freePorts(4);
+let key = "";
+const cluster = await TestCluster.start(
+  3,
+  (_, nth) => ["--key", key, "--device-mqtt", `127.0.0.1:${ports[nth]}`],
+  {
+    prepare: async (directory) => {
+      key = await newKeyFile(directory);
+    },
+  },
+);
+const leader = await cluster.untilLed();
+const members = [...cluster.agents.filter((agent) => agent !== leader), leader];
+const [first = 0, second = 0] = members.map((agent) => ports[cluster.agents.indexOf(agent)]);
+const ours = await measure({ members, ports: [first, second] }).finally(() => cluster.end());
+const mosquitto = await Mosquitto.start({ port, users: null, more: "max_connections -1\n" });
+const theirs = await measure({ members: [mosquitto], ports: [port, port] }).finally(() => mosquitto.end());
+print("", ["Trivet", "Mosquitto"], "ratio");
+for (const [what, figure] of ours)
+  compare(what, what.endsWith("a second") ? 0 : 2, [figure, theirs.get(what) ?? null]);
