@@ -89,6 +89,13 @@ const stubs = {
     setup.onLoad({ filter: /.*/, namespace: "stubs" }, ({ path }) => ({ contents: STUBS[path] }));
     for (const [file, contents] of Object.entries(REPLACED_FILES))
       setup.onLoad({ filter: new RegExp(`node_modules/${file}$`) }, () => ({ contents }));
+    // By default a TextDecoder drops a leading U+FEFF, which would silently change a long text.
+    setup.onLoad({ filter: /node_modules\/cbor-x\/decode\.js$/ }, async ({ path }) => ({
+      contents: (await readFile(path, "utf8")).replace(
+        "new TextDecoder()",
+        'new TextDecoder("utf-8", { ignoreBOM: true })',
+      ),
+    }));
     // Packages read nothing but their version there.
     setup.onLoad({ filter: /node_modules\/(?:mqtt|aedes)\/package\.json$/ }, async ({ path }) => ({
       contents: await readFile(path, "utf8").then((text) => JSON.stringify(JSON.parse(text), ["version"])),
