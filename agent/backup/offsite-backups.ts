@@ -79,17 +79,16 @@ export class OffsiteBackups implements Service {
     const found = await objects.get(LAST_UPLOAD, { level: "applied", ...TIMEOUT });
     const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
     this.newestMs = last?.atMs ?? 0;
-    const [to, current] = [
-      `${backupTo?.replace(/\/\/.*@/, "//")} ${backupRecipient}`,
-      `${backupTo} ${backupRecipient}`,
-    ];
+    const attempt = `${backupTo} ${backupRecipient}`;
+    // Any reader may see the record, so it has no login.
+    const to = attempt.replace(/\/\/.*@/, "//");
     // An upload that is dated in the future was made with a wrong clock.
     const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
     if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
       this.#failure = null;
       return this.#backoff.reset();
     }
-    if (this.#failure?.settings === current && clock.nowMs() < this.#failure.retryMs) return;
+    if (this.#failure?.settings === attempt && clock.nowMs() < this.#failure.retryMs) return;
     try {
       const atMs = clock.wallMs();
       const url = await this.#upload(new URL(backupTo), backupRecipient, atMs);
@@ -100,7 +99,7 @@ export class OffsiteBackups implements Service {
     } catch (error) {
       if (scope.isClosed || isTrivetError(error, "not-serving", "no-leader")) return;
       this.#failure = {
-        settings: current,
+        settings: attempt,
         reason: messageOf(error),
         retryMs: clock.nowMs() + this.#backoff.nextMs(),
       };
@@ -145,11 +144,12 @@ async function put(
   for await (const piece of createReadStream(file.path)) hash.update(piece);
   const region = login.searchParams.get("region");
   const signed = await new AwsV4Signer({
-    ...{ method: "PUT", url, service: "s3", headers: { "x-amz-content-sha256": hash.digest("hex") } },
-    ...{
-      accessKeyId: decodeURIComponent(login.username),
-      secretAccessKey: decodeURIComponent(login.password),
-    },
+    method: "PUT",
+    url,
+    service: "s3",
+    headers: { "x-amz-content-sha256": hash.digest("hex") },
+    accessKeyId: decodeURIComponent(login.username),
+    secretAccessKey: decodeURIComponent(login.password),
     ...(region !== null && { region }),
   }).sign();
   const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes };

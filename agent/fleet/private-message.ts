@@ -40,9 +40,6 @@ export interface SentMessage {
   readonly hex?: string | undefined;
 }
 
-/** The topic of a message that stands for others that never reached head office. Its payload is `{"first", "last", "count"}`. */
-export const LOST_TOPIC = "$lost";
-
 /** What `trivet fleet ask` wants to know. */
 export interface Inspection {
   /** The name of the box that should respond, or null for the one that holds the uplink. */

@@ -33,6 +33,15 @@ export interface StreamPage {
   readonly last: number;
 }
 
+/** The name of head office's reader. */
+export const HEAD_OFFICE = "head office";
+/** The topic of a message that stands for messages that a reader has lost. Its payload is from `describeLoss`. */
+export const LOST_TOPIC = "$lost";
+
+export function describeLoss(first: number, last: number): string {
+  return JSON.stringify({ first, last, count: last - first + 1 });
+}
+
 /** The results of more steps would not fit into the response that a session keeps for a retry. */
 export const STEPS_MAX = 400;
 
@@ -46,11 +55,11 @@ export interface StreamService {
   step(steps: readonly StreamStep[], options: { readonly timeoutMs: number }): Promise<readonly StepResult[]>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;
-  /** See `StreamReadRequest`. `last` is the id of the stream's newest message. Rejects like `SqlService.query`. */
+  /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   retained(
     topics: { readonly from: string; readonly to: string },
     options: ObjectReadOptions,
-  ): Promise<Omit<StreamPage, "lost"> & { readonly isCut: boolean }>;
+  ): Promise<{ readonly messages: readonly StreamMessage[]; readonly isCut: boolean }>;
   /**
    * Returns the messages that follow the id `after`, and waits up to `waitMs` if there are none. No state is kept between calls, so a slow
    * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve it: continue on another node.

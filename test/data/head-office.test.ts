@@ -8,6 +8,7 @@ import { chromium } from "playwright-core";
 import { t } from "tap";
 import { encryptMessage, signReceipt } from "../../agent/fleet/private-message.ts";
 import { parseKeyLine } from "../../agent/fleet/signature.ts";
+import { parseEnrolment } from "../../agent/fleet/site/enrolment.ts";
 import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
@@ -206,6 +207,30 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       t.match(collected, /Rejected a packet.* site=0421/);
     },
   );
+
+  await t.test("a batch that the database refuses holds up no other site", async (t) => {
+    await database.execute([
+      "CREATE TRIGGER picky BEFORE INSERT ON message WHEN new.topic = 'bad' BEGIN SELECT raise(ABORT, 'no'); END",
+    ]);
+    for (const [site, topic] of [
+      ["0007", "bad"],
+      ["0421", "good"],
+    ] as const) {
+      const { identity } = parseEnrolment(await readFile(join(desk, `${site}.site`), "utf8"));
+      const place = { kind: "data", fleet: "shop", site } as const;
+      const packet = await encryptMessage(place, [{ id: 1, at: 1, topic, text: "" }], {
+        from: identity,
+        to: parseKeyLine(to) ?? Buffer.of(),
+      });
+      await spy.publishAsync(fleetTopics(place).data, packet ?? "");
+    }
+    await until(
+      "the good batch",
+      DEADLINE_MS,
+      async () => (await rows("SELECT 1 FROM message WHERE topic = 'good'"))[0] ?? null,
+    );
+    t.match(collected, /Cannot write to the database.* site=0007/);
+  });
 
   await t.test("all sites at a glance", async (t) => {
     await until(

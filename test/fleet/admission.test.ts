@@ -6,7 +6,7 @@ import {
   sealValue,
   signDocument,
 } from "../../agent/fleet/document/fleet-document.ts";
-import { signJson } from "../../agent/fleet/signature.ts";
+import { formatKeyLine, signJson } from "../../agent/fleet/signature.ts";
 import {
   admit,
   type Documents,
@@ -101,9 +101,13 @@ t.test("one operator key can replace another", async (t) => {
 t.test("versions restart once the key that signed them is revoked", async (t) => {
   const version = Number.MAX_SAFE_INTEGER;
   const broker = { url: "mqtt://thief:1883" };
+  const leak = {
+    send: { topics: ["#"], to: formatKeyLine(stranger.privateKey) },
+    settings: { "backup-recipient": `age1${"q".repeat(58)}` },
+  };
   const stolen = {
     fleet: signed({ version }, old.privateKey),
-    site: signed({ site: "0421", version, broker }, old.privateKey),
+    site: signed({ site: "0421", version, broker, ...leak, rules: [{ for: {}, set: leak }] }, old.privateKey),
   };
   const rotate = (version: number, from: typeof old, to: typeof old): Documents => ({
     fleet: signed({ version, keys: [toPem(to.publicKey)] }, from.privateKey, to.privateKey),
@@ -118,6 +122,12 @@ t.test("versions restart once the key that signed them is revoked", async (t) =>
   t.equal(known.documents.fleet?.content.version, 2);
   t.equal(known.documents.site?.isRevoked, true);
   t.equal(known.documents.site?.content.broker, undefined, "a revoked key names no broker");
+  t.match(JSON.stringify(knownAfter(stolen).documents.site?.content), /"send".*backup-recipient/);
+  t.notMatch(
+    JSON.stringify(known.documents.site?.content),
+    /"send"|backup-recipient/,
+    "nor a receiver of data",
+  );
   t.match(faultOf({ fleet: stolen.fleet }, known), /not signed with a trusted key/);
   t.match(faultOf({ fleet: signed({}, next.privateKey) }, known), /1 is not newer than the site's version 2/);
 

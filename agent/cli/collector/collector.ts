@@ -1,23 +1,28 @@
 import type { KeyObject } from "node:crypto";
-import { decryptMessage, LOST_TOPIC, PLAIN_BYTES_MAX, signReceipt } from "../../fleet/private-message.ts";
+import { decryptMessage, signReceipt } from "../../fleet/private-message.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../fleet/site/uplink.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
+import { errorTraits } from "../../platform/errors.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { LOST_TOPIC } from "../../replica/stream-service.ts";
 import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
 import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
-import type { CollectedMessage, Sink } from "./sink.ts";
+import type { Sink, SiteMessages } from "./sink.ts";
 
 /** The limit on the packets that wait for the database. Further ones are dropped, and their sites send them again. */
 const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
 /** The most sites in one write. It limits the time for which decrypting their packets blocks the connection. */
 const SITES_AT_ONCE = 500;
+/** A write takes no further site once it has this size. With the largest batch, it then stays within the 2 MiB that Trivet accepts. */
+const REQUEST_BYTES = 512 * 1024;
+const CANNOT_WRITE = "Cannot write to the database. Will retry.";
 const RETRY_MS = 1_000;
 /** All rows of the table `site` are rewritten this often, so that the dashboard can tell if the collector has stopped. */
 const REFRESH_MS = 600_000;
@@ -42,16 +47,12 @@ interface Site {
   rawKey?: Uint8Array;
 }
 
-interface Batch {
-  readonly site: Site;
+interface Batch extends SiteMessages {
   readonly packet: Buffer;
-  readonly messages: readonly CollectedMessage[];
-  /** The size of the messages as JSON. */
-  readonly bytes: number;
 }
 
 /**
- * Receives the sites' data and reports over one connection to the broker, and stores them. It keeps nothing that matters: a site gets its
+ * Receives the sites' data and reports over one connection to the broker, and stores them. It can be killed at any time: a site gets its
  * receipt only after the commit, and sends a batch again until it has one.
  */
 export class Collector {
@@ -60,8 +61,6 @@ export class Collector {
   /** The newest packet of each site, in the order of arrival. A site sends one batch at a time. */
   readonly #queue = new Map<Site, Buffer>();
   #queuedBytes = 0;
-  /** The batches that were decrypted, and have not been stored yet. */
-  readonly #opened: Batch[] = [];
   /** The sites whose rows are out of date. */
   readonly #changed = new Set<Site>();
   readonly #statuses = new Map<Site, SiteStatus>();
@@ -76,7 +75,7 @@ export class Collector {
       sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null }]),
     );
     this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
-    this.#storing = scope.every(REFRESH_MS, () => this.#orRetry(this.#storeMessages()));
+    this.#storing = scope.every(REFRESH_MS, () => this.#storeMessages());
   }
 
   /** Resolves once the collector has subscribed. Rejects with `broker-unreachable`. */
@@ -90,7 +89,7 @@ export class Collector {
     // Write the rows only now. Before the retained messages have arrived, every site would seem to be offline.
     const refresh = (): void => this.#sites.forEach((site) => void this.#changed.add(site));
     scope.every(REFRESH_MS, refresh, "now");
-    scope.every(RETRY_MS, () => this.#orRetry(this.#storeSites()), "now");
+    scope.every(RETRY_MS, () => this.#storeSites(), "now");
   }
 
   metrics(text: MetricsText): void {
@@ -147,51 +146,49 @@ export class Collector {
     this.#storing.wake();
   }
 
-  async #orRetry(write: Promise<number>): Promise<number> {
-    return write.catch((reason: unknown) => {
-      this.#warn(messageOf(reason), "Cannot write to the database. Retrying.", { reason });
-      return RETRY_MS;
-    });
-  }
-
-  /** Stores the oldest batches in one write, and then confirms them. Resolves with the delay until the next run. */
+  /** Stores the oldest batches, as many as fit into one request. Resolves with the delay until the next run. */
   async #storeMessages(): Promise<number> {
-    const { broker, key, sink, logger } = this.#options;
-    const batches = this.#nextBatches();
-    if (batches.length > 0) await sink.writeMessages(batches.flatMap(({ messages }) => messages));
-    this.#opened.splice(0, batches.length);
-    for (const { site, packet, messages } of batches) {
-      broker.post(fleetTopics({ ...broker.fleet, site: site.name }).receipt, signReceipt(packet, key));
-      this.#counts.messages += messages.length;
-      for (const { topic, text } of messages)
-        if (topic === LOST_TOPIC)
-          logger.log("warn", "A site has lost messages.", { site: site.name, ids: text });
-    }
-    return this.#queue.size + this.#opened.length > 0 ? 0 : REFRESH_MS;
-  }
-
-  /** Returns the first of the opened batches: as many as fit into one request. */
-  #nextBatches(): readonly Batch[] {
-    const opened = this.#opened;
-    let bytes = opened.reduce((sum, batch) => sum + batch.bytes, 0);
+    const batches: Batch[] = [];
+    let bytes = 0;
     for (const [site, packet] of this.#queue) {
-      if (bytes > PLAIN_BYTES_MAX || opened.length >= SITES_AT_ONCE) break;
+      if (bytes > REQUEST_BYTES || batches.length >= SITES_AT_ONCE) break;
       this.#queue.delete(site);
       this.#queuedBytes -= packet.length;
-      const batch = this.#open(site, packet);
-      if (batch !== null) opened.push(batch);
-      bytes += batch?.bytes ?? 0;
+      const messages = this.#decrypt(site, packet);
+      if (messages === null) continue;
+      batches.push({ site: site.name, packet, messages });
+      bytes += Buffer.byteLength(JSON.stringify(messages));
     }
-    return opened.slice(0, bytes > PLAIN_BYTES_MAX && opened.length > 1 ? -1 : undefined);
+    if (batches.length > 0) await this.#store(batches);
+    return this.#queue.size > 0 ? 0 : REFRESH_MS;
   }
 
-  #open(site: Site, packet: Buffer): Batch | null {
+  /** Stores the batches and confirms them. A batch that fails is dropped, and its site sends it again. */
+  async #store(batches: readonly Batch[]): Promise<void> {
+    const { broker, key, sink, logger } = this.#options;
+    try {
+      await sink.writeMessages(batches);
+    } catch (reason) {
+      // If the database has refused the write, one batch may be at fault, and it must not hold up the other sites.
+      const isRefused = isTrivetError(reason) && errorTraits(reason.code).outcome === "refused";
+      if (isRefused && batches.length > 1) for (const batch of batches) await this.#store([batch]);
+      else this.#warn(messageOf(reason), CANNOT_WRITE, { site: batches[0]?.site, reason });
+      return;
+    }
+    for (const { site, packet, messages } of batches) {
+      broker.post(fleetTopics({ ...broker.fleet, site }).receipt, signReceipt(packet, key));
+      this.#counts.messages += messages.length;
+      const loss = messages.find(({ topic }) => topic === LOST_TOPIC);
+      if (loss) logger.log("warn", "A site has lost messages.", { site, ids: loss.text?.slice(0, 100) });
+    }
+  }
+
+  #decrypt(site: Site, packet: Buffer): SiteMessages["messages"] | null {
     const { broker, key } = this.#options;
     site.rawKey ??= publicKeyOf(this.#keyOf(site));
     const channel = { kind: "data", fleet: broker.fleet.fleet, site: site.name } as const;
-    const sent = decryptMessage(channel, packet, { from: [site.rawKey], to: key });
-    const messages = sent?.map((message) => ({ ...message, site: site.name }));
-    if (messages) return { site, packet, messages, bytes: Buffer.byteLength(JSON.stringify(messages)) };
+    const messages = decryptMessage(channel, packet, { from: [site.rawKey], to: key });
+    if (messages !== null) return messages;
     this.#counts.rejected += 1;
     this.#warn(
       site.name,
@@ -208,7 +205,7 @@ export class Collector {
     const taken = new Map<Site, SiteStatus>();
     let bytes = 0;
     for (const site of this.#changed) {
-      if (taken.size >= SITES_AT_ONCE || bytes > PLAIN_BYTES_MAX / 2) break;
+      if (taken.size >= SITES_AT_ONCE || bytes > REQUEST_BYTES) break;
       this.#changed.delete(site);
       // A report that fails the check does not replace the last good one.
       if (site.signedReport !== null)
@@ -220,11 +217,14 @@ export class Collector {
       this.#statuses.set(site, status);
       bytes += JSON.stringify(status).length;
     }
-    await sink.writeSites([...taken.values()]).catch((error: unknown) => {
+    try {
+      await sink.writeSites([...taken.values()]);
+      return this.#changed.size > 0 ? 0 : RETRY_MS;
+    } catch (reason) {
       for (const site of taken.keys()) this.#changed.add(site);
-      throw error;
-    });
-    return this.#changed.size > 0 ? 0 : RETRY_MS;
+      this.#warn(messageOf(reason), CANNOT_WRITE, { reason });
+      return RETRY_MS;
+    }
   }
 
   #keyOf(site: Site): KeyObject {

@@ -5,21 +5,25 @@ import { errorFromResponse, requestApi, rotateTo } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
 
-export type CollectedMessage = SentMessage & { readonly site: string };
+export interface SiteMessages {
+  readonly site: string;
+  readonly messages: readonly SentMessage[];
+}
 
 /** Where the collector stores what it receives. Each method resolves once the data is durable, and is safe to repeat. */
 export interface Sink {
-  writeMessages(messages: readonly CollectedMessage[]): Promise<void>;
+  writeMessages(batches: readonly SiteMessages[]): Promise<void>;
   writeSites(sites: readonly SiteStatus[]): Promise<void>;
 }
 
 /** Prints a JSON line for each message. A message is printed again if the site has not got the receipt for it. */
 export const LINES_SINK: Sink = {
-  writeMessages: (messages) =>
+  writeMessages: (batches) =>
     new Promise((resolve, reject) => {
-      const lines = messages.map(
-        ({ site, id, at, topic, text, hex }) =>
-          `${JSON.stringify({ site, id, at, topic, text: text ?? undefined, hex })}\n`,
+      const lines = batches.flatMap(({ site, messages }) =>
+        messages.map(
+          (message) => `${JSON.stringify({ site, ...message, text: message.text ?? undefined })}\n`,
+        ),
       );
       process.stdout.write(lines.join(""), (error) => (error ? reject(error) : resolve()));
     }),
@@ -29,9 +33,10 @@ export const LINES_SINK: Sink = {
 /** The time is part of a message's key, because a site that is rebuilt uses its ids again. `seq` is the order of arrival. */
 const MESSAGE_TABLE =
   "CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, site TEXT NOT NULL, id INTEGER NOT NULL, at INTEGER NOT NULL, topic TEXT NOT NULL, payload NOT NULL, UNIQUE (site, id, at))";
-/** Unlike `OR IGNORE`, this ignores only duplicates. The `WHERE` keeps SQLite from reading `ON` as a join. */
+/** The parameter has a list of messages for each site. Unlike `OR IGNORE`, this ignores only duplicates. The `WHERE` disambiguates `ON`. */
 const INSERT_MESSAGES = `INSERT INTO message (site, id, at, topic, payload)
-  SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, ifnull(value ->> 4, unhex(value ->> 5)) FROM json_each(?) WHERE true
+  SELECT s.key, m.value ->> 0, m.value ->> 1, m.value ->> 2, ifnull(m.value ->> 3, unhex(m.value ->> 4))
+  FROM json_each(?) AS s CROSS JOIN json_each(s.value) AS m WHERE true
   ON CONFLICT (site, id, at) DO NOTHING`;
 
 /** The dashboard reads this table. `rank` is lowest for the worst site. `checked` is the Unix time at which the collector wrote the row. */
@@ -54,10 +59,17 @@ export class SqlSink implements Sink {
     this.#apis = apis;
   }
 
-  writeMessages(messages: readonly CollectedMessage[]): Promise<void> {
+  writeMessages(batches: readonly SiteMessages[]): Promise<void> {
+    const toRow = ({ id, at, topic, text, hex }: SentMessage) => [
+      id,
+      at,
+      topic,
+      text,
+      ...(text === null ? [hex] : []),
+    ];
     return this.#write(
       INSERT_MESSAGES,
-      messages.map(({ site, id, at, topic, text, hex }) => [site, id, at, topic, text, hex]),
+      Object.fromEntries(batches.map(({ site, messages }) => [site, messages.map(toRow)])),
     );
   }
 
@@ -75,7 +87,7 @@ export class SqlSink implements Sink {
     return this.#write(UPSERT_SITES, sites.map(toRow));
   }
 
-  async #write(sql: string, rows: readonly unknown[]): Promise<void> {
+  async #write(sql: string, rows: object): Promise<void> {
     try {
       if (!this.#hasTables) await this.#execute([MESSAGE_TABLE, SITE_TABLE]);
       this.#hasTables = true;

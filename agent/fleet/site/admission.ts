@@ -5,6 +5,7 @@ import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import {
   type CheckedDocument,
   checkDocument,
+  type DesiredConfig,
   type FleetDocument,
   openDocument,
   openSealedValues,
@@ -66,10 +67,15 @@ export function parseStoredFleet(
       const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
       if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
-      // If a document's key is revoked, its configuration stays in effect until it is replaced, but its `broker` field is ignored.
+      // If a document's key is revoked, its configuration stays in effect until it is replaced, but it can no longer say where data goes.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
-      const { broker: _, ...harmless } = content;
-      documents[name] = { ...found, body, content: isRevoked ? harmless : content, notes, isRevoked };
+      documents[name] = {
+        ...found,
+        body,
+        content: isRevoked ? withoutDestinations(content) : content,
+        notes,
+        isRevoked,
+      };
     } catch (error) {
       fault = `The stored ${name} document is unusable: ${messageOf(error)} Publish it again.`;
     }
@@ -77,6 +83,18 @@ export function parseStoredFleet(
   const etag = hash.digest("hex").slice(0, 16);
   const { rotations = {} } = JSON.parse(enrolmentText);
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
+}
+
+/** Removes `broker`, `send` and the settings for uploading backups, with which a thief of the key could keep receiving the site's data. */
+function withoutDestinations({ broker: _, ...document }: FleetDocument): FleetDocument {
+  const strip = <Config extends DesiredConfig>({ send: _, ...config }: Config) => {
+    const { "backup-to": _to, "backup-recipient": _recipient, ...settings } = config.settings ?? {};
+    return { ...config, settings };
+  };
+  return {
+    ...strip(document),
+    rules: (document.rules ?? []).map((rule) => ({ ...rule, set: strip(rule.set) })),
+  };
 }
 
 export function documentContents({ documents: { fleet, site } }: StoredFleet): SiteDocuments {

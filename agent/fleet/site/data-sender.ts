@@ -4,22 +4,20 @@ import { Backoff } from "../../platform/async/retry.ts";
 import { pause, pauseAtMost } from "../../platform/clock.ts";
 import { uint } from "../../platform/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
-import type { StreamMessage, StreamService } from "../../replica/stream-service.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  describeLoss,
+  HEAD_OFFICE,
+  LOST_TOPIC,
+  type StreamMessage,
+  type StreamService,
+} from "../../replica/stream-service.ts";
 import { matchesTopic } from "../../replica/topic-filter.ts";
 import type { SendConfig } from "../document/fleet-document.ts";
-import {
-  encryptMessage,
-  isReceiptFor,
-  LOST_TOPIC,
-  PLAIN_BYTES_MAX,
-  type SentMessage,
-} from "../private-message.ts";
+import { encryptMessage, isReceiptFor, PLAIN_BYTES_MAX, type SentMessage } from "../private-message.ts";
 import { parseKeyLine } from "../signature.ts";
 import type { Enrolment } from "./enrolment.ts";
 
-/** The reader's name in the stream. Its state is the number of messages that it has lost. */
-const READER = "head office";
 /** A site that is not behind sends at most one batch in this time, because each costs a signature, a receipt and a write to the log. */
 const BATCH_MS = 10_000;
 const RETRY_MS = 1_000;
@@ -49,6 +47,7 @@ export interface SenderStatus {
   readonly lost?: number;
 }
 
+/** Head office's reader. Its state is `lost`. */
 interface Place {
   readonly owner: number;
   readonly position: number;
@@ -113,8 +112,11 @@ export class DataSender {
   /** Removes the reader, which would otherwise keep the stream from being trimmed. */
   async #forget(): Promise<number> {
     const { stream } = this.#options;
-    if ((await stream.reader(READER, CURRENT)) !== null)
-      await stream.step([{ kind: "open", name: READER, isFresh: true, position: 0, lifeMs: 0 }], TIMEOUT);
+    if ((await stream.reader(HEAD_OFFICE, CURRENT)) !== null)
+      await stream.step(
+        [{ kind: "open", name: HEAD_OFFICE, isFresh: true, position: 0, lifeMs: 0 }],
+        TIMEOUT,
+      );
     return IDLE_WAIT_MS * 60;
   }
 
@@ -127,7 +129,7 @@ export class DataSender {
     if (last === position) return 0;
     const count = messages.reduce((sum, { lost = 0 }) => sum + lost, 0);
     const place = { owner, position: last, lost: lostBefore + count };
-    const reader = { name: READER, owner, position: last, lifeMs: null, state: uint.encode(place.lost) };
+    const reader = { name: HEAD_OFFICE, owner, position: last, lifeMs: null, state: uint.encode(place.lost) };
     const [result] = await stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
     if (count > 0) logger.log("warn", "Some messages never reached head office.", { count });
     // A node that held the uplink before may have opened the reader late. Take it back with the next batch.
@@ -139,15 +141,16 @@ export class DataSender {
     const { stream } = this.#options;
     const step = {
       kind: "open",
-      name: READER,
+      name: HEAD_OFFICE,
       isFresh: false,
       position: 0,
       lifeMs: null,
       state: uint.encode(0),
     } as const;
     const [result] = await stream.step([step], TIMEOUT);
-    const reader = await stream.reader(READER, CURRENT);
-    if (!result || !reader) throw new Error("The stream has too many readers. Remove some MQTT sessions.");
+    const reader = await stream.reader(HEAD_OFFICE, CURRENT);
+    if (!result || !reader)
+      throw new TrivetError("conflict", "Another node has removed head office's reader.");
     return { owner: result.owner, position: reader.position, lost: uint.decode(reader.state) };
   }
 
@@ -205,8 +208,7 @@ function shrink({ messages }: Batch): Batch {
 }
 
 function lossOf(first: number, last: number, at: number): Batch["messages"][number] {
-  const count = last - first + 1;
-  return { id: last, at, topic: LOST_TOPIC, text: JSON.stringify({ first, last, count }), lost: count };
+  return { id: last, at, topic: LOST_TOPIC, text: describeLoss(first, last), lost: last - first + 1 };
 }
 
 function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {

@@ -12,7 +12,7 @@ const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
 /** A report must fit into one message, on a metered link. */
 const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
 
-/** How much of the site's data would survive the site. */
+/** How current the copies of the site's data are: its backups, and the messages at head office. */
 interface DataStatus extends SenderStatus {
   /** The Unix time in seconds of the newest scheduled backup. Left out if there is none. */
   readonly backupAt?: number;

@@ -154,10 +154,11 @@ export class SiteLink {
 
   #keepSending(known: StoredFleet): void {
     const { etag, enrolment, fault } = known;
-    // An unusable document must not be taken for one without `send`, or head office would lose its place in the stream.
     if (this.#sending?.etag === etag || fault !== null) return;
     this.#stopSending();
     const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
+    // An unusable or revoked document must not be taken for one without `send`, or head office would lose its place in the stream.
+    if (send === null && Object.values(known.documents).some((document) => document?.isRevoked)) return;
     const scope = this.#options.scope.child();
     const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
     this.#sending = {
