@@ -10,9 +10,14 @@ const WRITE_MS = 10_000;
 const SAVE_MS = 1_000;
 const IDLE_MS = 3_600_000;
 
+interface Write {
+  readonly step: StreamStep;
+  readonly settle: (result: StepResult | Error) => void;
+}
+
 export interface Writer {
-  /** Returns everything that the writer has to write now. The step is null if that is nothing. */
-  take(): { readonly step: StreamStep | null; readonly settle: (result: StepResult | Error) => void };
+  /** Returns everything that the writer has to write now, or null if that is nothing. Its previous write has been settled. */
+  take(): Write | null;
 }
 
 /**
@@ -56,37 +61,41 @@ export class Batcher {
   }
 
   async #flush(): Promise<void> {
-    const taken: ReturnType<Writer["take"]>[] = [];
+    const writes: Write[] = [];
     let [count, bytes] = [0, 0];
     for (const writer of this.#ready) {
-      if (taken.length >= STEPS_MAX || count >= MESSAGES_MAX || bytes >= BYTES_MAX) break;
+      if (writes.length >= STEPS_MAX || count >= MESSAGES_MAX || bytes >= BYTES_MAX) break;
       this.#ready.delete(writer);
-      const { step, settle } = writer.take();
-      if (step === null) settle({ outcome: "done", owner: 0 });
-      else taken.push({ step, settle });
-      if (step?.kind !== "commit") continue;
-      count += step.messages.length;
-      bytes += step.messages.reduce((sum, each) => sum + sizeOf(each), step.reader?.state?.length ?? 0);
+      const write = writer.take();
+      if (write !== null) writes.push(write);
+      if (write?.step.kind !== "commit") continue;
+      const { messages, reader } = write.step;
+      count += messages.length;
+      bytes += messages.reduce((sum, each) => sum + sizeOf(each), reader?.state?.length ?? 0);
     }
-    if (taken.length > 0) await this.#write(taken);
+    await this.#write(writes);
     if (this.#ready.size > 0) this.#task.wake();
   }
 
-  async #write(taken: readonly ReturnType<Writer["take"]>[]): Promise<void> {
-    const results = await this.#stream
-      .step(
-        taken.flatMap(({ step }) => step ?? []),
-        { timeoutMs: WRITE_MS },
-      )
-      .catch((error: Error) => error);
+  async #write(writes: readonly Write[]): Promise<void> {
+    if (writes.length === 0) return;
+    const steps = writes.map(({ step }) => step);
+    const results = await this.#stream.step(steps, { timeoutMs: WRITE_MS }).catch((error: Error) => error);
     if (!(results instanceof Error)) {
-      for (const [nth, result] of results.entries()) taken[nth]?.settle(result);
+      for (const [nth, result] of results.entries()) writes[nth]?.settle(result);
       return;
     }
-    // Without a quorum, each batch would take the whole timeout to fail, and the queue would grow. A full disk refuses only messages.
-    const waiting = isTrivetError(results, "disk-full") ? [] : [...this.#ready];
-    for (const writer of waiting) this.#ready.delete(writer);
-    for (const { settle } of [...taken, ...waiting.map((writer) => writer.take())]) settle(results);
+    const publishing = writes.filter(({ step }) => step.kind === "commit" && step.messages.length > 0);
+    if (isTrivetError(results, "disk-full") && publishing.length > 0) {
+      // A full disk refuses a batch only for its messages, so the other steps can go on.
+      for (const { settle } of publishing) settle(results);
+      return this.#write(writes.filter((write) => !publishing.includes(write)));
+    }
+    for (const { settle } of writes) settle(results);
+    // Fail the waiting writers too. Without a quorum, each batch would take the whole timeout to fail, and the queue would grow.
+    const waiting = [...this.#ready];
+    this.#ready.clear();
+    for (const writer of waiting) writer.take()?.settle(results);
   }
 }
 

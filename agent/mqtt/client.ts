@@ -30,8 +30,6 @@ const EXPIRY_S_MAX = 7 * 86_400;
 const WINDOW_MAX = 100;
 const CLIENT_ID_LENGTH_MAX = 256;
 const WILL_BYTES_MAX = 4_096;
-/** The limit on a session's filters. Each also counts `LEVEL_BYTES` for each level, for its nodes in the trees. */
-const [FILTER_BYTES_MAX, LEVEL_BYTES] = [256 * 1024, 16];
 /** The most QoS 2 messages that a client may leave unreleased. */
 const RECEIVED_MAX = 1_024;
 /** A subscription costs a read through the leader, which counts as this many packets. */
@@ -40,8 +38,10 @@ const SUBSCRIBE_COST = 10;
 /** What a client may do. */
 export interface Grant {
   readonly mayPublish: boolean;
-  /** The token's name and its topic filters, if it is limited to some. */
-  readonly limit: { readonly token: string; readonly topics: readonly string[] } | null;
+  /** The topic filters to which the client is limited, or null. */
+  readonly topics: readonly string[] | null;
+  /** The token's name, unless the client may do everything. Such a token has its own client ids, so it cannot take over others' sessions. */
+  readonly token: string | null;
 }
 
 export interface ClientOptions extends SubscriberOptions {
@@ -66,26 +66,16 @@ export class Client {
   will: { readonly message: NewMessage; readonly delayMs: number } | null = null;
   /** Null until the session is open. It stays set after the connection has ended. */
   session: Session | null = null;
+  subscriber: Subscriber | null = null;
+  password: string | null = null;
   readonly connection: Connection;
   readonly #options: ClientOptions;
   #accepted: Accepted | null = null;
-  #password: string | null = null;
-  #filterBytes = 0;
   #hasNoLocal = false;
 
   constructor(options: ClientOptions, connection: Connection) {
     this.#options = options;
     this.connection = connection;
-  }
-
-  /** Closes the connection if the client's token has been revoked. */
-  reauthorize(): void {
-    try {
-      if (this.#accepted !== null) this.#options.authorize(this.#password);
-    } catch (error) {
-      if (error instanceof MqttError)
-        this.connection.close(new MqttError("notAuthorized", "The access token has been revoked."));
-    }
   }
 
   /** Throws or rejects with an `MqttError` to end the connection [MQTT-4.8.0-1]. */
@@ -103,9 +93,10 @@ export class Client {
         this.#publish(packet, accepted);
         break;
       case "pubrel": {
-        const reasonCode = session.received.delete(messageId) ? REASON.success : REASON.unknownPacketId;
+        const hasState = session.received.delete(messageId);
+        const reasonCode = hasState ? REASON.success : REASON.unknownPacketId;
         session.write({
-          hasState: true,
+          hasState,
           onStored: () => this.connection.send({ cmd: "pubcomp", messageId, reasonCode }),
         });
         break;
@@ -157,23 +148,31 @@ export class Client {
       "badClientId",
       "The client id is invalid.",
     );
-    this.#password = packet.password?.toString() || null;
-    const grant = this.#options.authorize(this.#password);
+    this.password = packet.password?.toString() || null;
+    const grant = this.#options.authorize(this.password);
     const will = packet.will && this.#checkWill(packet.will, grant);
 
     const id = clientId || randomUUID();
     const expiryS = Math.min(protocolVersion === 5 ? wantedS : isClean ? 0 : Infinity, EXPIRY_S_MAX);
     const session = await Session.open({
       ...this.#options,
-      // A limited token has its own client ids, so that a device cannot take over the session of any other client.
-      name: `MQTT client ${JSON.stringify(id)}${grant.limit ? ` of ${grant.limit.token}` : ""}`,
+      name: `MQTT client ${JSON.stringify(id)}${grant.token ? ` of ${grant.token}` : ""}`,
       isClean,
       expiryMs: 1_000 * expiryS,
-      onTaken: () => connection.changed(),
+      onDrained: () => connection.changed(),
       onFailed: (error) => connection.close(error),
     });
-    if (connection.signal.aborted) return session.end({ lifeMs: session.expiryMs });
+    if (connection.signal.aborted) return session.end(session.expiryMs);
     this.session = session;
+    // The token may have been revoked in the meantime.
+    this.#options.authorize(this.password);
+    const limits = {
+      window: Math.min(receiveMaximum, WINDOW_MAX),
+      allows: (topic: string) => covers(grant, topic),
+    };
+    this.subscriber = new Subscriber({ ...this.#options, ...limits }, session, connection);
+    this.#accepted = { session, grant, subscriber: this.subscriber };
+    this.#hasNoLocal = [...session.subscriptions.values()].some(({ isNoLocal }) => isNoLocal);
     this.will = will ?? null;
     // MQTT 5 clients assume that there are no topic aliases unless the server announces some.
     const abilities = {
@@ -182,7 +181,10 @@ export class Client {
       sharedSubscriptionAvailable: false,
     };
     connection.send({
-      ...{ cmd: "connack", sessionPresent: session.isPresent, returnCode: 0, reasonCode: REASON.success },
+      cmd: "connack",
+      sessionPresent: session.isPresent,
+      returnCode: 0,
+      reasonCode: REASON.success,
       properties: {
         ...abilities,
         sessionExpiryInterval: expiryS,
@@ -190,16 +192,6 @@ export class Client {
       },
     });
     connection.accept(keepalive);
-    const limits = {
-      window: Math.min(receiveMaximum, WINDOW_MAX),
-      allows: (topic: string) => covers(grant, topic),
-    };
-    this.#accepted = {
-      session,
-      grant,
-      subscriber: new Subscriber({ ...this.#options, ...limits }, session, connection),
-    };
-    for (const { filter, isNoLocal } of session.subscriptions.values()) this.#count(filter, 1, isNoLocal);
     this.#options.onAccepted(session);
   }
 
@@ -293,7 +285,7 @@ export class Client {
     const { subscriptionIdentifier: id = 0 } = properties;
     // [MQTT-3.8.3-3]
     demand(
-      subscriptions.length > 0 && Number.isInteger(id),
+      subscriptions.length > 0 && Number.isInteger(id) && properties.subscriptionIdentifier !== 0,
       "protocolError",
       "The SUBSCRIBE has no filter, or an invalid identifier.",
     );
@@ -302,38 +294,26 @@ export class Client {
     if (connection.signal.aborted) return;
     const granted = subscriptions.map(
       ({ topic: filter, qos: wanted, nl: isNoLocal = false, rap: keepsRetain = false, rh = 0 }) => {
-        const refusal = this.#refusalOf(filter, session);
-        if (refusal !== null) return connection.version === 5 ? refusal : REASON.unspecified;
-        const qos = Math.min(wanted, 1);
-        const isNew = subscriber.subscribe({ filter, qos, isNoLocal, keepsRetain, id }, newest);
-        this.#count(filter, Number(isNew), isNoLocal);
+        const refuse = (code: number): number => (connection.version === 5 ? code : REASON.unspecified);
+        if (!isFilter(filter)) return refuse(REASON.badFilter);
+        if (filter.startsWith("$share/")) return refuse(REASON.noSharedSubscriptions);
+        const [qos, isNew] = [Math.min(wanted, 1), !session.subscriptions.has(filter)];
+        if (!subscriber.subscribe({ filter, qos, isNoLocal, keepsRetain, id }, newest))
+          return refuse(REASON.quotaExceeded);
+        this.#hasNoLocal ||= isNoLocal;
         // [MQTT5-3.3.1-9] to [MQTT5-3.3.1-11]
         if (rh === 0 || (rh === 1 && isNew)) subscriber.sendRetained(filter, newest);
         return qos;
       },
     );
     // The specification allows messages before the SUBACK, but some clients drop them.
-    subscriber.isPaused = true;
+    subscriber.pause();
     const onStored = (): void => {
       connection.send({ cmd: "suback", messageId, granted });
-      subscriber.isPaused = false;
-      connection.changed();
+      subscriber.resume();
     };
     session.write({ hasState: true, onStored });
     await connection.until(() => !subscriber.isPaused);
-  }
-
-  #refusalOf(filter: string, session: Session): number | null {
-    if (!isFilter(filter)) return REASON.badFilter;
-    if (filter.startsWith("$share/")) return REASON.noSharedSubscriptions;
-    return this.#filterBytes < FILTER_BYTES_MAX || session.subscriptions.has(filter)
-      ? null
-      : REASON.quotaExceeded;
-  }
-
-  #count(filter: string, change: number, isNoLocal = false): void {
-    this.#filterBytes += change * (filter.length + LEVEL_BYTES * filter.split("/").length);
-    this.#hasNoLocal ||= isNoLocal;
   }
 
   #unsubscribe(
@@ -341,20 +321,18 @@ export class Client {
     { session, subscriber }: Accepted,
   ): void {
     demand(unsubscriptions.length > 0, "protocolError", "The UNSUBSCRIBE has no filter."); // [MQTT-3.10.3-2]
-    const granted = unsubscriptions.map((filter) => {
-      const existed = subscriber.unsubscribe(filter);
-      this.#count(filter, -Number(existed));
-      return existed ? REASON.success : REASON.noSubscription;
-    });
+    const granted = unsubscriptions.map((filter) =>
+      subscriber.unsubscribe(filter) ? REASON.success : REASON.noSubscription,
+    );
     session.write({
-      hasState: true,
+      hasState: granted.includes(REASON.success),
       onStored: () => this.connection.send({ cmd: "unsuback", messageId, granted }),
     });
   }
 
   #disconnect({ reasonCode = REASON.success, properties = {} }: IDisconnectPacket, session: Session): void {
     const { sessionExpiryInterval: expiryS = session.expiryMs / 1_000 } = properties;
-    // [MQTT5-3.14.2-2]
+    // A session that was to end with its connection cannot be prolonged (MQTT 5, 3.14.2.2.2).
     demand(
       Number.isInteger(expiryS) && expiryS >= 0 && (expiryS === 0 || session.expiryMs > 0),
       "protocolError",
@@ -367,8 +345,8 @@ export class Client {
   }
 }
 
-function covers({ limit }: Grant, topic: string): boolean {
-  return limit === null || limit.topics.some((filter) => matchesTopic(filter, topic));
+function covers({ topics }: Grant, topic: string): boolean {
+  return topics === null || topics.some((filter) => matchesTopic(filter, topic));
 }
 
 /** Topics that begin with `$`, such as `$rows/sale`, belong to the server. */

@@ -88,7 +88,7 @@ export class Connection {
           this.changed();
           await this.spend(cost);
           this.#heardMs ??= scope.clock.nowMs();
-          await this.until(() => this.backlogBytes < UNREAD_BYTES_MAX);
+          await this.until(() => this.backlogBytes < UNREAD_BYTES_MAX || socket.destroyed);
           if (scope.isClosed) return;
         }
       }
@@ -122,11 +122,7 @@ export class Connection {
 
   /** Resolves once `isMet` holds, or the connection has ended. Call `changed` whenever it may have become true. */
   async until(isMet: () => boolean): Promise<void> {
-    const { scope, socket } = this.#options;
-    while (!isMet() && !scope.isClosed) {
-      if (socket.destroyed) return this.close();
-      await new Promise<void>((resolve) => this.#waiting.add(resolve));
-    }
+    while (!isMet() && !this.signal.aborted) await new Promise<void>((resolve) => this.#waiting.add(resolve));
   }
 
   changed(): void {
@@ -158,17 +154,16 @@ export class Connection {
   }
 
   #sendReason({ reason, message }: MqttError): void {
-    const [returnCode, properties] = [RETURN_CODES[reason], { reasonString: message }];
+    const [cmd, returnCode] = [this.#isAccepted ? "disconnect" : "connack", RETURN_CODES[reason]] as const;
     if (this.version < 5) {
-      if (!this.#isAccepted && returnCode) this.send({ cmd: "connack", sessionPresent: false, returnCode });
-    } else if (this.#isAccepted) {
-      // A DISCONNECT has no code for "unavailable".
-      this.send({
-        cmd: "disconnect",
-        reasonCode: REASON[reason === "unavailable" ? "busy" : reason],
-        properties,
-      });
-    } else this.send({ cmd: "connack", sessionPresent: false, reasonCode: REASON[reason], properties });
+      if (cmd === "connack" && returnCode) this.send({ cmd, sessionPresent: false, returnCode });
+      return;
+    }
+    // Only a CONNACK can say "unavailable", and only a DISCONNECT can say "shutting down".
+    const isAllowed = reason !== (cmd === "connack" ? "shuttingDown" : "unavailable");
+    const packet = { cmd, sessionPresent: false, reasonCode: REASON[isAllowed ? reason : "busy"] };
+    // [MQTT5-3.14.2-3]
+    if (!this.send({ ...packet, properties: { reasonString: message } })) this.send(packet);
   }
 
   #expectWithin(limitMs: number): void {

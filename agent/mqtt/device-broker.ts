@@ -3,20 +3,21 @@ import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Settings } from "../config/settings.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Context } from "../platform/async/context.ts";
-import type { Scope, Timeout } from "../platform/async/scope.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import { pauseAtMost } from "../platform/clock.ts";
 import { formatUrl, type ListenAddress } from "../platform/listen.ts";
 import type { MetricsText } from "../platform/metrics-text.ts";
 import { RateLimiter } from "../platform/rate-limiter.ts";
 import type { StreamService } from "../replica/stream-service.ts";
 import { type AccessTokens, includesRole } from "../security/access-tokens.ts";
+import type { StreamStep } from "../store/data/stream.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { Batcher } from "./batcher.ts";
 import { Client, type ClientOptions, type Grant } from "./client.ts";
 import { Connection } from "./connection.ts";
 import { FanOut, type FanOutOptions } from "./fan-out.ts";
 import { listenForDevices } from "./listener.ts";
-import { demand, MqttError } from "./protocol.ts";
+import { demand, MqttError, takenOver } from "./protocol.ts";
 import { REFRESH_MS, type Session } from "./session.ts";
 
 /** How long a stopping agent waits for the sessions' last positions to be saved. */
@@ -41,6 +42,13 @@ export interface DevicesReport {
   readonly clients: number;
 }
 
+/** It may wait for days, so it refers to nothing else of its connection. */
+interface DelayedWill extends Pick<Session, "name" | "owner">, Pick<Client, "password"> {
+  readonly delayMs: number;
+  readonly address: string;
+  readonly step: StreamStep;
+}
+
 /** The parts that belong to one cluster. Ids and sessions mean nothing in another, so they are replaced if this node changes its cluster. */
 interface Shared {
   readonly clusterId: string | null;
@@ -52,9 +60,10 @@ interface Shared {
 /** The MQTT broker for devices and applications. Its messages and sessions are in the stream, so a client can continue on any box. */
 export class DeviceBroker implements Service {
   readonly #options: DeviceBrokerOptions;
-  readonly #clients = new Set<Client>();
+  /** The connected clients, each with its address. */
+  readonly #clients = new Map<Client, string>();
   /** The owner of each session on this box, by the session's name: a connection, or a delayed will. `cancel` ends that. */
-  readonly #owners = new Map<string, { readonly session: Session; readonly cancel: () => void }>();
+  readonly #owners = new Map<string, { readonly owner: number; readonly cancel: () => void }>();
   readonly #missed = { slow: 0, trimmed: 0 };
   readonly #warnings: RateLimiter;
   #shared: Shared;
@@ -83,10 +92,12 @@ export class DeviceBroker implements Service {
     this.#shared = this.#share();
     this.#warnings = new RateLimiter(clock, { burst: 10, intervalMs: 60_000 });
     access.onChanged(() => {
-      for (const client of this.#clients) client.reauthorize();
+      for (const [client, address] of this.#clients)
+        if (client.subscriber && this.#isRevoked(client.password, address))
+          disconnect(client, new MqttError("notAuthorized", "The access token has been revoked."));
     });
     scope.every(REFRESH_MS, () => {
-      for (const { session } of this.#clients) session?.save();
+      for (const { subscriber } of this.#clients.keys()) subscriber?.save();
     });
   }
 
@@ -122,7 +133,7 @@ export class DeviceBroker implements Service {
     const scope = this.#options.scope.child();
     const onTaken = (name: string, owner: number): void => {
       const old = this.#owners.get(name);
-      if (old !== undefined && old.session.owner < owner) old.cancel();
+      if (old !== undefined && old.owner < owner) old.cancel();
     };
     return {
       clusterId: clusterId(),
@@ -138,12 +149,11 @@ export class DeviceBroker implements Service {
     const connection = new Connection({ scope: scope.child(), socket, charge });
     const client: Client = new Client(
       {
-        ...{ ...this.#options, batcher, fanOut },
+        ...this.#options,
+        batcher,
+        fanOut,
         authorize: (password) => this.#authorize(password, address),
-        onAccepted: (session) =>
-          this.#own(session, () =>
-            disconnect(client, new MqttError("takenOver", "A newer connection has taken the session.")),
-          ),
+        onAccepted: (session) => this.#own(session, () => disconnect(client, takenOver())),
         onMissed: (why, count, session) => {
           this.#missed[why] += count;
           if (why === "trimmed")
@@ -155,63 +165,93 @@ export class DeviceBroker implements Service {
       },
       connection,
     );
-    this.#clients.add(client);
-    connection.signal.addEventListener("abort", () => this.#onClosed(client, address, scope.timeout()));
+    this.#clients.set(client, address);
+    connection.signal.addEventListener("abort", () => this.#onClosed(client, address));
     scope.spawn(connection.serve((packet) => client.handle(packet)));
   }
 
   #authorize(password: string | null, address: string): Grant {
     const { access, settings } = this.#options;
     const isTrusted = isLoopbackHost(address) && settings.httpTokens === "off";
-    if (password === null && isTrusted) return { mayPublish: true, limit: null };
+    if (password === null && isTrusted) return { mayPublish: true, topics: null, token: null };
     const token = password === null ? null : access.find(password);
     demand(
       token !== null,
       password === null ? "notAuthorized" : "badPassword",
       "The password must be a token from `trivet access create`.",
     );
-    const { name, role, topics } = token;
+    const { name, role, topics = null } = token;
     demand(includesRole(role, "reader"), "notAuthorized", "The token needs the role reader or writer.");
-    return { mayPublish: includesRole(role, "writer"), limit: topics ? { token: name, topics } : null };
+    const mayPublish = includesRole(role, "writer");
+    return { mayPublish, topics, token: mayPublish && topics === null ? null : name };
   }
 
-  /** Records the session's new owner, and closes its older connection on whichever box [MQTT-3.1.4-2]. */
-  #own(session: Session, cancel: () => void): void {
-    const { name, owner } = session;
-    this.#shared.fanOut.broadcast({ kind: "taken", name, owner });
-    if ((this.#owners.get(name)?.session.owner ?? 0) > owner) cancel();
-    else this.#owners.set(name, { session, cancel });
-  }
-
-  #onClosed(client: Client, address: string, delay: Timeout): void {
-    const { session, will, connection } = client;
-    const { error } = connection;
-    this.#clients.delete(client);
-    if (error !== null && error.reason !== "shuttingDown")
-      this.#warn(address, "Disconnected an MQTT client.", { session: session?.name, reason: error });
-    if (session === null) return;
-    const { name, expiryMs } = session;
-    const isOwner = (): boolean => this.#owners.get(name)?.session === session;
-    const release = (): void => {
-      delay.cancel();
-      if (isOwner()) this.#owners.delete(name);
-    };
-    // The will is due after its delay, or when the session ends [MQTT5-3.1.2-8].
-    const delayMs = isOwner() ? Math.min(will?.delayMs ?? 0, expiryMs) : 0;
-    const end = (): void => {
-      release();
-      session.end({ will: will?.message, lifeMs: expiryMs - delayMs });
-    };
-    if (delayMs === 0) end();
-    else {
-      session.end({ lifeMs: expiryMs + WILL_GRACE_MS });
-      this.#owners.set(name, { session, cancel: release });
-      delay.set(delayMs, end);
+  /** False while this node cannot tell, because it has not loaded the tokens. */
+  #isRevoked(password: string | null, address: string): boolean {
+    try {
+      this.#authorize(password, address);
+      return false;
+    } catch (error) {
+      return error instanceof MqttError;
     }
   }
 
+  /** Records the session's new owner, and closes its older connection on whichever box [MQTT-3.1.4-2]. */
+  #own({ name, owner }: Session, cancel: () => void): void {
+    this.#shared.fanOut.broadcast({ kind: "taken", name, owner });
+    if ((this.#owners.get(name)?.owner ?? 0) > owner) cancel();
+    else this.#owners.set(name, { owner, cancel });
+  }
+
+  #onClosed(client: Client, address: string): void {
+    const {
+      session,
+      subscriber,
+      will,
+      password,
+      connection: { error },
+    } = client;
+    this.#clients.delete(client);
+    subscriber?.close();
+    if (error !== null && error.reason !== "shuttingDown")
+      this.#warn(address, "Disconnected an MQTT client.", { session: session?.name, reason: error });
+    if (session === null) return;
+    const { name, owner, expiryMs } = session;
+    const isOwner = this.#owners.get(name)?.owner === owner;
+    if (isOwner) this.#owners.delete(name);
+    // The will is due after its delay, or when the session ends [MQTT5-3.1.2-8].
+    const delayMs = Math.min(will?.delayMs ?? 0, expiryMs);
+    if (will === null || delayMs === 0 || !isOwner) session.end(expiryMs, will?.message);
+    else {
+      session.end(expiryMs + WILL_GRACE_MS);
+      this.#publishLater({
+        name,
+        owner,
+        delayMs,
+        password,
+        address,
+        step: session.willStep(expiryMs - delayMs, will.message),
+      });
+    }
+  }
+
+  #publishLater({ name, owner, delayMs, password, address, step }: DelayedWill): void {
+    const { scope, batcher } = this.#shared;
+    const timeout = scope.timeout();
+    const cancel = (): void => {
+      timeout.cancel();
+      this.#owners.delete(name);
+    };
+    this.#owners.set(name, { owner, cancel });
+    timeout.set(delayMs, () => {
+      cancel();
+      if (!this.#isRevoked(password, address))
+        batcher.add({ take: () => ({ step, settle: () => undefined }) });
+    });
+  }
+
   #disconnectAll(why: string): void {
-    for (const client of this.#clients) disconnect(client, new MqttError("shuttingDown", why));
+    for (const client of this.#clients.keys()) disconnect(client, new MqttError("shuttingDown", why));
   }
 
   async #stop(): Promise<void> {
@@ -226,7 +266,7 @@ export class DeviceBroker implements Service {
   }
 }
 
-/** Closes the connection of a client that is probably alive. Its will could overwrite what it has since published elsewhere, so it is dropped. */
+/** Closes a connection without publishing its will. The client is probably alive, and the will could overwrite what it publishes elsewhere. */
 function disconnect(client: Client, error: MqttError): void {
   client.will = null;
   client.connection.close(error);

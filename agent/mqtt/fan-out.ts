@@ -31,6 +31,18 @@ export interface Receiver {
   offer(message: Message): void;
   /** Called before `head` skips messages that were trimmed. */
   fallBehind(): void;
+  /** Called after an eighth of the stream's limit has passed, so that a receiver that wanted none of it does not seem to be behind. */
+  save(): void;
+}
+
+/**
+ * Limits on the total `weightOf` the filters, for one receiver and for the box. A unit takes about 330 bytes of memory. A filter with `+`
+ * weighs more, because every message may have to be compared with it.
+ */
+const WEIGHT_MAX = { each: 10_000, all: 100_000 };
+
+function weightOf(filter: string): number {
+  return filter.split("/").length * (filter.includes("+") ? 10 : 1) + (Buffer.byteLength(filter) >> 4);
 }
 
 export interface FanOutOptions extends Pick<Context, "scope" | "clock" | "logger"> {
@@ -46,9 +58,10 @@ export class FanOut {
   head: number | null = null;
   readonly #options: FanOutOptions;
   readonly #tree = new FilterTree<Receiver>();
-  /** Each receiver, with the number of its filters. */
+  /** Each receiver, with the weight of its filters. */
   readonly #receivers = new Map<Receiver, number>();
   readonly #following: Task;
+  #weight = 0;
   #outgoing: News[] = [];
   #outgoingBytes = 0;
 
@@ -70,16 +83,25 @@ export class FanOut {
     );
   }
 
-  add(filter: string, receiver: Receiver): void {
+  /** Returns false, and adds nothing, if the filter would exceed a limit. */
+  add(filter: string, receiver: Receiver): boolean {
+    const weight = weightOf(filter);
+    const own = (this.#receivers.get(receiver) ?? 0) + weight;
+    if (own > WEIGHT_MAX.each || this.#weight + weight > WEIGHT_MAX.all) return false;
     this.#tree.add(filter, receiver);
-    this.#receivers.set(receiver, (this.#receivers.get(receiver) ?? 0) + 1);
+    this.#receivers.set(receiver, own);
+    this.#weight += weight;
     this.#following.wake();
+    return true;
   }
 
+  /** The filter must have been added. */
   delete(filter: string, receiver: Receiver): void {
+    const weight = weightOf(filter);
+    const own = (this.#receivers.get(receiver) ?? 0) - weight;
     this.#tree.delete(filter, receiver);
-    const count = (this.#receivers.get(receiver) ?? 0) - 1;
-    if (count > 0) this.#receivers.set(receiver, count);
+    this.#weight -= weight;
+    if (own > 0) this.#receivers.set(receiver, own);
     else this.#receivers.delete(receiver);
   }
 
@@ -123,8 +145,9 @@ export class FanOut {
 
   async #follow(): Promise<number> {
     const { stream, scope } = this.#options;
-    while (this.#receivers.size > 0 && !scope.isClosed) {
-      this.head ??= (await stream.state({ level: "applied", timeoutMs: WAIT_MS })).revision;
+    const { revision, limitBytes } = await stream.state({ level: "applied", timeoutMs: WAIT_MS });
+    this.head ??= revision;
+    for (let bytes = 0; this.#receivers.size > 0 && !scope.isClosed; ) {
       const { messages, lost, last } = await stream.read({
         after: this.head,
         waitMs: WAIT_MS,
@@ -136,6 +159,10 @@ export class FanOut {
         this.head = message.id;
       }
       this.head = last;
+      bytes += messages.reduce((sum, message) => sum + sizeOf(message), 0);
+      if (bytes < limitBytes / 8) continue;
+      bytes = 0;
+      for (const receiver of this.#receivers.keys()) receiver.save();
     }
     this.head = null;
     return IDLE_MS;

@@ -1,4 +1,4 @@
-/** A tree of MQTT topic filters, with one level per node. Finding the values for a topic does not slow down as filters are added. */
+/** A tree of MQTT topic filters, with one level per node. A search visits only the nodes that match the beginning of its topic. */
 export class FilterTree<Value> {
   #values: Set<Value> | null = null;
   #children: Map<string, FilterTree<Value>> | null = null;

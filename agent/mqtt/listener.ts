@@ -86,10 +86,16 @@ function upgrade(socket: Socket, origins: readonly string[], accept: (stream: Du
     const server = new WebSocketServer({
       noServer: true,
       clientTracking: false,
+      autoPong: false,
       maxPayload: 2 * PACKET_BYTES_MAX,
       handleProtocols,
     });
-    server.handleUpgrade(request, socket, head, (webSocket) => accept(createWebSocketStream(webSocket)));
+    server.handleUpgrade(request, socket, head, (webSocket) => {
+      // Pongs must not pile up for a client that does not read. MQTT uses only binary frames [MQTT-6.0.0-1].
+      webSocket.on("ping", (data) => webSocket.bufferedAmount === 0 && webSocket.pong(data));
+      webSocket.on("message", (_, isBinary) => isBinary || webSocket.terminate());
+      accept(createWebSocketStream(webSocket));
+    });
   };
   createHttpServer((_, response) =>
     response.writeHead(426, { connection: "close" }).end("This port serves MQTT.\n"),

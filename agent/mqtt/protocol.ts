@@ -10,7 +10,6 @@ const [TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX] = [1_024, 32];
 /** The reason codes of MQTT 5 (2.4). */
 export const REASON = {
   success: 0x00,
-  disconnectWithWill: 0x04,
   noSubscription: 0x11,
   unspecified: 0x80,
   malformed: 0x81,
@@ -40,6 +39,7 @@ export const RETURN_CODES: Readonly<Partial<Record<Reason, number>>> = {
   unsupportedVersion: 1,
   badClientId: 2,
   unavailable: 3,
+  shuttingDown: 3,
   quotaExceeded: 3,
   badPassword: 4,
   notAuthorized: 5,
@@ -53,6 +53,10 @@ export class MqttError extends Error {
     super(message);
     this.reason = reason;
   }
+}
+
+export function takenOver(): MqttError {
+  return new MqttError("takenOver", "A newer connection has taken the session.");
 }
 
 export function demand(isMet: boolean, reason: Reason, message: string): asserts isMet {

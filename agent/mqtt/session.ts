@@ -1,13 +1,13 @@
 import { bool, list, struct, text, uint } from "../platform/codec.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import type { StepResult, StreamService } from "../replica/stream-service.ts";
-import type { NewMessage, StreamStep } from "../store/data/stream.ts";
+import type { NewMessage, ReaderUpdate, StreamStep } from "../store/data/stream.ts";
 import { type Batcher, sizeOf, type Writer } from "./batcher.ts";
-import { demand, MqttError } from "./protocol.ts";
+import { MqttError, takenOver } from "./protocol.ts";
 
 /** A connected session is saved this often, and outlives its last save by `GRACE_MS`. So it also expires if its box dies. */
 export const REFRESH_MS = 20 * 60_000;
-const GRACE_MS = 2 * REFRESH_MS;
+const GRACE_MS = 3 * REFRESH_MS;
 /** The position of a session that holds nothing back in the stream. */
 const NOWHERE = Number.MAX_SAFE_INTEGER;
 /** The connection stops reading while this many changes, or bytes, wait for their batch. It is also MQTT 5's Receive Maximum. */
@@ -56,7 +56,7 @@ interface SessionOptions {
   readonly isClean: boolean;
   readonly expiryMs: number;
   /** Called when the queue has been emptied. */
-  readonly onTaken: () => void;
+  readonly onDrained: () => void;
   /** Called if a change that the client waits for cannot be stored, or if a newer connection has taken the session. */
   readonly onFailed: (error: MqttError) => void;
 }
@@ -83,16 +83,17 @@ export class Session implements Writer {
   readonly received: Set<number>;
   /** The id of the newest message that was sent to the client. */
   sent: number;
-  /** Returns the id up to which the client has confirmed all messages. At first, that is the stored position. */
-  position: () => number;
+  /** The id up to which the client has confirmed all messages. It means nothing while there is no subscription. */
+  position: number;
   expiryMs: number;
   readonly #options: SessionOptions;
   #queue: Change[] = [];
   #queuedBytes = 0;
   #isStateChanged: boolean;
-  #isSaveDue = false;
+  #isSaveDue: boolean;
   #hasFailed = false;
-  #graceMs = GRACE_MS;
+  /** Set when the connection ends. */
+  #lifeMs: number | null = null;
 
   /** Takes the session from any other connection. Rejects with an `MqttError`. */
   static async open(options: SessionOptions): Promise<Session> {
@@ -110,7 +111,6 @@ export class Session implements Writer {
       batcher.add({ take: () => ({ step, settle }) }),
     );
     if (result instanceof Error) throw unavailable(result);
-    demand(result.outcome !== "full", "quotaExceeded", "The site has too many sessions.");
     if (result.outcome === "done") return new Session(options, result.owner, null, NOWHERE);
     const reader = await stream
       .reader(name, READ_OPTIONS)
@@ -134,8 +134,11 @@ export class Session implements Writer {
     this.subscriptions = new Map(subscriptions.map((each) => [each.filter, each]));
     this.received = new Set(received);
     this.sent = sent;
-    this.position = () => position;
+    this.position = position;
     this.#isStateChanged = stored === null;
+    // The session now ends with its connection, so no other connection may find its state.
+    this.#isSaveDue = stored !== null && this.expiryMs === 0;
+    if (this.#isSaveDue) options.batcher.add(this);
   }
 
   get isFull(): boolean {
@@ -156,49 +159,61 @@ export class Session implements Writer {
   }
 
   /** Saves the session after its connection has ended, and publishes the will unless a newer connection has taken the session. */
-  end({ will, lifeMs }: { readonly will?: NewMessage | undefined; readonly lifeMs: number }): void {
-    this.#graceMs = lifeMs - this.expiryMs;
+  end(lifeMs: number, will?: NewMessage): void {
+    this.#lifeMs = lifeMs;
     this.#isSaveDue = true;
     this.write({ message: will, hasState: true });
   }
 
+  /** Returns the step that publishes a delayed will, unless a newer connection has taken the session by then. */
+  willStep(lifeMs: number, will: NewMessage): StreamStep {
+    return {
+      kind: "commit",
+      reader: { ...this.#readerUpdate(), lifeMs, state: undefined },
+      messages: [will],
+    };
+  }
+
   take(): ReturnType<Writer["take"]> {
-    const [changes, isStateChanged, isDurable] = [this.#queue, this.#isStateChanged, this.expiryMs > 0];
+    const [changes, isStateChanged] = [this.#queue, this.#isStateChanged];
     const messages = changes.flatMap(({ message }) => message ?? []);
-    const savesReader = this.#isSaveDue || (isDurable && changes.length > 0);
-    const reader = savesReader ? this.#readerUpdate(isDurable) : null;
-    const step: StreamStep | null =
-      reader || messages.length > 0 ? { kind: "commit", reader, messages } : null;
+    const savesReader = this.#isSaveDue || (this.expiryMs > 0 && changes.length > 0);
+    const reader = savesReader ? this.#readerUpdate() : null;
     this.#queue = [];
     this.#queuedBytes = 0;
     this.#isStateChanged = false;
     this.#isSaveDue = false;
-    this.#options.onTaken();
+    this.#options.onDrained();
+    const onDone = (): void => {
+      for (const { onStored } of changes) onStored?.();
+    };
+    if (reader === null && messages.length === 0) {
+      onDone();
+      return null;
+    }
     const settle = (result: StepResult | Error): void => {
       const outcome = result instanceof Error ? null : result.outcome;
-      if (outcome === "done") {
-        for (const { onStored } of changes) onStored?.();
-        return;
-      }
-      this.#isStateChanged ||= isStateChanged;
-      if (outcome === "fenced")
-        this.#fail(new MqttError("takenOver", "A newer connection has taken the session."));
+      this.#isStateChanged ||= isStateChanged && outcome !== "done";
+      if (outcome === "done") onDone();
+      else if (outcome === "fenced") this.#fail(takenOver());
       else if (outcome === "full")
-        this.#fail(new MqttError("quotaExceeded", "The site has too many retained messages."));
+        this.#fail(
+          new MqttError("quotaExceeded", "The site has too many retained messages or subscriptions."),
+        );
       else if (changes.some(({ onStored }) => onStored)) this.#fail(unavailable(result));
     };
-    return { step, settle };
+    return { step: { kind: "commit", reader, messages }, settle };
   }
 
-  #readerUpdate(isDurable: boolean) {
-    const { name, owner, subscriptions, received, sent } = this;
-    const isKept = isDurable && this.#isStateChanged && !this.#hasFailed;
-    const state = isKept
+  #readerUpdate(): ReaderUpdate {
+    const { name, owner, subscriptions, received, sent, position, expiryMs } = this;
+    const update = { name, owner, lifeMs: this.#lifeMs ?? expiryMs + GRACE_MS };
+    if (expiryMs === 0) return { ...update, position: NOWHERE, state: new Uint8Array() };
+    if (this.#hasFailed) return { ...update, position };
+    const state = this.#isStateChanged
       ? STATE.encode({ subscriptions: [...subscriptions.values()], received: [...received], sent })
       : undefined;
-    // After a failure, the store may still have a subscription that the client has since removed.
-    const position = isDurable && (subscriptions.size > 0 || this.#hasFailed) ? this.position() : NOWHERE;
-    return { name, owner, position, lifeMs: this.expiryMs + this.#graceMs, state };
+    return { ...update, position: subscriptions.size > 0 ? position : NOWHERE, state };
   }
 
   /**

@@ -1,18 +1,20 @@
 import type { Clock } from "../platform/clock.ts";
-import type { StreamService } from "../replica/stream-service.ts";
+import { describeLoss, LOST_TOPIC, type StreamService } from "../replica/stream-service.ts";
 import { matchesTopic } from "../replica/topic-filter.ts";
 import type { Connection } from "./connection.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
 import { FilterTree } from "./filter-tree.ts";
-import { type Message, withDetails } from "./protocol.ts";
+import { type Message, MqttError, withDetails } from "./protocol.ts";
 import { READ_OPTIONS, type Session, type Subscription } from "./session.ts";
 
-/** Messages from the stream wait while the socket has this backlog. QoS 0 messages cannot wait, so they are dropped above the second. */
-const [BACKLOG_BYTES, DROP_BYTES] = [64 * 1024, 256 * 1024];
+/** Messages from the stream wait while the socket has this backlog. */
+const BACKLOG_BYTES = 64 * 1024;
+/** QoS 0 messages are not in the stream, so they are dropped while the backlog exceeds this. */
+const DROP_BYTES = 256 * 1024;
+/** Roughly what an empty message takes in memory. */
+const HELD_BYTES = 200;
 const PACKET_IDS = 65_535;
 const READ_WAIT_MS = 1_000;
-/** A client that subscribes to this topic is told how many messages, of any topic, were trimmed before it could read them. */
-const LOST_TOPIC = "$lost";
 
 export interface SubscriberOptions {
   readonly stream: Pick<StreamService, "read" | "retained">;
@@ -34,7 +36,7 @@ interface ClientLimits {
  * it reads the stream at its own pace. So a slow client has no queue, and holds up nobody.
  */
 export class Subscriber implements Receiver {
-  /** While this is true, messages from the stream wait. */
+  /** See `pause`. */
   isPaused = false;
   readonly #options: SubscriberOptions & ClientLimits;
   readonly #session: Session;
@@ -47,47 +49,60 @@ export class Subscriber implements Receiver {
   /** The id up to which the stream has been searched for this client. While it is live, `FanOut.head` counts too. */
   #cursor: number;
   #isLive = true;
+  /** The QoS 0 messages that wait for a SUBACK or for older retained messages, which they must not overtake. */
+  readonly #held: Message[] = [];
+  #heldBytes = 0;
 
+  /** Throws an `MqttError` if this box has no room for the session's subscriptions. */
   constructor(options: SubscriberOptions & ClientLimits, session: Session, connection: Connection) {
+    const { fanOut } = options;
     this.#options = options;
     this.#session = session;
     this.#connection = connection;
-    this.#cursor = session.position();
-    session.position = () =>
-      ([...this.#inflight.values()].find((id) => id !== null) ?? this.#searched + 1) - 1;
-    for (const subscription of session.subscriptions.values()) this.#index(subscription);
-    if (session.subscriptions.size > 0) this.#catchUp();
-    connection.signal.addEventListener("abort", () => {
-      this.fallBehind();
-      for (const filter of session.subscriptions.keys()) options.fanOut.delete(filter, this);
-    });
+    this.#cursor = session.position;
+    const filters: string[] = [];
+    for (const subscription of session.subscriptions.values()) {
+      if (!fanOut.add(subscription.filter, this)) {
+        for (const filter of filters) fanOut.delete(filter, this);
+        throw new MqttError("quotaExceeded", "This box has too many subscriptions.");
+      }
+      filters.push(subscription.filter);
+      this.#tree.add(subscription.filter, subscription);
+    }
+    if (filters.length > 0) this.#catchUp();
+  }
+
+  /** Call this when the connection has ended. */
+  close(): void {
+    this.fallBehind();
+    this.#updatePosition();
+    for (const filter of this.#session.subscriptions.keys()) this.#options.fanOut.delete(filter, this);
   }
 
   get #searched(): number {
     return Math.max(this.#cursor, (this.#isLive ? this.#options.fanOut.head : null) ?? 0);
   }
 
-  /** `newest` is the id of the stream's newest message. Returns false if the session already had the filter. */
+  /** `newest` is the id of the stream's newest message. Returns false if there is no room for another filter. */
   subscribe(wanted: Omit<Subscription, "since">, newest: number): boolean {
-    const { subscriptions } = this.#session;
-    const old = subscriptions.get(wanted.filter);
-    if (subscriptions.size === 0) {
-      this.#cursor = newest;
-      this.#catchUp();
-    }
-    this.unsubscribe(wanted.filter);
+    const [{ subscriptions }, { filter }] = [this.#session, wanted];
+    const old = subscriptions.get(filter);
+    this.fallBehind();
+    if (old !== undefined) this.#tree.delete(filter, old);
+    else if (!this.#options.fanOut.add(filter, this)) return false;
+    if (subscriptions.size === 0) this.#cursor = newest;
     // A subscription that is replaced keeps its unread messages [MQTT-3.8.4-3].
-    const subscription = { ...wanted, since: old?.since ?? Math.max(newest, this.#searched) };
-    subscriptions.set(wanted.filter, subscription);
-    this.#index(subscription);
-    return old === undefined;
+    const subscription = { ...wanted, since: old?.since ?? Math.max(newest, this.#cursor) };
+    subscriptions.set(filter, subscription);
+    this.#tree.add(filter, subscription);
+    this.#updatePosition();
+    return true;
   }
 
-  /** Sends the retained messages of a subscription, before any message that is newer than the id `newest`. */
+  /** Sends the retained messages of the subscription that has just been added, before any message that is newer than the id `newest`. */
   sendRetained(filter: string, newest: number): void {
     const subscription = this.#session.subscriptions.get(filter);
     if (subscription === undefined) return;
-    this.fallBehind();
     this.#retainedDue.set(filter, {
       ...subscription,
       since: Math.max(newest, subscription.since, this.#cursor),
@@ -104,15 +119,24 @@ export class Subscriber implements Receiver {
     return this.#session.subscriptions.delete(filter);
   }
 
+  /** Makes all messages wait until `resume`. */
+  pause(): void {
+    this.isPaused = true;
+    this.fallBehind();
+  }
+
+  resume(): void {
+    this.isPaused = false;
+    this.#connection.changed();
+  }
+
   onAcknowledged(packetId: number): void {
     if (this.#inflight.delete(packetId)) this.#saveLater();
   }
 
   offer(message: Message): void {
-    if (message.id === 0) {
-      if (this.#connection.backlogBytes < DROP_BYTES) this.#sendMatching(message);
-      else this.#options.onMissed("slow", 1, this.#session.name);
-    } else if (this.#isLive && message.id > this.#cursor) {
+    if (message.id === 0) this.#offerTransient(message);
+    else if (this.#isLive && message.id > this.#cursor) {
       if (this.#hasRoom(message)) this.#sendNext(message);
       else this.fallBehind();
     }
@@ -123,9 +147,29 @@ export class Subscriber implements Receiver {
     this.#catchUp();
   }
 
-  #index(subscription: Subscription): void {
-    this.#tree.add(subscription.filter, subscription);
-    this.#options.fanOut.add(subscription.filter, this);
+  /** Saves the position, and renews the session's life, within a second. */
+  save(): void {
+    this.#updatePosition();
+    this.#session.save();
+  }
+
+  #updatePosition(): void {
+    let position = this.#searched;
+    for (const id of this.#inflight.values()) {
+      if (id === null) continue;
+      position = id - 1;
+      break;
+    }
+    this.#session.position = position;
+  }
+
+  #offerTransient(message: Message): void {
+    if (this.#connection.backlogBytes + this.#heldBytes >= DROP_BYTES)
+      this.#options.onMissed("slow", 1, this.#session.name);
+    else if (this.isPaused || this.#retainedDue.size + this.#held.length > 0) {
+      this.#held.push(message);
+      this.#heldBytes += message.topic.length + message.payload.length + HELD_BYTES;
+    } else this.#sendMatching(message);
   }
 
   /** Starts to read from `#cursor`, unless that is already under way. */
@@ -139,9 +183,13 @@ export class Subscriber implements Receiver {
     const { stream, fanOut, onMissed, clock } = this.#options;
     const { signal } = this.#connection;
     while (!signal.aborted) {
+      if (this.isPaused) await this.#connection.until(() => !this.isPaused);
       const [due] = this.#retainedDue.values();
       if (due !== undefined) await this.#readRetained(due);
-      else if (this.#session.subscriptions.size === 0 || this.#cursor >= (fanOut.head ?? Infinity)) {
+      else if (this.#held.length > 0) {
+        this.#heldBytes = 0;
+        for (const message of this.#held.splice(0)) this.#sendMatching(message);
+      } else if (this.#session.subscriptions.size === 0 || this.#cursor >= (fanOut.head ?? Infinity)) {
         this.#isLive = true;
         return;
       } else {
@@ -154,7 +202,7 @@ export class Subscriber implements Receiver {
         if (lost > 0 && this.#cursor === after) {
           this.#cursor = last;
           onMissed("trimmed", lost, this.#session.name);
-          const payload = Buffer.from(JSON.stringify({ first: after + 1, last, count: lost }));
+          const payload = Buffer.from(describeLoss(after + 1, last));
           this.#sendMatching({ ...NOTICE, atMs: clock.wallMs(), payload });
         }
         for (const message of messages.map(withDetails)) {
@@ -201,7 +249,7 @@ export class Subscriber implements Receiver {
   }
 
   #saveLater(): void {
-    if (this.#session.expiryMs > 0) this.#session.save();
+    if (this.#session.expiryMs > 0) this.save();
   }
 
   #sendMatching(message: Message): boolean {
@@ -224,12 +272,10 @@ export class Subscriber implements Receiver {
     const subscriptionIdentifier = wanting.flatMap((each) => each.id || []);
     // A packet that is too large for the client counts as delivered [MQTT5-3.1.2-25].
     const isSent = this.#connection.send({
-      ...{
-        cmd: "publish",
-        topic,
-        qos,
-        payload: Buffer.from(payload.buffer, payload.byteOffset, payload.length),
-      },
+      cmd: "publish",
+      topic,
+      qos,
+      payload: Buffer.from(payload.buffer, payload.byteOffset, payload.length),
       messageId: packetIdOf(id),
       dup: qos > 0 && !isRetainedCopy && id <= session.sent,
       // [MQTT-3.3.1-8], [MQTT-3.3.1-9], [MQTT5-3.3.1-13]
@@ -248,7 +294,7 @@ export class Subscriber implements Receiver {
 
 const NOTICE = { id: 0, topic: LOST_TOPIC, qos: 0, isRetained: false, isDelivered: false, from: "" };
 
-/** A message that is sent again keeps its packet id [MQTT-4.4.0-1], on any box, although that is stored nowhere. */
+/** The packet id follows from the message's id, so any box sends a message again under the same one [MQTT-4.4.0-1]. */
 function packetIdOf(id: number): number {
   return 1 + (id % PACKET_IDS);
 }

@@ -7,7 +7,7 @@ import { parseJsonObject } from "../platform/codec.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { MetricsText } from "../platform/metrics-text.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
-import type { StreamService, StreamState } from "../replica/stream-service.ts";
+import { HEAD_OFFICE, type StreamService, type StreamState } from "../replica/stream-service.ts";
 import { ROW } from "../store/data/codecs.ts";
 import { asciiLowerCase } from "../store/sql/sql-tokens.ts";
 
@@ -32,7 +32,7 @@ export interface StreamReport {
   readonly captured: readonly string[];
   /** The tables that should be captured, but do not exist or have no primary key. */
   readonly missing: readonly string[];
-  /** The reader that is furthest behind, if its unread messages fill half of the stream. `lost` counts those that are already deleted. */
+  /** A reader whose unread messages fill half of the stream. `lost` counts those that are already deleted. */
   readonly behind: { readonly reader: string; readonly lost: number } | null;
 }
 
@@ -114,16 +114,22 @@ export class ClusterStream implements Service {
   }
 
   async #refresh(level: "applied" | "linearizable"): Promise<StreamState> {
-    const { stream } = this.#options;
-    const state = await stream.state({ level, ...TIMEOUT });
-    const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
-    const slowest = bytes > limitBytes / 2 ? await stream.reader(null, { level, ...TIMEOUT }) : null;
-    const unread = last - (slowest?.position ?? last);
-    const isBehind = (bytes * unread) / (last - first + 1) > limitBytes / 2;
-    this.#behind =
-      slowest && isBehind ? { reader: slowest.name, lost: Math.max(0, first - 1 - slowest.position) } : null;
+    const state = await this.#options.stream.state({ level, ...TIMEOUT });
+    this.#behind = (await this.#findBehind(HEAD_OFFICE, state)) ?? (await this.#findBehind(null, state));
     this.#state = state;
     return state;
+  }
+
+  /** Returns null unless this reader's unread messages fill half of the stream. Null selects the reader that is furthest behind. */
+  async #findBehind(name: string | null, state: StreamState): Promise<StreamReport["behind"]> {
+    const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
+    const reader =
+      bytes > limitBytes / 2
+        ? await this.#options.stream.reader(name, { level: "applied", ...TIMEOUT })
+        : null;
+    if (reader === null || (bytes * (last - reader.position)) / (last - first + 1) <= limitBytes / 2)
+      return null;
+    return { reader: reader.name, lost: Math.max(0, first - 1 - reader.position) };
   }
 
   /** Takes `{"table", "off"}`, and responds with the topics of the tables that are captured afterwards. */
@@ -145,14 +151,14 @@ export class ClusterStream implements Service {
   }
 
   /**
-   * Takes `{"table", "after"}`, and responds with `{"rows", "after"}`: see `StreamRequest`. If a reader is far behind, more rows would push its
-   * messages out of the stream, so nothing is sent, and the response is `{"waitFor"}` with the reader's name.
+   * Takes `{"table", "after"}`, and responds with `{"rows", "after"}`: see `StreamRequest`. If head office is far behind, more rows would
+   * push its messages out of the stream, so nothing is sent, and the response is `{"mustWait": true}`.
    */
   async #resend(body: Uint8Array): Promise<object> {
     const { table, after: cursor } = parseBody(body);
     const after = cursor === undefined ? [] : ROW.decode(Buffer.from(`${cursor}`, "base64"));
     await this.#refresh("linearizable");
-    if (this.#behind !== null) return { waitFor: this.#behind.reader };
+    if (this.#behind?.reader === HEAD_OFFICE) return { mustWait: true };
     const result = await this.#options.stream.write({ kind: "resend", table, after }, TIMEOUT);
     invariant(result.kind === "rows", "a resend has a result of another kind");
     const [rows, ...next] = result.values[0] ?? [];

@@ -339,6 +339,57 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
     t.equal((await reader.receive(1_000)).at(-1), "burst=999");
   });
 
+  await t.test("so is a burst of retained messages, which have to wait for the store", async (t) => {
+    const reader = await subscribed("flush/#");
+    const sender = await enter({ will: { topic: "flush/will", payload: "" } });
+    sender.send(
+      ...Array.from({ length: 300 }, (_, nth) => publishOf("flush/a", `${nth}`, { qos: 0, retain: true })),
+      { cmd: "disconnect" },
+    );
+    sender.socket.end();
+    t.equal((await reader.receive(300)).at(-1), "flush/a=299");
+  });
+
+  await t.test("a QoS 0 message does not overtake the SUBACK or an older retained message", async (t) => {
+    await publisher.publish("door", "old", { retain: true });
+    const client = await enter();
+    client.send({ cmd: "subscribe", messageId: 1, subscriptions: [{ topic: "door", qos: 0 }] });
+    const flood = setInterval(() => publisher.send(publishOf("door", "new", { qos: 0 })), 1);
+    t.teardown(() => clearInterval(flood));
+    t.match(await client.next(), { cmd: "suback" });
+    t.strictSame(await client.receive(2), ["door=old", "door=new"]);
+  });
+
+  await t.test("a session that is resumed with no expiry is not found again", async (t) => {
+    const lasting = { ...V5, clientId: "short", clean: false, properties: { sessionExpiryInterval: 600 } };
+    await subscribed("short", lasting);
+    const [second, connack] = await connect({ ...lasting, properties: {} });
+    t.match(connack, { sessionPresent: true });
+    await second.subscribe("other");
+    t.match((await connect(lasting))[1], { sessionPresent: false });
+  });
+
+  await t.test("a client's filters have a limit", async (t) => {
+    const client = await enter(V5);
+    const subscriptions = Array.from(
+      { length: 40 },
+      (_, nth) => ({ topic: `${"+/".repeat(31)}${nth}`, qos: 0 }) as const,
+    );
+    t.match(await client.request({ cmd: "subscribe", messageId: 1, subscriptions }), {
+      granted: { 0: 0, 39: 0x97 },
+    });
+    await client.disconnect();
+  });
+
+  await t.test("a byte order mark stays in a topic, and in an SQL value", async (t) => {
+    const text = `\uFEFF$rows/${"x".repeat(70)}`;
+    const reader = await subscribed(text);
+    await publisher.publish(text, "1");
+    t.strictSame(await reader.receive(), [`${text}=1`]);
+    await agent.execute(["CREATE TABLE note (text)", ["INSERT INTO note VALUES (?)", text]]);
+    t.strictSame(await agent.rows("SELECT hex(substr(text, 1, 1)) FROM note"), [["EFBBBF"]]);
+  });
+
   await t.test("a subscriber that does not read holds up nobody, and is told what it has lost", async (t) => {
     const [stuck, healthy] = [
       await subscribed("bulk", { clientId: "stuck", clean: false }),

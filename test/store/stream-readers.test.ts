@@ -1,5 +1,10 @@
 import { t } from "tap";
-import { RETAINED_BYTES_MAX, STREAM_AGE_MS } from "../../agent/store/data/limits.ts";
+import {
+  READER_BYTES_MAX,
+  READERS_MAX,
+  RETAINED_BYTES_MAX,
+  STREAM_AGE_MS,
+} from "../../agent/store/data/limits.ts";
 import { type NewMessage, STEP_OUTCOMES, type StreamStep } from "../../agent/store/data/stream.ts";
 import { commandEntry, LONG_TIMEOUT_MS, type StoreNode, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
@@ -124,5 +129,25 @@ t.test("retained messages have a limit, and can always be replaced or removed", 
   t.strictSame(
     changes.map(({ key }) => Buffer.from(key).toString()),
     ["c"],
+  );
+});
+
+t.test("readers have limits, and reaching them locks nobody out", async (t) => {
+  const node = await capturing(t, ["SELECT 1"]);
+  const state = Buffer.alloc(READER_BYTES_MAX / 2);
+  const grow = (name: string, owner: number): StreamStep => ({
+    kind: "commit",
+    reader: { name, owner, position: 0, lifeMs: WEEK_MS + owner, state },
+    messages: [],
+  });
+  t.equal(await step(node, 0, open("office"), open("a"), open("b"), open("c")), "done,done,done,done");
+  for (const [nth, outcome] of ["done", "done", "full"].entries())
+    t.equal(await step(node, 0, grow("abc"[nth] ?? "", nth + 2)), outcome);
+  for (let count = 4; count < READERS_MAX; count += 2_499)
+    await step(node, 0, ...Array.from({ length: 2_499 }, (_, nth) => open(`${count + nth}`, WEEK_MS)));
+  t.equal(
+    await step(node, 0, open("new"), confirm("a", 2, 0), confirm("office", 1, 0)),
+    "done,fenced,done",
+    "the absent session that expires first is evicted",
   );
 });

@@ -104,17 +104,20 @@ async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>)
   }
 }
 
-function toJson({ id, atMs, topic, payload }: StreamMessage): string {
-  return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},${payloadField(topic, Buffer.from(payload))}}`;
+function toJson({ id, atMs, topic, payload, details }: StreamMessage): string {
+  // A row change has no details, and is always JSON. JSON is copied as text, because parsing would round its 64-bit integers.
+  const field =
+    details.length === 0 ? `"payload":${Buffer.from(payload)}` : payloadField(Buffer.from(payload));
+  return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},${field}}`;
 }
 
 /** A device may publish anything: JSON becomes `payload`, other text becomes `text`, and the rest becomes `hex`. */
-function payloadField(topic: string, bytes: Buffer): string {
+function payloadField(bytes: Buffer): string {
   if (!isUtf8(bytes)) return `"hex":"${bytes.toString("hex")}"`;
   const text = bytes.toString();
   try {
-    if (!topic.startsWith("$")) JSON.parse(text);
-    // Copy JSON as text, because parsing would round its 64-bit integers. It can have line breaks only between values.
+    JSON.parse(text);
+    // JSON can have line breaks only between values.
     return `"payload":${text.replace(/[\r\n]/g, " ")}`;
   } catch {
     return `"text":${JSON.stringify(text)}`;

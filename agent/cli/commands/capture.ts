@@ -3,11 +3,10 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
-import { printable } from "../text-table.ts";
 import { Progress } from "../transfer.ts";
 
 const TIMEOUT_MS = 30_000;
-/** How long `--all` waits for a reader that is far behind, and how often it checks. */
+/** How long `--all` waits for head office to catch up, and how often it checks. */
 const [READER_WAIT_MS, POLL_MS] = [600_000, 1_000];
 
 export const captureCommand: Command = {
@@ -48,17 +47,15 @@ export const captureCommand: Command = {
       ];
       !isDone;
     ) {
-      const { rows = 0, waitFor, after: next = after } = await post("/stream/resend", { table, after });
-      [total, after, isDone] = [total + Number(rows), next, rows === 0 && !waitFor];
-      progress.show(`${total} rows sent${waitFor ? printable(`; waiting for ${waitFor}`) : ""}`);
-      if (!waitFor) sinceMs = performance.now();
+      const { rows = 0, mustWait, after: next = after } = await post("/stream/resend", { table, after });
+      [total, after, isDone] = [total + Number(rows), next, rows === 0 && !mustWait];
+      progress.show(`${total} rows sent${mustWait ? "; waiting for head office" : ""}`);
+      if (!mustWait) sinceMs = performance.now();
       else if (performance.now() - sinceMs < READER_WAIT_MS) await delay(POLL_MS);
       else
         throw new TrivetError(
           "command-failed",
-          printable(
-            `Stopped after ${total} rows, because ${waitFor} is too far behind. Run this again when it has caught up.`,
-          ),
+          `Stopped after ${total} rows, because head office is too far behind. Run this again when it has caught up.`,
         );
     }
     progress.show("");

@@ -204,8 +204,8 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
       return result.values.map(([nth, owner]) => ({ outcome: STEP_OUTCOME.read(nth), owner: Number(owner) }));
     },
     async retained(topics, options) {
-      const { changes, revision, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));
-      return { messages: changes.map(toMessage), last: revision, isCut };
+      const { changes, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));
+      return { messages: changes.map(toMessage), isCut };
     },
     async read({ after, waitMs, signal }) {
       const all = { space: "stream", range: ALL_KEYS } as const;

@@ -168,7 +168,7 @@ export const STREAM_AGE_MS = 3_600_000;
 export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
 /** How much one command resends. */
 export const RESEND_BYTES = 256 * 1024;
-/** The number of named readers of the stream. */
-export const READERS_MAX = 10_000;
+/** The number of named readers of the stream, and the total size of their states. */
+export const [READERS_MAX, READER_BYTES_MAX] = [10_000, 16 * 1024 * 1024];
 /** The total size of the retained messages. */
 export const RETAINED_BYTES_MAX = 16 * 1024 * 1024;

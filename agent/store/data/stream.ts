@@ -45,7 +45,7 @@ export interface NewMessage extends Omit<MessageBody, "atMs"> {
 export type StreamStep =
   /**
    * Makes the caller the reader's only owner. If the reader does not exist or `isFresh` is set, it gets this `state` and this
-   * `position`, or starts just before the oldest message if that is later.
+   * `position`, or starts just before the oldest message if that is later. At `READERS_MAX`, a new reader evicts an old one.
    */
   | ({ readonly kind: "open"; readonly isFresh: boolean } & Omit<ReaderUpdate, "owner">)
   /** Appends the messages and updates the reader, if there is one. Either both happen, or neither. */
@@ -66,7 +66,7 @@ export interface ReaderUpdate extends Omit<StreamReader, "state"> {
 /**
  * - `resumed`: `open` has found the reader.
  * - `fenced`: another `open` has taken the reader, or it has expired.
- * - `full`: the step would exceed `READERS_MAX` or `RETAINED_BYTES_MAX`.
+ * - `full`: `commit` would exceed `READER_BYTES_MAX` or `RETAINED_BYTES_MAX`.
  */
 export const STEP_OUTCOMES = ["done", "resumed", "fenced", "full"] as const;
 
@@ -78,10 +78,8 @@ export type StreamReadRequest =
 
 export type StreamReadResponse =
   | { readonly kind: "reader"; readonly reader: StreamReader | null }
-  /** `revision` is the id of the stream's newest message. */
   | {
       readonly kind: "retained";
       readonly changes: readonly KvChange[];
-      readonly revision: number;
       readonly isCut: boolean;
     };

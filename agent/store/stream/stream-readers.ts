@@ -1,6 +1,7 @@
-import { READERS_MAX, RETAINED_BYTES_MAX } from "../data/limits.ts";
+import { READER_BYTES_MAX, READERS_MAX, RETAINED_BYTES_MAX } from "../data/limits.ts";
 import {
   type NewMessage,
+  type ReaderUpdate,
   STEP_OUTCOMES,
   type StreamReadRequest,
   type StreamReadResponse,
@@ -16,6 +17,11 @@ export const READERS_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_retained (id INTEGER, at INTEGER, topic TEXT PRIMARY KEY, payload ANY, details BLOB) STRICT, WITHOUT ROWID",
 ] as const;
 
+/** Removes the reader that would expire first, preferably one with a state: a reader without one is probably connected. */
+const EVICT =
+  "DELETE FROM _trivet_readers WHERE name = (SELECT name FROM _trivet_readers WHERE expires NOT NULL ORDER BY length(state) = 0, expires, name LIMIT 1)";
+/** A state of up to this size always fits, because the number of readers is limited. */
+const SMALL_STATE_BYTES = 1_024;
 const RETAINED_PAGE = { limit: 256, bytesMax: 64 * 1024 };
 
 type Outcome = (typeof STEP_OUTCOMES)[number];
@@ -71,7 +77,7 @@ export class StreamReaders {
         [request.from, request.to],
         RETAINED_PAGE,
       );
-      return { kind, changes, revision: this.#stream.view.revision, isCut: cutAfter !== null };
+      return { kind, changes, isCut: cutAfter !== null };
     }
     const { name } = request;
     const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position LIMIT 1" : "WHERE name = ?"}`;
@@ -99,7 +105,7 @@ export class StreamReaders {
     const isKnown = this.#ownerOf(name) !== null;
     if (!isKnown && lifeMs === 0) return ["done", owner];
     if (!isKnown && Number(file.readNumber("SELECT count(*) FROM _trivet_readers")) >= READERS_MAX)
-      return ["full", 0];
+      file.run(EVICT);
     file.run(
       "INSERT INTO _trivet_readers VALUES (?, ?, ?, ? + ?, ?) ON CONFLICT DO UPDATE SET owner = excluded.owner, expires = excluded.expires",
       [name, owner, Math.max(position, this.#stream.view.compactedRevision - 1), timeMs, lifeMs, state],
@@ -109,7 +115,7 @@ export class StreamReaders {
 
   #commit({ reader, messages }: Step<"commit">, timeMs: number): Outcome {
     if (reader !== null && this.#ownerOf(reader.name) !== reader.owner) return "fenced";
-    if (!this.#reserveRetained(messages)) return "full";
+    if ((reader !== null && !this.#fits(reader)) || !this.#reserveRetained(messages)) return "full";
     for (const message of messages) this.#publish(message, timeMs);
     if (reader === null) return "done";
     const { name, position, lifeMs, state = null } = reader;
@@ -120,6 +126,12 @@ export class StreamReaders {
         [position, timeMs, lifeMs, state, name],
       );
     return "done";
+  }
+
+  #fits({ name, state }: ReaderUpdate): boolean {
+    if (state === undefined || state.length <= SMALL_STATE_BYTES) return true;
+    const sql = "SELECT total(length(state)) FROM _trivet_readers WHERE name <> ?";
+    return Number(this.#file.readNumber(sql, [name])) + state.length <= READER_BYTES_MAX;
   }
 
   /** Counts what the messages add to the retained ones. Returns false if they do not fit. Removing or shrinking one always fits. */
