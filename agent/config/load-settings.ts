@@ -137,9 +137,11 @@ function textFlag(flag: string | readonly string[] | undefined): string | undefi
 
 const QUOTE_LENGTH_MAX = 100;
 
-/** Quotes a value for messages and logs. Text before an @ is hidden, because it may be a password. */
+/** Quotes a value for messages and logs. Text before an @ is hidden, because it may be a password, and so is an age key. */
 function quote(found: unknown): string {
-  const text = (JSON.stringify(found) ?? String(found)).replace(/[^"]*@/g, "...@");
+  const text = (JSON.stringify(found) ?? String(found))
+    .replace(/[^"]*@/g, "...@")
+    .replace(/(SECRET-KEY-)\w+/, "$1...");
   return text.length <= QUOTE_LENGTH_MAX ? text : `${text.slice(0, QUOTE_LENGTH_MAX)}...`;
 }
 

@@ -455,7 +455,7 @@ export const SETTINGS = {
     kind: optionalText(
       "URL",
       "like https://KEY:SECRET@s3.example/BUCKET/PREFIX",
-      (url) => isWebUrl(url) && /\/\/[^/]+:[^/]+@/.test(url),
+      (url) => isWebUrl(url) && /\/\/[^/%]+:(?:[^/%]|%[\da-f]{2})+@/i.test(url),
     ),
     defaultOf: (): string | null => null,
     doc: "S3 bucket, with its login, to which the leader uploads backups",

@@ -110,6 +110,7 @@ export class Client {
         this.#unsubscribe(packet, accepted);
         break;
       case "pingreq":
+        demand(packet.length === 0, "malformed", "A PINGREQ has no body.");
         this.connection.send({ cmd: "pingresp" });
         break;
       case "disconnect":
@@ -159,7 +160,11 @@ export class Client {
       name: `MQTT client ${JSON.stringify(id)}${grant.token ? ` of ${grant.token}` : ""}`,
       isClean,
       expiryMs: 1_000 * expiryS,
-      onDrained: () => connection.changed(),
+      // A tiny packet can make a large state be written again, so that counts against the client's rate.
+      onDrained: (stateBytes) => {
+        connection.chargeBytes(stateBytes);
+        connection.changed();
+      },
       onFailed: (error) => connection.close(error),
     });
     if (connection.signal.aborted) return session.end(session.expiryMs);

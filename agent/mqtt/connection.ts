@@ -130,6 +130,10 @@ export class Connection {
     this.#waiting.clear();
   }
 
+  chargeBytes(bytes: number): void {
+    if (bytes > 0) this.#options.charge(bytes / BYTES_PER_PACKET);
+  }
+
   /** Charges the client for packets, and resolves when it is its turn again. */
   spend(packets: number): Promise<void> {
     const { scope, charge } = this.#options;

@@ -55,8 +55,8 @@ interface SessionOptions {
   readonly name: string;
   readonly isClean: boolean;
   readonly expiryMs: number;
-  /** Called when the queue has been emptied. */
-  readonly onDrained: () => void;
+  /** Called when the queue has been emptied, with the size of the state that is written with it. */
+  readonly onDrained: (stateBytes: number) => void;
   /** Called if a change that the client waits for cannot be stored, or if a newer connection has taken the session. */
   readonly onFailed: (error: MqttError) => void;
 }
@@ -183,7 +183,7 @@ export class Session implements Writer {
     this.#queuedBytes = 0;
     this.#isStateChanged = false;
     this.#isSaveDue = false;
-    this.#options.onDrained();
+    this.#options.onDrained(reader?.state?.length ?? 0);
     const onDone = (): void => {
       for (const { onStored } of changes) onStored?.();
     };

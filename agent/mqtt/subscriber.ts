@@ -266,8 +266,9 @@ export class Subscriber implements Receiver {
     const wanting = subscriptions.filter(({ isNoLocal }) => !isNoLocal || message.from !== session.name);
     const { messageExpiryInterval: lifeS } = properties;
     const leftS = lifeS && lifeS - Math.max(0, Math.floor((this.#options.clock.wallMs() - atMs) / 1_000));
+    const isAllowed = topic === LOST_TOPIC || this.#options.allows(topic);
     // An expired message is dropped [MQTT5-3.3.2-5], and any other carries the time that it has left [MQTT5-3.3.2-6].
-    if (wanting.length === 0 || (lifeS && Number(leftS) <= 0) || !this.#options.allows(topic)) return false;
+    if (wanting.length === 0 || (lifeS && Number(leftS) <= 0) || !isAllowed) return false;
     const qos = message.qos > 0 && wanting.some(({ qos }) => qos > 0) ? 1 : 0;
     const subscriptionIdentifier = wanting.flatMap((each) => each.id || []);
     // A packet that is too large for the client counts as delivered [MQTT5-3.1.2-25].

@@ -79,7 +79,7 @@ async function query({ membership }: InspectedNode, sql: string): Promise<readon
   if (result?.kind !== "rows")
     throw new TrivetError(
       "sql-error",
-      result?.kind === "error" ? result.message : "Only queries are allowed.",
+      result?.kind === "error" && result.code !== "read-only" ? result.message : "Only queries are allowed.",
     );
   const show = (value: unknown) =>
     value instanceof Uint8Array ? `x'${Buffer.from(value).toString("hex")}'` : value;

@@ -37,7 +37,7 @@ export async function listenOn(
     await once(server.listen({ host, port }), "listening");
   } catch (cause) {
     const [code, reason] = REASONS[errorCode(cause) ?? ""] ?? ["listen-failed", messageOf(cause)];
-    const message = `Cannot serve the API on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
+    const message = `Cannot listen on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
     throw new TrivetError(code, message, { cause });
   }
   return (server.address() as AddressInfo).port;

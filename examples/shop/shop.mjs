@@ -42,7 +42,7 @@ function startBox(box) {
     ? ["--site-file=0421.site", ...peers]
     : box > 0
       ? ["--site-file=0007.site"]
-      : ["--cluster=head-office"];
+      : ["--cluster=head-office", "--key=cluster.key"];
   const ports = [`--http=${new URL(api(box)).host}`, `--mqtt=${bus(box)}`, `--device-mqtt=${devices(box)}`];
   start(
     box,
@@ -94,6 +94,7 @@ createWebServer(({ url }, response) => {
 }).listen(PORT, "127.0.0.1");
 
 say("Starting five boxes...");
+writeFileSync(join(cwd, "cluster.key"), (await trivet("key")).stdout, { mode: 0o600 });
 startBox(0);
 for (const key of ["fleet.key", "office.key"]) await trivet("fleet", "keygen", key);
 await trivet(
@@ -132,7 +133,7 @@ say(`
 Till         ${PAGES}/till
 Kitchen      ${PAGES}/kitchen
 Head office  ${api(0)}, where you can run:
-             SELECT site, sum(payload ->> '$.row.cents') FROM message GROUP BY site
+             SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site
 
 Type 1, 2 or 3 and Enter to kill or restart a box of shop 0421, or u to cut or mend the uplink. Ctrl-C ends it all.`);
 for await (const line of createInterface({ input: process.stdin })) {

@@ -229,7 +229,9 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       DEADLINE_MS,
       async () => (await rows("SELECT 1 FROM message WHERE topic = 'good'"))[0] ?? null,
     );
-    t.match(collected, /Cannot write to the database.* site=0007/);
+    const warning = /Cannot write to the database.* site=0007/;
+    await until(`the warning: ${collected}`, 30_000, async () => warning.test(collected) || null);
+    t.strictSame(await rows("SELECT 1 FROM message WHERE topic = 'bad'"), []);
   });
 
   await t.test("all sites at a glance", async (t) => {

@@ -391,8 +391,9 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
   });
 
   await t.test("a subscriber that does not read holds up nobody, and is told what it has lost", async (t) => {
+    const password = Buffer.from(await operate(agent, "access", "create", "bulk", "--topics", "bulk"));
     const [stuck, healthy] = [
-      await subscribed("bulk", { clientId: "stuck", clean: false }),
+      await subscribed("bulk", { clientId: "stuck", clean: false, username: "any", password }),
       await subscribed("bulk"),
     ];
     await stuck.subscribe("$lost");
@@ -402,7 +403,8 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
       const senders = await Promise.all(Array.from({ length: 10 }, () => enter()));
       await Promise.all([...senders.map((sender) => sender.publish("bulk", payload)), healthy.receive(10)]);
     }
-    const warning = /The stream is full, and is deleting messages that MQTT client "stuck" has not read/;
+    const warning =
+      /The stream is full, and is deleting messages that MQTT client "stuck" of bulk has not read/;
     await until(
       "status warns",
       30_000,

@@ -42,7 +42,8 @@ t.test(
     ];
     const officeUrl = `http://127.0.0.1:${PORT + 10}`;
     const totals = async (): Promise<string> => {
-      const sql = "SELECT site, sum(payload ->> '$.row.cents') FROM message GROUP BY site";
+      const sql =
+        "SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site";
       const body = await (await fetch(`${officeUrl}/db/query?${new URLSearchParams({ q: sql })}`)).text();
       return `${JSON.parse(body).results[0].values}`;
     };
