@@ -155,8 +155,10 @@ export class Client {
 
     const id = clientId || randomUUID();
     const expiryS = Math.min(protocolVersion === 5 ? wantedS : isClean ? 0 : Infinity, EXPIRY_S_MAX);
+    const { batcher, stream } = this.#options;
     const session = await Session.open({
-      ...this.#options,
+      batcher,
+      stream,
       name: `MQTT client ${JSON.stringify(id)}${grant.token ? ` of ${grant.token}` : ""}`,
       isClean,
       expiryMs: 1_000 * expiryS,
@@ -175,7 +177,7 @@ export class Client {
       window: Math.min(receiveMaximum, WINDOW_MAX),
       allows: (topic: string) => covers(grant, topic),
     };
-    this.subscriber = new Subscriber({ ...this.#options, ...limits }, session, connection);
+    this.subscriber = new Subscriber(this.#options, limits, session, connection);
     this.#accepted = { session, grant, subscriber: this.subscriber };
     this.#hasNoLocal = [...session.subscriptions.values()].some(({ isNoLocal }) => isNoLocal);
     this.will = will ?? null;

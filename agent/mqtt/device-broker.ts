@@ -146,10 +146,13 @@ export class DeviceBroker implements Service {
   #accept(socket: Duplex, address: string, charge: (packets: number) => number): void {
     this.onStatus();
     const { scope, batcher, fanOut } = this.#shared;
+    const { stream, clock, sentTopics } = this.#options;
     const connection = new Connection({ scope: scope.child(), socket, charge });
     const client: Client = new Client(
       {
-        ...this.#options,
+        stream,
+        clock,
+        sentTopics,
         batcher,
         fanOut,
         authorize: (password) => this.#authorize(password, address),

@@ -38,7 +38,8 @@ interface ClientLimits {
 export class Subscriber implements Receiver {
   /** See `pause`. */
   isPaused = false;
-  readonly #options: SubscriberOptions & ClientLimits;
+  readonly #options: SubscriberOptions;
+  readonly #limits: ClientLimits;
   readonly #session: Session;
   readonly #connection: Connection;
   readonly #tree = new FilterTree<Subscription>();
@@ -54,9 +55,10 @@ export class Subscriber implements Receiver {
   #heldBytes = 0;
 
   /** Throws an `MqttError` if this box has no room for the session's subscriptions. */
-  constructor(options: SubscriberOptions & ClientLimits, session: Session, connection: Connection) {
+  constructor(options: SubscriberOptions, limits: ClientLimits, session: Session, connection: Connection) {
     const { fanOut } = options;
     this.#options = options;
+    this.#limits = limits;
     this.#session = session;
     this.#connection = connection;
     this.#cursor = session.position;
@@ -239,7 +241,7 @@ export class Subscriber implements Receiver {
   }
 
   #hasRoom({ id }: Message): boolean {
-    const hasPacketId = this.#inflight.size < this.#options.window && !this.#inflight.has(packetIdOf(id));
+    const hasPacketId = this.#inflight.size < this.#limits.window && !this.#inflight.has(packetIdOf(id));
     return hasPacketId && !this.isPaused && this.#connection.backlogBytes < BACKLOG_BYTES;
   }
 
@@ -266,7 +268,7 @@ export class Subscriber implements Receiver {
     const wanting = subscriptions.filter(({ isNoLocal }) => !isNoLocal || message.from !== session.name);
     const { messageExpiryInterval: lifeS } = properties;
     const leftS = lifeS && lifeS - Math.max(0, Math.floor((this.#options.clock.wallMs() - atMs) / 1_000));
-    const isAllowed = topic === LOST_TOPIC || this.#options.allows(topic);
+    const isAllowed = topic === LOST_TOPIC || this.#limits.allows(topic);
     // An expired message is dropped [MQTT5-3.3.2-5], and any other carries the time that it has left [MQTT5-3.3.2-6].
     if (wanting.length === 0 || (lifeS && Number(leftS) <= 0) || !isAllowed) return false;
     const qos = message.qos > 0 && wanting.some(({ qos }) => qos > 0) ? 1 : 0;

@@ -10,10 +10,24 @@ const NODE_ID_BYTES = 16;
 export const PUBLIC_KEY_BYTES = 32;
 export const SIGNATURE_BYTES = 64;
 
+/** Exporting a key takes OpenSSL as long as verifying a signature. */
+const exported = new WeakMap<KeyObject, Buffer>();
+
 /** Returns the raw public key of an Ed25519 private or public key. */
 export function publicKeyOf(key: KeyObject): Buffer {
-  const publicKey = key.type === "private" ? createPublicKey(key) : key;
-  return publicKey.export({ type: "spki", format: "der" }).subarray(SPKI_HEAD.length);
+  const spki =
+    exported.get(key) ??
+    (key.type === "private" ? createPublicKey(key) : key).export({ type: "spki", format: "der" });
+  exported.set(key, spki);
+  return Buffer.from(spki.subarray(SPKI_HEAD.length));
+}
+
+/** Imports a raw public key. It goes through JWK, which is ten times as fast as DER. */
+export function importPublicKey(crv: "Ed25519" | "X25519", publicKey: Uint8Array): KeyObject {
+  return createPublicKey({
+    key: { kty: "OKP", crv, x: Buffer.from(publicKey).toString("base64url") },
+    format: "jwk",
+  });
 }
 
 /** The first 16 bytes of the SHA-256 of the public key (SPKI, DER), in hex. */
@@ -35,8 +49,7 @@ export function isSignedBy(
   parts: readonly Uint8Array[],
 ): boolean {
   if (publicKey.length !== PUBLIC_KEY_BYTES || signature.length !== SIGNATURE_BYTES) return false;
-  const key = createPublicKey({ key: Buffer.concat([SPKI_HEAD, publicKey]), type: "spki", format: "der" });
-  return verify(null, signedBytes(purpose, parts), key, signature);
+  return verify(null, signedBytes(purpose, parts), importPublicKey("Ed25519", publicKey), signature);
 }
 
 function signedBytes(purpose: string, parts: readonly Uint8Array[]): Buffer {

@@ -8,7 +8,7 @@ import {
   generateKeyPairSync,
   type KeyObject,
 } from "node:crypto";
-import { derive } from "../../platform/identity-key.ts";
+import { derive, importPublicKey } from "../../platform/identity-key.ts";
 import { invariant } from "../../platform/invariant.ts";
 
 export const CLUSTER_KEY_BYTES = 32;
@@ -69,10 +69,8 @@ export function agreementKeyOf(scalar: Uint8Array): AgreementKey {
 /** Returns the shared secret. Returns null if `other` is not a valid key, or is a weak key that would make the secret predictable. */
 export function agree(own: AgreementKey, other: Uint8Array): Buffer | null {
   if (other.length !== own.publicKey.length) return null;
-  const key = Buffer.concat([SPKI_HEAD, other]);
   try {
-    const publicKey = createPublicKey({ key, type: "spki", format: "der" });
-    return diffieHellman({ privateKey: own.privateKey, publicKey });
+    return diffieHellman({ privateKey: own.privateKey, publicKey: importPublicKey("X25519", other) });
   } catch {
     // OpenSSL rejects an all-zero secret, and reports that only by throwing (RFC 7748, 6.1).
     return null;

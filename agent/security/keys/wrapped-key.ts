@@ -31,6 +31,9 @@ export function encryptFor(
   return new Encryptor().encrypt(deriveKey(shared, [once.publicKey, to], purpose), once.publicKey, plain);
 }
 
+/** Converting a private key takes over ten times as long as using it, and a collector decrypts thousands of packets with one. */
+const converted = new WeakMap<KeyObject, AgreementKey>();
+
 /** Decrypts the result of `encryptFor`. Returns null if it was encrypted for another identity or purpose. */
 export function decryptWith(
   identity: KeyObject,
@@ -39,7 +42,8 @@ export function decryptWith(
 ): Buffer | null {
   const packet = Buffer.from(encrypted);
   const once = packet.subarray(0, KEY_BYTES);
-  const own = agreementKeyOfIdentity(identity);
+  const own = converted.get(identity) ?? agreementKeyOfIdentity(identity);
+  converted.set(identity, own);
   const shared = agree(own, once);
   return shared && decrypt(deriveKey(shared, [once, own.publicKey], purpose), KEY_BYTES, packet);
 }

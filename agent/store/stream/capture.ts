@@ -36,6 +36,8 @@ export class Capture {
   readonly #stream: StreamTable;
   /** The tables that the current command has dropped or renamed. If it rebuilds one, the rows that it copies back are no news. */
   readonly #muted = new Set<string>();
+  /** Only a table with a unique index leaves notes. This never becomes false again, so a rollback cannot make it wrong. */
+  #mayHaveNotes = false;
 
   constructor(file: DatabaseFile, stream: StreamTable) {
     this.#file = file;
@@ -64,7 +66,7 @@ export class Capture {
   /** Reports the rows that a REPLACE has deleted, and the tables that were rebuilt. Call this at the end of each SQL command. */
   endCommand(timeMs: number): void {
     if (!this.isOn) return;
-    this.#file.run(`DELETE FROM ${NOTES}`);
+    if (this.#mayHaveNotes) this.#file.run(`DELETE FROM ${NOTES}`);
     if (this.#muted.size === 0) return;
     this.#muted.clear();
     this.#renew(this.formats, timeMs);
@@ -171,6 +173,7 @@ export class Capture {
     );
     const present = new Set(connection.readRows(TRIGGERS).map(([, text]) => text));
     const wanted = shapes.map(defineTriggers);
+    this.#mayHaveNotes ||= shapes.some(({ conflicts }) => conflicts.length > 0);
     const isIntact = (texts: readonly string[]): boolean => texts.every((text) => present.has(text));
     const kept = new Set(wanted.filter(isIntact).flat());
     this.#dropTriggers((_, text) => !kept.has(text));
