@@ -11,7 +11,7 @@ const RELOAD_MS = 20_000;
 const STALE_CERTIFICATE = ["warn", "The new HTTPS certificate is invalid. Still using the old one."] as const;
 const NO_CERTIFICATE = [
   "error",
-  "The HTTPS certificate is invalid. Clients cannot use TLS until it is fixed.",
+  "The HTTPS certificate is invalid. TLS is unavailable until it is fixed.",
 ] as const;
 
 /**
