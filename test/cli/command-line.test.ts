@@ -427,7 +427,7 @@ t.test("trivet writes all of its output, even if the reader is slow", async (t) 
 
 t.test("trivet dev refuses data that it cannot resume", async (t) => {
   const directory = t.testdir();
-  const nodes = [{ name: "node-1", http: 1, mqtt: 2, etcd: 3 }];
+  const nodes = [{ name: "node-1", http: 1, mqtt: 2, etcd: 3, devices: 4 }];
   await writeFile(join(directory, "dev.json"), JSON.stringify({ nodes }));
   t.match(await runTrivet(["dev", "--data", directory]), { code: 1, stderr: /cluster of 1 node, not 3/ });
   await writeFile(join(directory, "dev.json"), "{}");

@@ -199,13 +199,14 @@ t.test(
   async (t) => {
     const directory = t.testdir({ ioreg: IOREG });
     await chmod(join(directory, "ioreg"), 0o700);
-    const ports = await freePorts(9);
+    const ports = await freePorts(12);
     const names = ["node-1", "node-2", "node-3"];
     const nodes = names.map((name, nth) => ({
       name,
       http: ports[nth],
       mqtt: ports[nth + 3],
       etcd: ports[nth + 6],
+      devices: ports[nth + 9],
     }));
     await writeFile(join(directory, "dev.json"), JSON.stringify({ nodes }));
     const env = { ...process.env, NODE_OPTIONS: AS_MACOS, PATH: `${directory}:${process.env["PATH"]}` };
