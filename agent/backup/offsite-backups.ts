@@ -30,6 +30,8 @@ const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
 const TIMEOUT = { timeoutMs: 60_000 };
 /** An upload fails if no byte has moved for this long. */
 const STALL_MS = 120_000;
+/** A proxy may ignore `Expect`, so the upload starts without "100 Continue" after this long (RFC 9110, section 10.1.1). */
+const CONTINUE_MS = 10_000;
 const ERROR_LENGTH_MAX = 4_096;
 
 interface OffsiteBackupsOptions extends Context {
@@ -152,7 +154,9 @@ async function put(
     secretAccessKey: decodeURIComponent(login.password),
     ...(region !== null && { region }),
   }).sign();
-  const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes };
+  // A server that rejects a request in the middle of its body resets the connection, and its reason is lost.
+  const expect = "100-continue";
+  const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes, expect };
   const request = (login.protocol === "https:" ? requestOverTls : requestPlainly)(url, {
     method: "PUT",
     headers,
@@ -163,7 +167,9 @@ async function put(
   request.on("timeout", () =>
     request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
   );
-  pipeline(createReadStream(file.path), request, () => undefined);
+  const sendBody = () => pipeline(createReadStream(file.path), request, () => undefined);
+  const deadline = { signal: AbortSignal.timeout(CONTINUE_MS) };
+  once(request, "continue", deadline).then(sendBody, sendBody);
   const [response] = (await once(request, "response")) as [IncomingMessage];
   try {
     // A captive portal may respond with 200 too, but only S3 adds an ETag to a PUT.

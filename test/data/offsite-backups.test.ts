@@ -80,7 +80,7 @@ t.test(
       const agent = await cluster.untilLed();
       await agent.execute([
         "CREATE TABLE sale (what)",
-        "INSERT INTO sale VALUES ('tea'), (randomblob(300000))",
+        "INSERT INTO sale VALUES ('tea'), (randomblob(900000))",
       ]);
       return agent;
     };
@@ -112,6 +112,6 @@ t.test(
       runTrivet(["restore", path, "--yes", "--no-backup", ...more, ...box.adminFlags]);
     t.match(await restore(), { code: 2, stderr: /Pass its age key with --identity/ });
     t.match(await restore("--identity", join(desk, "backup.key")), { code: 0, stdout: /2 rows/ });
-    t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [300_000]]);
+    t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
   },
 );
