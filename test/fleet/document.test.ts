@@ -166,6 +166,7 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
   t.strictSame(desiredState({ fleet: null, site: null }, HOME), {
     settings: new Map(),
     apps: {},
+    send: null,
     software: new Map(),
   });
 });
