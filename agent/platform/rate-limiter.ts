@@ -19,9 +19,10 @@ export class RateLimiter {
   allows(key: string): boolean {
     const { burst, intervalMs } = this.#rate;
     const nowMs = this.#clock.nowMs();
-    const fullMs = Math.max(this.#fullMs.get(key) ?? 0, nowMs) + intervalMs;
-    if (fullMs - nowMs > burst * intervalMs) return false;
-    this.#fullMs.set(key, fullMs, 1);
+    const fullMs = Math.max(this.#fullMs.get(key) ?? 0, nowMs);
+    // Compare before adding the interval, so that a full bucket gives exactly 0 despite rounding.
+    if (fullMs - nowMs > (burst - 1) * intervalMs) return false;
+    this.#fullMs.set(key, fullMs + intervalMs, 1);
     return true;
   }
 }

@@ -78,3 +78,12 @@ t.test("ipBytes() accepts every notation", (t) => {
   for (const [address, hex] of Object.entries(cases)) t.equal(ipBytes(address).toString("hex"), hex, address);
   t.end();
 });
+
+t.test("rounding never makes a rate limiter reject the first event", (t) => {
+  const clock = new ManualClock();
+  // In floating point, 10_000.1 + 60_000 - 10_000.1 is more than 60_000.
+  clock.advance(10_000.1 - clock.nowMs());
+  const limiter = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
+  t.strictSame([limiter.allows("a"), limiter.allows("a")], [true, false]);
+  t.end();
+});
