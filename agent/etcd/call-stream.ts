@@ -1,199 +1,170 @@
-import type { ServerHttp2Stream } from "node:http2";
-import type { Clock } from "../platform/clock.ts";
-import { fitToMemory } from "../platform/memory-limit.ts";
+import { GRPC_STATUS } from "../platform/errors.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
-import type { GrpcStatus } from "./grpc.ts";
+import type { Backlog, Holder } from "./backlog.ts";
+import { type GrpcCall, type GrpcMessage, type GrpcStatus, parseTimeout } from "./grpc.ts";
+import { encodeHeaders, HEADER_LIST_BYTES_MAX, type Headers } from "./hpack.ts";
+import type { Http2Connection, StreamListener } from "./http2.ts";
 
+/** The estimated memory of a call, excluding its messages. */
+export const CALL_BYTES = HEADER_LIST_BYTES_MAX + 4 * 1024;
 /** Before each message: one byte that says whether it is compressed, and four for its length. */
 const PREFIX_BYTES = 5;
-const HEADERS = { ":status": 200, "content-type": "application/grpc" };
+/** `send` does not wait while less than this is queued, so that small messages share a write. */
+const QUEUED_BYTES = 16 * 1024;
+const STATUS_CHARACTERS_MAX = 1_000;
+const HEADERS = { ":status": "200", "content-type": "application/grpc" };
+const HEADER_BLOCK = encodeHeaders(HEADERS);
+const OK_BLOCK = encodeHeaders({ "grpc-status": String(GRPC_STATUS.ok) });
 const NOTHING = Buffer.alloc(0);
 
-/** Charges `bytes` to the client until `wait` settles. See `Backlog`. */
-export type Hold = <T>(bytes: number, wait: Promise<T>) => Promise<T>;
+/** What the calls of one connection share. */
+export interface CallContext {
+  readonly http2: Http2Connection;
+  readonly origin: string;
+  readonly backlog: Backlog;
+}
 
-/** The messages of one call on its HTTP/2 stream (grpc/doc/PROTOCOL-HTTP2.md). One `receive` and one `send` may run at a time. */
-export class CallStream {
-  readonly #stream: ServerHttp2Stream;
-  readonly #hold: Hold;
-  readonly #clock: Clock;
-  /** Bytes received but not yet consumed by a message. The stream is paused while there are any. */
+/**
+ * One call on its HTTP/2 stream (grpc/doc/PROTOCOL-HTTP2.md). One `receive` and one `send` may run at a time. While either waits for the
+ * client, its memory counts towards the `Backlog`.
+ */
+export class CallStream implements GrpcCall, StreamListener, Holder {
+  readonly metadata: Headers;
+  readonly origin: string;
+  readonly timeoutMs: number;
+  isOpen = true;
+  readonly #id: number;
+  readonly #context: CallContext;
+  /** The received bytes that no `receive` has asked for yet. The stream's window limits them. */
   #unread: Buffer = NOTHING;
   #isReceiving = true;
-  #wakeReceiver = (): void => undefined;
-  #wakeSender = (): void => undefined;
-  readonly closed: Promise<void>;
+  #hasSentHeaders = false;
+  #unsentBytes = 0;
+  #wakeReceiver: (() => void) | null = null;
+  #wakeSender: (() => void) | null = null;
+  #controller: AbortController | null = null;
 
-  constructor(stream: ServerHttp2Stream, hold: Hold, clock: Clock) {
-    this.#stream = stream;
-    this.#hold = hold;
-    this.#clock = clock;
-    stream.on("data", (chunk: Buffer) => {
-      if (!this.#isReceiving) return;
-      stream.pause();
-      this.#unread = chunk;
-      this.#wakeReceiver();
-    });
-    stream.on("end", () => this.#wakeReceiver());
-    stream.on("drain", () => this.#wakeSender());
-    // Destroy a stream that the client resets without an error code. Node would otherwise keep it until all its data is read and written.
-    stream.on("aborted", () => clock.defer(() => stream.destroy()));
-    this.closed = new Promise((resolve) => {
-      stream.on("close", () => {
-        this.stopReceiving();
-        this.#wakeSender();
-        resolve();
-      });
-    });
+  constructor(id: number, metadata: Headers, context: CallContext) {
+    this.#id = id;
+    this.#context = context;
+    this.metadata = metadata;
+    this.origin = context.origin;
+    this.timeoutMs = parseTimeout(metadata["grpc-timeout"]);
   }
 
-  /** Resolves with the next message, or with null if the client has half-closed the stream or disconnected. */
-  async receive(bytesMax: number): Promise<Uint8Array | null> {
-    const prefix = await this.#read(PREFIX_BYTES);
-    if (prefix === null) return null;
-    if (prefix[0] !== 0)
+  /** The signal is created on demand, since most calls need none. */
+  get signal(): AbortSignal {
+    this.#controller ??= new AbortController();
+    if (!this.isOpen) this.#controller.abort();
+    return this.#controller.signal;
+  }
+
+  readonly untilDrained = (): Promise<void> => this.#context.backlog.untilDrained();
+
+  /**
+   * Resolves with the next message, or with null if the client has half-closed the stream or disconnected. `idleBytes` count towards the
+   * backlog until the message begins.
+   */
+  async receive(bytesMax: number, idleBytes: number): Promise<Uint8Array | null> {
+    while (this.#unread.length < PREFIX_BYTES) if (!(await this.#awaitData(idleBytes))) return null;
+    if (this.#unread[0] !== 0)
       throw new TrivetError("grpc-unimplemented", "compression is not supported: disable it in the client");
-    const length = prefix.readUInt32BE(1);
+    const length = this.#unread.readUInt32BE(1);
     if (length > bytesMax) throw new TrivetError("grpc-invalid", "etcdserver: request is too large");
-    return length <= this.#unread.length ? this.#read(length) : this.#hold(length, this.#read(length));
+    const framed = Buffer.allocUnsafe(PREFIX_BYTES + length);
+    for (let filled = 0; ; ) {
+      const copied = this.#unread.copy(framed, filled);
+      this.#unread = copied === this.#unread.length ? NOTHING : this.#unread.subarray(copied);
+      this.#context.http2.consumed(this.#id, copied);
+      filled += copied;
+      if (filled === framed.length) return framed.subarray(PREFIX_BYTES);
+      if (!(await this.#awaitData(CALL_BYTES + length))) return null;
+    }
   }
 
   /** Drops whatever else the client sends. */
   stopReceiving(): void {
     this.#isReceiving = false;
     this.#unread = NOTHING;
-    this.#stream.resume();
-    this.#wakeReceiver();
+    this.#wakeReceiver?.();
   }
 
-  /** Resolves once the stream can accept another message or the client has disconnected. */
-  async send(message: Uint8Array): Promise<void> {
-    const stream = this.#stream;
+  /** Queues a message. */
+  write(message: GrpcMessage): void {
     if (!this.isOpen) return;
-    if (!stream.headersSent) stream.respond(HEADERS, { waitForTrailers: true });
-    const prefix = Buffer.allocUnsafe(PREFIX_BYTES).fill(0);
-    prefix.writeUInt32BE(message.byteLength, 1);
-    stream.cork();
-    stream.write(prefix);
-    const canWrite = stream.write(message);
-    stream.uncork();
-    if (canWrite) return;
-    const drained = new Promise<void>((resolve) => {
-      this.#wakeSender = resolve;
-    });
-    await this.#hold(stream.writableLength, drained);
+    const { http2, backlog } = this.#context;
+    if (!this.#hasSentHeaders) http2.sendHeaders(this.#id, HEADER_BLOCK);
+    this.#hasSentHeaders = true;
+    const chunks = message instanceof Uint8Array ? [message] : message;
+    const bytes = chunks.reduce((sum, { length }) => sum + length, 0);
+    const prefix = Buffer.allocUnsafe(PREFIX_BYTES);
+    prefix.writeUInt8(0);
+    prefix.writeUInt32BE(bytes, 1);
+    http2.sendData(this.#id, [prefix, ...chunks]);
+    this.#unsentBytes += PREFIX_BYTES + bytes;
+    backlog.hold(this, CALL_BYTES + this.#unsentBytes);
   }
 
-  /** Sends the status after the last message. */
-  end({ status, message }: GrpcStatus): void {
-    const stream = this.#stream;
+  /** Queues a message. Resolves once the stream can accept another, or the client has disconnected. */
+  send(message: GrpcMessage): Promise<void> {
+    this.write(message);
+    return new Promise((resolve) => {
+      if (this.isOpen && this.#unsentBytes >= QUEUED_BYTES) this.#wakeSender = resolve;
+      else resolve();
+    });
+  }
+
+  /** Sends the status after the last message. Null means success. */
+  end(failure: GrpcStatus | null): void {
+    const isUsual = failure === null && this.#hasSentHeaders;
+    const { status, message } = failure ?? { status: GRPC_STATUS.ok, message: "" };
+    const block = isUsual
+      ? OK_BLOCK
+      : encodeHeaders({
+          ...(!this.#hasSentHeaders && HEADERS),
+          "grpc-status": String(status),
+          // The round trip through UTF-8 replaces a lone surrogate, which `encodeURI` would reject.
+          "grpc-message": encodeURI(Buffer.from(message.slice(0, STATUS_CHARACTERS_MAX)).toString()),
+        });
+    this.#context.http2.sendTrailers(this.#id, block);
+    this.isOpen = false;
     this.stopReceiving();
-    if (!this.isOpen) return;
-    const trailers = {
-      "grpc-status": String(status),
-      ...(message !== "" && { "grpc-message": encodeURI(message) }),
-    };
-    if (!stream.headersSent) {
-      stream.respond({ ...HEADERS, ...trailers }, { endStream: true });
-      this.#closeSoon();
-      return;
-    }
-    stream.once("wantTrailers", () => {
-      if (stream.closed) return;
-      stream.sendTrailers(trailers);
-      this.#closeSoon();
+  }
+
+  onData(chunk: Buffer, isLast: boolean): void {
+    if (!this.#isReceiving) return;
+    if (chunk.length > 0) this.#unread = Buffer.concat([this.#unread, chunk]);
+    this.#isReceiving = !isLast;
+    this.#wakeReceiver?.();
+  }
+
+  onSent(): void {
+    this.#unsentBytes = 0;
+    this.#wakeSender?.();
+    this.#context.backlog.release(this);
+  }
+
+  onClose(): void {
+    this.isOpen = false;
+    this.stopReceiving();
+    this.onSent();
+    this.#controller?.abort();
+  }
+
+  evict(): void {
+    this.#context.http2.evict();
+  }
+
+  /** Waits for more data, and charges `bytes` to the backlog meanwhile. Resolves with false if no more will come. */
+  async #awaitData(bytes: number): Promise<boolean> {
+    if (!this.#isReceiving) return false;
+    const { backlog } = this.#context;
+    const holder = { evict: () => this.evict() };
+    if (bytes > 0) backlog.hold(holder, bytes);
+    await new Promise<void>((resolve) => {
+      this.#wakeReceiver = resolve;
     });
-    stream.end();
-  }
-
-  get isOpen(): boolean {
-    return this.#stream.writable && !this.#stream.closed;
-  }
-
-  /** Asks a client that is still sending to stop (RFC 9113, 8.1). This is deferred so that Node sends the trailers first. */
-  #closeSoon(): void {
-    if (!this.#stream.readableEnded) this.#clock.defer(() => this.#stream.close());
-  }
-
-  /** Reads into a new buffer, so that a message does not keep a larger connection buffer alive. */
-  async #read(length: number): Promise<Buffer | null> {
-    const bytes = Buffer.allocUnsafe(length);
-    for (let filled = 0; ; ) {
-      const copied = this.#unread.copy(bytes, filled);
-      this.#unread = this.#unread.subarray(copied);
-      filled += copied;
-      if (filled === length) return bytes;
-      if (!this.#isReceiving || this.#stream.readableEnded) return null;
-      await new Promise<void>((resolve) => {
-        this.#wakeReceiver = resolve;
-        this.#stream.resume();
-      });
-    }
-  }
-}
-
-const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
-/**
- * The most that one backlog entry counts towards `BYTES_MAX`. It is the size of the largest read response. The watch events of one revision
- * may be larger, and the cap ensures that they can still be sent.
- */
-const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** New large responses wait while the unsent data that was queued within the last `FRESH_MS` exceeds this size. */
-const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
-const FRESH_MS = 1_000;
-const WAIT_MS_MAX = 5 * 60_000;
-
-/**
- * Limits the memory held for slow clients: partly received requests and unread responses. Over the limit, the client that has been stalled
- * longest is evicted. Refusing new calls instead would let one stuck client lock out all others.
- */
-export class Backlog {
-  readonly #clock: Clock;
-  /** The entries, oldest first, keyed by the function that evicts each. */
-  readonly #evictions = new Map<() => void, { readonly bytes: number; readonly sinceMs: number }>();
-  #bytes = 0;
-
-  constructor(clock: Clock) {
-    this.#clock = clock;
-  }
-
-  /** Waits up to `FRESH_MS` for clients to read recent responses, so that a burst of responses does not evict healthy clients. */
-  async untilDrained(): Promise<void> {
-    const endMs = this.#clock.nowMs() + FRESH_MS;
-    while (this.#bytes > FRESH_BYTES_MAX && this.#freshBytes > FRESH_BYTES_MAX && this.#clock.nowMs() < endMs)
-      await new Promise<void>((resolve) => this.#clock.setTimer(FRESH_MS / 50, resolve));
-  }
-
-  get #freshBytes(): number {
-    const fromMs = this.#clock.nowMs() - FRESH_MS;
-    return [...this.#evictions.values()].reduce(
-      (sum, { bytes, sinceMs }) => sum + (sinceMs > fromMs ? bytes : 0),
-      0,
-    );
-  }
-
-  /** Adds `bytes` to the backlog until `wait` settles. `onEvicted` is called if the client is evicted, and must make `wait` settle. */
-  async hold<T>(bytes: number, wait: Promise<T>, onEvicted: () => void): Promise<T> {
-    const counted = Math.min(bytes, ENTRY_BYTES_MAX);
-    const release = (): void => {
-      timer.cancel();
-      if (this.#evictions.delete(evict)) this.#bytes -= counted;
-    };
-    const evict = (): void => {
-      release();
-      onEvicted();
-    };
-    const timer = this.#clock.setTimer(WAIT_MS_MAX, evict);
-    this.#evictions.set(evict, { bytes: counted, sinceMs: this.#clock.nowMs() });
-    this.#bytes += counted;
-    for (const evictOldest of this.#evictions.keys()) {
-      if (this.#bytes <= BYTES_MAX) break;
-      evictOldest();
-    }
-    try {
-      return await wait;
-    } finally {
-      release();
-    }
+    backlog.release(holder);
+    return true;
   }
 }

@@ -58,8 +58,8 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
 
   const unary: Readonly<Record<string, UnaryMethod>> = {
     "etcdserverpb.KV/Range": async (request, call) => {
-      const { revision, response } = await readRange(request, call);
-      return withHeader(revision, response);
+      const { revision, chunks } = await readRange(request, call);
+      return [HEADER_ONLY.encode({ header: header(revision) }), ...chunks];
     },
     "etcdserverpb.KV/Put": write("put"),
     "etcdserverpb.KV/DeleteRange": write("delete-range"),

@@ -1,9 +1,3 @@
-import {
-  createServer,
-  type IncomingHttpHeaders,
-  type ServerHttp2Session,
-  type ServerHttp2Stream,
-} from "node:http2";
 import type { Socket } from "node:net";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Context } from "../platform/async/context.ts";
@@ -14,29 +8,28 @@ import { type Clock, nextTurn } from "../platform/clock.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
-import { Backlog, CallStream, type Hold } from "./call-stream.ts";
+import { overloaded } from "../replica/sql-errors.ts";
+import { Backlog } from "./backlog.ts";
+import { CALL_BYTES, type CallContext, CallStream } from "./call-stream.ts";
 import {
   type GrpcCall,
+  type GrpcMessage,
   type GrpcMethod,
-  parseTimeout,
   type StreamingMethod,
   toGrpcStatus,
   type UnaryMethod,
 } from "./grpc.ts";
+import { Http2Connection, STREAMS_MAX } from "./http2.ts";
 
 const [KIB, MIB] = [1024, 1024 * 1024];
 /** The same limit as in etcd. */
 const REQUEST_BYTES_MAX = 1.5 * MIB;
 /** A request on a stream only names a key range or a lease, so it is small. */
 const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
-/** The estimated memory overhead of a call, excluding its messages. */
-const CALL_BYTES = 24 * KIB;
 /** A streaming call may also buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
 /** The limit on concurrent unary calls per connection. Further calls queue in this server, so that they do not crowd out other clients. */
 const RUNNING_MAX = 64;
-const PING_EVERY_MS = 60_000;
-const PING_TIMEOUT_MS = 20_000;
 /** Streams survive this many election timeouts without a leader, so that an ordinary election does not end them. etcd does the same. */
 const ELECTIONS_MAX = 3;
 /** The election timeout to assume while the node has no cluster, and thus no timeout of its own. */
@@ -47,10 +40,10 @@ interface GrpcServerOptions extends Context {
   readonly methods: ReadonlyMap<string, GrpcMethod>;
 }
 
-interface Connection {
-  readonly origin: string;
-  readonly hold: Hold;
+interface Connection extends CallContext {
   readonly running: Semaphore;
+  /** The calls whose method has not returned. Cancelled calls count too, or rapid resets would evade the limit (CVE-2023-44487). */
+  calls: number;
 }
 
 /**
@@ -63,12 +56,7 @@ interface Connection {
  */
 export class GrpcServer {
   readonly #options: GrpcServerOptions;
-  readonly #http2 = createServer({
-    settings: { maxConcurrentStreams: 1_000, maxHeaderListSize: 8 * KIB },
-    // In MB, and effectively unlimited. By default Node refuses all calls on a connection that has 10 MB of unsent responses.
-    maxSessionMemory: 1_000,
-  });
-  readonly #sessions = new Set<ServerHttp2Session>();
+  readonly #connections = new Set<Http2Connection>();
   readonly #unaryCalls = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
   readonly #streams = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
   readonly #backlog: Backlog;
@@ -78,35 +66,35 @@ export class GrpcServer {
   #isLeaderless = false;
 
   constructor(options: GrpcServerOptions) {
-    const { scope, clock } = options;
+    const { scope } = options;
     this.#options = options;
-    this.#backlog = new Backlog(clock);
+    this.#backlog = new Backlog(scope);
     this.#leaderGrace = scope.timeout();
     scope.defer(() => {
-      // GOAWAY asks clients to make their next calls elsewhere. Each connection closes after its last response.
-      for (const session of this.#sessions) session.close();
+      for (const connection of this.#connections) connection.close();
       for (const end of this.#streamingCalls.values()) end(scope.signal.reason);
     });
   }
 
   /** Serves gRPC on a new connection. `origin` is the URL at which the client has reached this node. */
   accept(socket: Socket, origin: string): void {
-    const evict = (): void => {
-      if (socket.destroyed) return;
-      const message = "Disconnected a slow etcd client.";
-      this.#options.logger.log("warn", message, { client: socket.remoteAddress ?? origin });
-      socket.destroy();
-    };
-    const hold: Hold = (bytes, wait) => this.#backlog.hold(bytes, wait, evict);
-    const connection = { origin, hold, running: new Semaphore(RUNNING_MAX) };
-    this.#http2.once("session", (session) => {
-      this.#sessions.add(session);
-      socket.on("close", () => this.#sessions.delete(session));
-      keepAlive(session, socket, this.#options.clock);
-      session.on("error", () => socket.destroy());
-      session.on("stream", (stream, headers) => void this.#serve(stream, headers, connection));
+    const { scope, clock, logger } = this.#options;
+    const backlog = this.#backlog;
+    const client = socket.remoteAddress ?? origin;
+    const http2 = new Http2Connection(socket, {
+      scope,
+      clock,
+      backlog,
+      onStream: (id, metadata) => {
+        const call = new CallStream(id, metadata, connection);
+        void this.#serve(call, connection);
+        return call;
+      },
+      onEvicted: () => logger.log("warn", "Disconnected a slow etcd client.", { client }),
     });
-    this.#http2.emit("connection", socket);
+    const connection: Connection = { http2, origin, backlog, running: new Semaphore(RUNNING_MAX), calls: 0 };
+    this.#connections.add(http2);
+    socket.on("close", () => this.#connections.delete(http2));
   }
 
   /** Call this whenever the leader may have changed. */
@@ -126,54 +114,55 @@ export class GrpcServer {
       this.#streamingCalls.get(call)?.(new TrivetError("no-leader", "This node has no leader."));
   }
 
-  async #serve(raw: ServerHttp2Stream, metadata: IncomingHttpHeaders, connection: Connection): Promise<void> {
-    const { methods, clock, logger } = this.#options;
-    const { origin, hold } = connection;
-    // An error means that the client has reset the stream or disconnected. A "close" event follows.
-    raw.on("error", () => undefined);
-    if (raw.closed || raw.destroyed) return void raw.destroy();
-    const stream = new CallStream(raw, hold, clock);
-    const call = describeCall(stream, metadata, origin, this.#backlog);
-    const path = String(metadata[":path"]);
+  async #serve(call: CallStream, connection: Connection): Promise<void> {
+    const { methods, logger } = this.#options;
+    const path = call.metadata[":path"] ?? "";
+    const method = methods.get(path);
+    // Let the connection finish its read first. The request has then usually arrived, and a call that is already reset costs nothing.
+    await null;
+    if (!call.isOpen) return;
+    connection.calls++;
     try {
-      const method = methods.get(path);
+      if (connection.calls > STREAMS_MAX) throw overloaded();
       if (method === undefined) throw new TrivetError("grpc-unimplemented", `unknown method ${path}`);
-      if ("stream" in method) await this.#runStreaming(method.stream, stream, call);
-      else await stream.send(await this.#runUnary(method.unary, stream, call, connection));
-      stream.end({ status: GRPC_STATUS.ok, message: "" });
+      if ("stream" in method) await this.#runStreaming(method.stream, call);
+      else {
+        const request = await call.receive(REQUEST_BYTES_MAX, CALL_BYTES);
+        if (request === null) throw new TrivetError("grpc-invalid", "the request has no message");
+        call.stopReceiving();
+        call.write(await this.#runUnary(method.unary, request, call, connection));
+      }
+      call.end(null);
     } catch (error) {
-      const end = toGrpcStatus(error);
-      if (end.status === GRPC_STATUS.unknown && !raw.closed)
+      const failure = toGrpcStatus(error);
+      if (failure.status === GRPC_STATUS.unknown && call.isOpen)
         logger.log("error", "An etcd request failed.", { method: path, reason: error });
-      stream.end(end);
+      call.end(failure);
     }
-    await hold(CALL_BYTES, stream.closed);
+    connection.calls--;
   }
 
-  async #runUnary(
+  #runUnary(
     method: UnaryMethod,
-    stream: CallStream,
-    call: GrpcCall,
-    { hold, running }: Connection,
-  ): Promise<Uint8Array> {
-    const request = await hold(CALL_BYTES, stream.receive(REQUEST_BYTES_MAX));
-    if (request === null) throw new TrivetError("grpc-invalid", "the request has no message");
-    stream.stopReceiving();
+    request: Uint8Array,
+    call: CallStream,
+    { running }: Connection,
+  ): Promise<GrpcMessage> {
     return this.#unaryCalls.run((claim) => {
       // Count the request three times, because the log and the bus each make a copy.
       claim(CALL_BYTES + 3 * request.byteLength);
       return running.run(() => {
-        if (!stream.isOpen) throw new TrivetError("grpc-cancelled", "the client cancelled the request");
+        if (!call.isOpen) throw new TrivetError("grpc-cancelled", "the client cancelled the request");
         return method(request, call);
       });
     });
   }
 
-  #runStreaming(method: StreamingMethod, stream: CallStream, call: GrpcCall): Promise<void> {
+  #runStreaming(method: StreamingMethod, call: CallStream): Promise<void> {
     const { clock } = this.#options;
     const running = this.#streams.run((claim) => {
       claim(STREAM_BYTES);
-      return method({ requests: readRequests(stream, clock), send: (message) => stream.send(message) }, call);
+      return method({ requests: readRequests(call, clock), send: (message) => call.send(message) }, call);
     });
     return new Promise((resolve, reject) => {
       running.then(resolve, reject);
@@ -184,49 +173,10 @@ export class GrpcServer {
   }
 }
 
-/**
- * Closes the connection if a ping times out. This detects a client machine that has disappeared. It also detects certain protocol errors,
- * after which Node stops reading but emits no event and keeps the socket open forever.
- */
-function keepAlive(session: ServerHttp2Session, socket: Socket, clock: Clock): void {
-  const ping = (): void => {
-    timer = clock.setTimer(PING_TIMEOUT_MS, () => socket.destroy());
-    if (session.destroyed) return;
-    session.ping((error) => {
-      if (error !== null) return;
-      timer.cancel();
-      timer = clock.setTimer(PING_EVERY_MS, ping);
-    });
-  };
-  let timer = clock.setTimer(PING_EVERY_MS, ping);
-  socket.on("close", () => timer.cancel());
-}
-
-function describeCall(
-  { closed }: CallStream,
-  metadata: IncomingHttpHeaders,
-  origin: string,
-  backlog: Backlog,
-): GrpcCall {
-  let over: AbortController | null = null;
-  return {
-    metadata,
-    origin,
-    untilDrained: () => backlog.untilDrained(),
-    timeoutMs: parseTimeout(metadata["grpc-timeout"]),
-    // Created lazily, since most calls do not need a signal.
-    get signal() {
-      if (over === null) void closed.then(() => over?.abort());
-      over ??= new AbortController();
-      return over.signal;
-    },
-  };
-}
-
 /** Yields one request per turn of the event loop, so that a flood of requests does not delay heartbeats. */
 async function* readRequests(stream: CallStream, clock: Clock): AsyncGenerator<Uint8Array> {
   for (;;) {
-    const request = await stream.receive(STREAM_REQUEST_BYTES_MAX);
+    const request = await stream.receive(STREAM_REQUEST_BYTES_MAX, 0);
     if (request === null) return;
     yield request;
     await nextTurn(clock);

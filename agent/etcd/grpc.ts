@@ -1,4 +1,3 @@
-import type { IncomingHttpHeaders } from "node:http2";
 import { errorTraits, GRPC_STATUS } from "../platform/errors.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 
@@ -14,14 +13,17 @@ export interface GrpcCall {
   readonly signal: AbortSignal;
   /** The client's timeout, but at most `TIMEOUT_MS`. */
   readonly timeoutMs: number;
-  readonly metadata: IncomingHttpHeaders;
+  readonly metadata: Readonly<Record<string, string>>;
   /** The URL at which the client has reached this node: `http://IP:PORT`, `https://IP:PORT` or `unix://PATH`. */
   readonly origin: string;
   /** Await this before building a large response. See `Backlog.untilDrained`. */
   readonly untilDrained: () => Promise<void>;
 }
 
-export type UnaryMethod = (request: Uint8Array, call: GrpcCall) => Promise<Uint8Array>;
+/** An encoded message, whole or in chunks. Chunks are sent without being joined. */
+export type GrpcMessage = Uint8Array | readonly Uint8Array[];
+
+export type UnaryMethod = (request: Uint8Array, call: GrpcCall) => Promise<GrpcMessage>;
 
 export interface MessageStream {
   /** The client's messages, until it half-closes the stream. */
@@ -46,8 +48,8 @@ const UNITS_MS: Readonly<Record<string, number>> = {
   n: 1e-6,
 };
 
-export function parseTimeout(header: unknown): number {
-  const [, amount, unit = ""] = /^(\d{1,8})([HMSmun])$/.exec(String(header)) ?? [];
+export function parseTimeout(header = ""): number {
+  const [, amount, unit = ""] = /^(\d{1,8})([HMSmun])$/.exec(header) ?? [];
   return amount === undefined ? TIMEOUT_MS : Math.min(Number(amount) * (UNITS_MS[unit] ?? 0), TIMEOUT_MS);
 }
 

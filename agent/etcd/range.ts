@@ -1,12 +1,13 @@
 import { Semaphore } from "../platform/async/semaphore.ts";
 import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
+import { bool, bytes, int, message, repeated } from "../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService, KvWritten } from "../replica/kv-service.ts";
 import { readTimeout } from "../replica/sql-errors.ts";
 import { KvError, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
-import { RANGE_REQUEST, RANGE_RESPONSE } from "../store/data/kv-messages.ts";
+import { KEY_VALUE, RANGE_REQUEST } from "../store/data/kv-messages.ts";
 import type { GrpcCall } from "./grpc.ts";
 
 const MIB = 1024 * 1024;
@@ -17,13 +18,22 @@ const LIMITED_BYTES = 24 * MIB;
 /** A range without a limit is never truncated. Above this size it is refused. */
 const RESPONSE_BYTES_MAX = 64 * MIB;
 
+/** A `RANGE_RESPONSE` whose keys and values stay encoded. */
+const PAGE = message({ kvs: repeated(bytes(2)), more: bool(3), count: int(4) });
+
+interface Range {
+  readonly revision: number;
+  /** Joined, the chunks are a `RANGE_RESPONSE` without its header. */
+  readonly chunks: readonly Uint8Array[];
+}
+
 type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 
 /** Implements etcd's Range. Large ranges are read one at a time, each page by page at a single revision. */
 export function rangeReader(
   kv: KvService,
   clock: Clock,
-): (request: Uint8Array, call: GrpcCall) => Promise<KvWritten> {
+): (request: Uint8Array, call: GrpcCall) => Promise<Range> {
   const large = new Semaphore(1);
   return (request, call) => {
     const deadline = new Deadline(clock, call.timeoutMs);
@@ -35,39 +45,46 @@ export function rangeReader(
       invariant(found.kind === "kv-range", "the response has the kind of the request");
       return found;
     };
-    const readLarge = async (): Promise<KvWritten> => {
+    const readLarge = async (): Promise<Range> => {
       await call.untilDrained();
-      return joinPages(request, read).catch((error: unknown) => {
+      return readPages(request, read).catch((error: unknown) => {
         // Start over with linearizable reads if a compaction happened between two pages, or a spare got a page from a lagging node.
         if (!isTrivetError(error, "kv-compacted", "kv-future-revision")) throw error;
-        return joinPages(request, (next) => read(next, false));
+        return readPages(request, (next) => read(next, false));
       });
     };
     // A large range must queue. Discard its first page and read that page again later, so that queued requests hold no memory.
-    return read(request).then((found) =>
-      found.response.byteLength < PAGE_BYTES ? found : large.run(readLarge),
+    return read(request).then(({ revision, response }) =>
+      response.byteLength < PAGE_BYTES ? { revision, chunks: [response] } : large.run(readLarge),
     );
   };
 }
 
-async function joinPages(request: Uint8Array, read: ReadPage): Promise<KvWritten> {
+/** The pages are never joined or encoded again. A repeated protobuf field is a plain sequence, so their entries can follow each other. */
+async function readPages(request: Uint8Array, read: ReadPage): Promise<Range> {
   const wanted = RANGE_REQUEST.decode(request);
-  const limit = Math.max(0, Number(wanted.limit));
-  const first = await read(request);
-  const revision = wanted.revision > 0 ? wanted.revision : first.revision;
-  let all = RANGE_RESPONSE.decode(first.response);
-  let bytes = first.response.byteLength;
-  while (all.more && (limit === 0 || (all.kvs.length < limit && bytes < LIMITED_BYTES))) {
-    if (bytes > RESPONSE_BYTES_MAX) {
-      const { code, message } = new KvError("kv-answer-too-large");
-      throw new TrivetError(code, message);
+  const limit = wanted.limit > 0 ? Number(wanted.limit) : Number.POSITIVE_INFINITY;
+  const chunks: Uint8Array[] = [];
+  let { revision, response } = await read(request);
+  const { count } = PAGE.decode(response);
+  for (let keys = 0, size = 0; ; ) {
+    const { kvs, ...ending } = PAGE.decode(response);
+    chunks.push(response.subarray(0, response.length - PAGE.encode(ending).length));
+    keys += kvs.length;
+    size += response.length;
+    const last = kvs.at(-1);
+    if (last === undefined || !ending.more || keys >= limit || (wanted.limit > 0 && size >= LIMITED_BYTES))
+      return { revision, chunks: [...chunks, PAGE.encode({ more: ending.more, count })] };
+    if (size > RESPONSE_BYTES_MAX) {
+      const tooLarge = new KvError("kv-answer-too-large");
+      throw new TrivetError(tooLarge.code, tooLarge.message);
     }
-    const key = Buffer.concat([all.kvs.at(-1)?.key ?? wanted.key, Uint8Array.of(0)]);
-    const left = limit === 0 ? 0 : Math.min(limit, Number(all.count)) - all.kvs.length;
-    const { response } = await read(RANGE_REQUEST.encode({ ...wanted, key, revision, limit: left }));
-    const { kvs, more } = RANGE_RESPONSE.decode(response);
-    all = { ...all, kvs: all.kvs.concat(kvs), more };
-    bytes += response.byteLength;
+    const next = RANGE_REQUEST.encode({
+      ...wanted,
+      key: Buffer.concat([KEY_VALUE.decode(last).key, Uint8Array.of(0)]),
+      revision: wanted.revision > 0 ? wanted.revision : revision,
+      limit: Math.min(limit, Number(count)) - keys,
+    });
+    ({ response } = await read(next));
   }
-  return { revision: first.revision, response: RANGE_RESPONSE.encode(all) };
 }

@@ -9,7 +9,7 @@ import {
 } from "../../agent/store/data/kv-messages.ts";
 import { below, createRequest, frame } from "./etcd-client.ts";
 
-const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
+export const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
 /** HTTP/2 frame types and one flag (RFC 9113, 6). */
 const [DATA, HEADERS, RST_STREAM, SETTINGS, END_HEADERS] = [0, 1, 3, 4, 4];
 const [NO_ERROR, CANCEL] = [0, 8];
@@ -48,12 +48,12 @@ export class Garbage {
     return { method, message: this.#maybeDamage(message) };
   }
 
-  /** Everything that a client sends on one connection: calls, stream resets, and frames of any type. */
-  connection(): Uint8Array {
+  /** Everything that a client sends on one connection: calls, stream resets, and frames of any type. By default the calls go to etcd's methods. */
+  connection(onlyPath?: string): Uint8Array {
     const frames = [PREFACE, http2Frame(SETTINGS, 0, 0, Buffer.alloc(0))];
     for (let id = 1; id < 12; id += 2) {
       const { method, message } = this.request();
-      const path = `/etcdserverpb.${method}`;
+      const path = onlyPath ?? `/etcdserverpb.${method}`;
       // RFC 7541: POST and http from the static table, then the authority and the path as literals.
       const headers = Buffer.from(
         `\x83\x86\x01\x01a\x04${String.fromCharCode(path.length)}${path}`,
@@ -93,7 +93,12 @@ export class Garbage {
   }
 }
 
-function http2Frame(type: number, flags: number, id: number, payload: Buffer): Buffer<ArrayBuffer> {
+export function http2Frame(
+  type: number,
+  flags: number,
+  id: number,
+  payload: Uint8Array,
+): Buffer<ArrayBuffer> {
   const head = Buffer.alloc(9);
   head.writeUIntBE(payload.length, 0, 3);
   head.set([type, flags], 3);
