@@ -1,7 +1,7 @@
 import { type AgentStatus, apiUrlFor } from "../membership/view/agent-status.ts";
 import type { Message } from "../platform/protobuf.ts";
 import type { Random } from "../platform/random.ts";
-import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { KvService, KvWritten } from "../replica/kv-service.ts";
 import { type KvLease, type KvMethod, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { LEASE_GRANT_REQUEST, LEASE_REQUEST } from "../store/data/kv-messages.ts";
@@ -54,6 +54,15 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     const found = await kv.read({ kind: "kv-leases", id }, { level: "linearizable", timeoutMs });
     return found.kind === "kv-leases" ? found.leases : [];
   };
+  const grantLease = async (request: Uint8Array, { timeoutMs }: GrpcCall): Promise<Uint8Array> => {
+    const wanted = LEASE_GRANT_REQUEST.decode(request, REQUEST_FIELDS_MAX);
+    const grant = (id: KvLease["id"]): Promise<KvWritten> =>
+      kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ ...wanted, id }), { timeoutMs });
+    const { revision, response } = wanted.id === 0 ? await grantNew(grant, random) : await grant(wanted.id);
+    return withHeader(revision, response);
+  };
+  const api = { kv, withHeader, grantLease };
+  const locks = () => import("./concurrency.ts");
   const readRange = rangeReader(kv, clock);
 
   const unary: Readonly<Record<string, UnaryMethod>> = {
@@ -65,13 +74,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     "etcdserverpb.KV/DeleteRange": write("delete-range"),
     "etcdserverpb.KV/Txn": write("txn"),
     "etcdserverpb.KV/Compact": write("compact"),
-    "etcdserverpb.Lease/LeaseGrant": async (request, { timeoutMs }) => {
-      const wanted = LEASE_GRANT_REQUEST.decode(request, REQUEST_FIELDS_MAX);
-      const grant = (id: KvLease["id"]): Promise<KvWritten> =>
-        kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ ...wanted, id }), { timeoutMs });
-      const { revision, response } = wanted.id === 0 ? await grantNew(grant, random) : await grant(wanted.id);
-      return withHeader(revision, response);
-    },
+    "etcdserverpb.Lease/LeaseGrant": grantLease,
     "etcdserverpb.Lease/LeaseRevoke": write("lease-revoke"),
     "etcdserverpb.Lease/LeaseTimeToLive": async (request, call) => {
       const { id, keys } = LEASE_TIME_TO_LIVE_REQUEST.decode(request, REQUEST_FIELDS_MAX);
@@ -85,6 +88,13 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     "etcdserverpb.Cluster/MemberList": (_, call) =>
       respond(MEMBER_LIST_RESPONSE, { members: describeMembers(status(), call.origin) }, call),
     "etcdserverpb.Auth/AuthStatus": (_, call) => respond(AUTH_STATUS_RESPONSE, { enabled: false }, call),
+    // Clients that are configured with a password recognize this text, and continue without a token.
+    "etcdserverpb.Auth/Authenticate": () =>
+      Promise.reject(new TrivetError("bad-parameter", "etcdserver: authentication is not enabled")),
+    "v3lockpb.Lock/Unlock": async (...args) => (await locks()).unlock(api, ...args),
+    "v3electionpb.Election/Proclaim": async (...args) => (await locks()).proclaim(api, ...args),
+    "v3electionpb.Election/Leader": async (...args) => (await locks()).leader(api, ...args),
+    "v3electionpb.Election/Resign": async (...args) => (await locks()).resign(api, ...args),
     "grpc.health.v1.Health/Check": async () =>
       HEALTH_RESPONSE.encode({
         status: (await checkHealth(kv, "linearizable")) === null ? SERVING : NOT_SERVING,
@@ -102,6 +112,10 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     ...maintenanceMethods({ ...options, withHeader, respond }),
     ["/etcdserverpb.Watch/Watch", { stream: watchMethod({ kv, header, progressMs, clock }) }],
     ["/etcdserverpb.Lease/LeaseKeepAlive", { stream: keepAlive }],
+    // Lock and Campaign are unary, but may wait forever. As streams, they delay neither other calls nor a shutdown.
+    ["/v3lockpb.Lock/Lock", { stream: async (...args) => (await locks()).acquire(api, ...args, "lock") }],
+    ["/v3electionpb.Election/Campaign", { stream: async (...args) => (await locks()).acquire(api, ...args) }],
+    ["/v3electionpb.Election/Observe", { stream: async (...args) => (await locks()).observe(api, ...args) }],
   ]);
 }
 

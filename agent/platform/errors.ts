@@ -190,6 +190,7 @@ export const ERRORS = {
   "grpc-cancelled": etcdRefused(GRPC_STATUS.cancelled),
   "grpc-invalid": etcdRefused(GRPC_STATUS.invalidArgument),
   "grpc-unimplemented": etcdRefused(GRPC_STATUS.unimplemented),
+  "grpc-unknown": etcdRefused(GRPC_STATUS.unknown),
   "kv-answer-too-large": etcdRefused(GRPC_STATUS.resourceExhausted),
   "kv-compacted": etcdRefused(GRPC_STATUS.outOfRange),
   "kv-duplicate-key": etcdRefused(GRPC_STATUS.invalidArgument),
