@@ -27,6 +27,7 @@ const ON_DEMAND = [
   "agent/update/workloads.ts",
   "agent/etcd/start-etcd-server.ts",
   "agent/etcd/concurrency.ts",
+  "agent/etcd/gateway.ts",
   "agent/membership/lifecycle/scheduled-backups.ts",
   "agent/store/backup/export-database.ts",
   "agent/store/backup/validate-upload.ts",

@@ -33,7 +33,7 @@ export interface EtcdAddresses {
 interface ListenersOptions extends Context, EtcdAddresses {
   /** `origin` is the URL at which the client has reached this node. */
   readonly onHttp2: (socket: Socket, origin: string) => void;
-  readonly onHttp1: (socket: Socket) => void;
+  readonly onHttp1: (socket: Socket, origin: string) => void;
 }
 
 /**
@@ -68,7 +68,7 @@ function sniff(socket: Socket, origin: string, { onHttp1, onHttp2, clock }: List
     socket.pause().unshift(first);
     if (HTTP2_BEGINS.startsWith(first.toString("latin1", 0, HTTP2_BEGINS.length)))
       return onHttp2(socket, origin);
-    onHttp1(socket);
+    onHttp1(socket, origin);
     socket.resume();
   });
 }
@@ -82,7 +82,7 @@ function createTlsAcceptor(
     requestCert: true,
     rejectUnauthorized: true,
     handshakeTimeout: SILENCE_MS,
-    // Prefer HTTP/1.1: gRPC clients offer only h2, so a client that offers both, such as curl, wants /health or /version.
+    // Prefer HTTP/1.1: gRPC clients offer only h2, so a client that offers both, such as curl, wants JSON.
     ALPNProtocols: ["http/1.1", "h2"],
   });
   const clients = new Map<Socket, X509Certificate>();
@@ -103,7 +103,7 @@ function createTlsAcceptor(
     clients.set(socket, peer);
     socket.on("close", () => clients.delete(socket));
     if (socket.alpnProtocol === "h2") onHttp2(socket, socketOrigin("https", socket));
-    else onHttp1(socket);
+    else onHttp1(socket, socketOrigin("https", socket));
   });
   let loaded = "";
   const begin = async (socket: Socket): Promise<void> => {

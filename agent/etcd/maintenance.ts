@@ -4,7 +4,7 @@ import type { Context } from "../platform/async/context.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
 import type { Scratch } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
-import { bool, bytes, int, type Message, message, nested, repeated, text } from "../platform/protobuf.ts";
+import { bytes, int, type Message, message, nested, repeated } from "../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService } from "../replica/kv-service.ts";
@@ -12,7 +12,7 @@ import { overloaded, readTimeout } from "../replica/sql-errors.ts";
 import type { DatabaseService } from "../replica/sql-service.ts";
 import { ALL_KEYS } from "../store/data/kv.ts";
 import type { GrpcCall, GrpcMethod, MessageStream } from "./grpc.ts";
-import { type Decoded, toEtcdId } from "./messages.ts";
+import { type Decoded, STATUS_RESPONSE, toEtcdId } from "./messages.ts";
 
 /** Clients use the version to detect which features the server supports. */
 export const ETCD_VERSION = "3.6.0";
@@ -160,15 +160,3 @@ const HASH_REQUEST = message({ revision: int(1) });
 const HASH_RESPONSE = message({ hash: int(2), compactedRevision: int(3), at: int(4) });
 
 const SNAPSHOT_RESPONSE = message({ remainingBytes: int(2), blob: bytes(3) });
-
-const STATUS_RESPONSE = message({
-  version: text(2),
-  dbSize: int(3),
-  leader: int(4),
-  raftIndex: int(5),
-  raftTerm: int(6),
-  raftAppliedIndex: int(7),
-  errors: repeated(text(8)),
-  dbSizeInUse: int(9),
-  isLearner: bool(10),
-});

@@ -62,7 +62,7 @@ export const LEASE_TIME_TO_LIVE_RESPONSE = message({
 const LEASE_STATUS = message({ id: int(1) });
 export const LEASE_LEASES_RESPONSE = message({ leases: repeated(nested(2, () => LEASE_STATUS)) });
 
-const MEMBER = message({
+export const MEMBER = message({
   id: int(1),
   name: text(2),
   peerUrls: repeated(text(3)),
@@ -72,6 +72,18 @@ const MEMBER = message({
 export type EtcdMember = Decoded<typeof MEMBER>;
 
 export const MEMBER_LIST_RESPONSE = message({ members: repeated(nested(2, () => MEMBER)) });
+
+export const STATUS_RESPONSE = message({
+  version: text(2),
+  dbSize: int(3),
+  leader: int(4),
+  raftIndex: int(5),
+  raftTerm: int(6),
+  raftAppliedIndex: int(7),
+  errors: repeated(text(8)),
+  dbSizeInUse: int(9),
+  isLearner: bool(10),
+});
 
 export const AUTH_STATUS_RESPONSE = message({ enabled: bool(2) });
 

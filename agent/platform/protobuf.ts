@@ -14,11 +14,12 @@ const [VARINT, FIXED64, BYTES, FIXED32] = [0, 1, 2, 5] as const;
 interface Kind<T> {
   readonly wire: WireType;
   readonly empty: T;
+  readonly message?: () => Message<unknown>;
   write(value: T, writer: Writer): void;
   read(reader: Reader): T;
 }
 
-interface Field<T> {
+export interface Field<T> {
   readonly number: number;
   readonly kind: Kind<unknown>;
   readonly isRepeated: boolean;
@@ -28,6 +29,7 @@ interface Field<T> {
 
 /** The codec for messages of type `T`. */
 export interface Message<T> {
+  readonly fields: readonly (readonly [name: string, Field<unknown>])[];
   encode(value: Partial<T>): Uint8Array<ArrayBuffer>;
   /** Throws `malformed-protobuf` for invalid input, or for more than `fieldsMax` fields including nested ones. */
   decode(bytes: Uint8Array, fieldsMax?: number): T;
@@ -83,6 +85,7 @@ function kindOf<T>(message: () => Message<T>): Kind<T | null> {
   return {
     wire: BYTES,
     empty: null,
+    message,
     write: (value, writer) => writer.inner(() => (message() as TableMessage<T>).write(value ?? {}, writer)),
     read: (reader) => (message() as TableMessage<T>).read(reader.inner()),
   };
@@ -95,11 +98,11 @@ export function message<T extends object>(
 }
 
 class TableMessage<T> implements Message<T> {
-  readonly #fields: readonly (readonly [string, Field<unknown>])[];
+  readonly fields: readonly (readonly [string, Field<unknown>])[];
   readonly #byNumber: ReadonlyMap<number, readonly [string, Field<unknown>]>;
 
   constructor(fields: readonly (readonly [string, Field<unknown>])[]) {
-    this.#fields = fields;
+    this.fields = fields;
     this.#byNumber = new Map(fields.map((entry) => [entry[1].number, entry]));
   }
 
@@ -110,7 +113,7 @@ class TableMessage<T> implements Message<T> {
   }
 
   write(value: Partial<T>, writer: Writer): void {
-    for (const [name, { number, kind, isRepeated }] of this.#fields) {
+    for (const [name, { number, kind, isRepeated }] of this.fields) {
       const found = (value as Record<string, unknown>)[name];
       if (found === undefined || isEmpty(found)) continue;
       for (const each of isRepeated ? (found as readonly unknown[]) : [found]) {
@@ -126,7 +129,7 @@ class TableMessage<T> implements Message<T> {
 
   read(reader: Reader): T {
     const value: Record<string, unknown> = {};
-    for (const [name, { kind, isRepeated }] of this.#fields) value[name] = isRepeated ? [] : kind.empty;
+    for (const [name, { kind, isRepeated }] of this.fields) value[name] = isRepeated ? [] : kind.empty;
     while (reader.nextField()) {
       const tag = Number(reader.varint());
       const wire = tag % 8;

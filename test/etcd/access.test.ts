@@ -1,7 +1,7 @@
 import { generateKeyPairSync, randomBytes, X509Certificate } from "node:crypto";
 import { once } from "node:events";
 import { mkdtemp, readFile, rm, stat, writeFile } from "node:fs/promises";
-import { get } from "node:https";
+import { get, request } from "node:https";
 import { networkInterfaces, tmpdir } from "node:os";
 import { join } from "node:path";
 import { json } from "node:stream/consumers";
@@ -67,6 +67,9 @@ t.test(
         t.strictSame(found.map(({ endpoint, health }) => health && endpoint).sort(), urls.toSorted());
         const [response] = await once(get(`${url}/version`, { ca, cert: ana, key: ana }), "response");
         t.match(await json(response), { etcdserver: /^3\.6/ });
+        const post = request(`${url}/v3/cluster/member/list`, { method: "POST", ca, cert: ana, key: ana });
+        const [members] = await once(post.end(), "response");
+        t.match(await json(members), { members: urls.map(() => ({ clientURLs: [/^https:/] })) });
       },
     );
 

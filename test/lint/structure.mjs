@@ -68,7 +68,7 @@ const FOLDERS = {
   },
   etcd: {
     folders: ["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
-    packages: ["node:crypto", "node:http", "node:net", "node:tls"],
+    packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls"],
   },
   failover: {
     folders: ["store/data/objects.ts", "config", "membership", "replica", "bus", "platform"],

@@ -1,0 +1,149 @@
+import { once } from "node:events";
+import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
+import { Readable } from "node:stream";
+import { isLoopbackHost } from "../config/setting-kind.ts";
+import type { Context } from "../platform/async/context.ts";
+import { Budget } from "../platform/budget.ts";
+import { nextTurn } from "../platform/clock.ts";
+import { fitToMemory } from "../platform/memory-limit.ts";
+import type { Message } from "../platform/protobuf.ts";
+import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
+import { KV_ERRORS } from "../store/data/kv.ts";
+import * as kv from "../store/data/kv-messages.ts";
+import { Backlog } from "./backlog.ts";
+import * as lock from "./concurrency.ts";
+import { type GrpcMessage, type GrpcMethod, TIMEOUT_MS, toGrpcStatus } from "./grpc.ts";
+import { parseMessages, toJson } from "./json.ts";
+import * as rpc from "./messages.ts";
+
+type Route = readonly [method: string, request: Message<unknown>, response: Message<unknown>];
+const EMPTY = rpc.HEADER_ONLY;
+const ROUTES: Readonly<Record<string, Route>> = {
+  "/kv/range": ["Range", kv.RANGE_REQUEST, kv.RANGE_RESPONSE],
+  "/kv/put": ["Put", kv.PUT_REQUEST, kv.PUT_RESPONSE],
+  "/kv/deleterange": ["DeleteRange", kv.DELETE_RANGE_REQUEST, kv.DELETE_RANGE_RESPONSE],
+  "/kv/txn": ["Txn", kv.TXN_REQUEST, kv.TXN_RESPONSE],
+  "/kv/compaction": ["Compact", kv.COMPACTION_REQUEST, EMPTY],
+  "/lease/grant": ["LeaseGrant", kv.LEASE_GRANT_REQUEST, kv.LEASE_GRANT_RESPONSE],
+  "/lease/revoke": ["LeaseRevoke", kv.LEASE_REQUEST, EMPTY],
+  "/lease/keepalive": ["LeaseKeepAlive", kv.LEASE_REQUEST, kv.LEASE_GRANT_RESPONSE],
+  "/lease/timetolive": ["LeaseTimeToLive", rpc.LEASE_TIME_TO_LIVE_REQUEST, rpc.LEASE_TIME_TO_LIVE_RESPONSE],
+  "/lease/leases": ["LeaseLeases", EMPTY, rpc.LEASE_LEASES_RESPONSE],
+  "/watch": ["Watch", rpc.WATCH_REQUEST, rpc.WATCH_RESPONSE],
+  "/cluster/member/list": ["MemberList", EMPTY, rpc.MEMBER_LIST_RESPONSE],
+  "/maintenance/status": ["Status", EMPTY, rpc.STATUS_RESPONSE],
+  "/auth/authenticate": ["Authenticate", EMPTY, EMPTY],
+  "/lock/lock": ["Lock", lock.CAMPAIGN_REQUEST, lock.LOCK_RESPONSE],
+  "/lock/unlock": ["Unlock", lock.UNLOCK_REQUEST, EMPTY],
+  "/election/campaign": ["Campaign", lock.CAMPAIGN_REQUEST, lock.CAMPAIGN_RESPONSE],
+  "/election/proclaim": ["Proclaim", lock.PROCLAIM_REQUEST, EMPTY],
+  "/election/leader": ["Leader", lock.CAMPAIGN_REQUEST, lock.LEADER_RESPONSE],
+  "/election/observe": ["Observe", lock.CAMPAIGN_REQUEST, lock.LEADER_RESPONSE],
+  "/election/resign": ["Resign", lock.PROCLAIM_REQUEST, EMPTY],
+};
+/** These methods wrap each response in `result`, and an error in `error`. */
+const STREAMS = ["LeaseKeepAlive", "Watch", "Observe"];
+/** By gRPC status. Any other status becomes 500. */
+const HTTP_STATUS: Readonly<Record<number, number>> = { 3: 400, 5: 404, 8: 429, 9: 412, 11: 400, 14: 503 };
+const [KIB, MIB] = [1024, 1024 * 1024];
+/** The largest gRPC requests fit into these sizes as base64. */
+const [BODY_BYTES_MAX, STREAM_BODY_BYTES_MAX] = [2 * MIB + 64 * KIB, 48 * KIB];
+/** The limit on one protobuf response. It is lower than with gRPC, because the conversion to JSON blocks the main thread. */
+const RESPONSE_BYTES_MAX = 5 * MIB;
+/** The estimated memory overhead of a call, excluding its messages. */
+const CALL_BYTES = 64 * KIB;
+/** TCP probes a silent client after this long, to detect a machine that has disappeared. */
+const PROBE_MS = 60_000;
+
+/** Returns a request handler that serves gRPC methods as JSON, like etcd's gateway. It limits memory in the same way as `GrpcServer`. */
+export function createGateway({ scope, clock, logger }: Context, methods: ReadonlyMap<string, GrpcMethod>) {
+  const byName = new Map([...methods].map(([path, method]) => [path.split("/")[2], method]));
+  const limits = { requestsMax: Infinity, bytesMax: fitToMemory(32 * MIB) };
+  const [unaryCalls, streams, backlog] = [new Budget(limits), new Budget(limits), new Backlog(scope)];
+  const untilDrained = (): Promise<void> => backlog.untilDrained();
+  // Convert one message per turn of the event loop, so that many large messages do not delay heartbeats.
+  let turn = Promise.resolve();
+  const convert = <T>(work: () => T): Promise<T> => {
+    turn = turn.then(() => nextTurn(clock));
+    return turn.then(work);
+  };
+
+  return async (request: IncomingMessage, response: ServerResponse, origin: string): Promise<unknown> => {
+    const { socket, url = "" } = request;
+    const route = ROUTES[/^\/v3(?:alpha|beta)?(?:\/kv(?=\/lease))?(\/[^?]*)/.exec(url)?.[1] ?? ""];
+    const method = byName.get(route?.[0] ?? "");
+    const refuse = (status: number) => response.writeHead(status).end(`${STATUS_CODES[status]}\n`);
+    if (route === undefined || method === undefined) return refuse(404);
+    if (request.method !== "POST") return refuse(405);
+    if (isFromWebPage(request, origin)) return refuse(403);
+    const over = new AbortController();
+    response.setHeader("content-type", "application/json").once("close", () => over.abort());
+    const call = { signal: over.signal, timeoutMs: TIMEOUT_MS, metadata: {}, origin, untilDrained };
+    const client = { evict: () => socket.destroy() };
+    const hold = <T>(bytes: number, wait: Promise<T>): Promise<T> => {
+      backlog.hold(client, bytes);
+      return wait.finally(() => backlog.release(client));
+    };
+    const send = async (message: GrpcMessage): Promise<void> => {
+      const chunks = [message].flat();
+      if (chunks.reduce((sum, chunk) => sum + chunk.byteLength, 0) > RESPONSE_BYTES_MAX)
+        throw new TrivetError("kv-answer-too-large", KV_ERRORS["kv-answer-too-large"]);
+      const text = await convert(() => format(route, Buffer.concat(chunks)));
+      // An error may have ended the response meanwhile, and Node would treat another write as an unhandled error.
+      if (!response.writableEnded && !response.write(text))
+        await hold(response.writableLength, once(response, "drain", { signal: call.signal }));
+    };
+    try {
+      const bytesMax = "stream" in method ? STREAM_BODY_BYTES_MAX : BODY_BYTES_MAX;
+      const expected = Math.min(Number(request.headers["content-length"] ?? bytesMax), bytesMax);
+      const body = await hold(expected, readBody(request, expected));
+      socket.setTimeout(0).setKeepAlive(true, PROBE_MS);
+      await ("stream" in method ? streams : unaryCalls).run(async (claim) => {
+        // Count the body three times, because the log and the bus each make a copy of the request.
+        claim(CALL_BYTES + 3 * body.byteLength);
+        const requests = await convert(() => parseMessages(route[1], body.toString().trim() || "{}"));
+        for (const signal of [scope.signal, call.signal]) signal.throwIfAborted();
+        if ("unary" in method) return method.unary(requests[0] ?? new Uint8Array(0), call).then(send);
+        scope.signal.addEventListener("abort", client.evict, { signal: call.signal });
+        await method.stream({ requests: Readable.from(requests), send }, call);
+      });
+      return response.end();
+    } catch (reason) {
+      if (socket.destroyed) return;
+      if (!isTrivetError(reason)) logger.log("error", "An etcd request failed.", { method: url, reason });
+      const { status: code, message } = toGrpcStatus(reason);
+      const status = HTTP_STATUS[code] ?? 500;
+      response.statusCode = status;
+      const error = { grpc_code: code, http_code: status, message, http_status: STATUS_CODES[status] };
+      const json = STREAMS.includes(route[0]) ? { error } : { error: message, message, code };
+      return response.end(`${JSON.stringify(json)}\n`);
+    }
+  };
+}
+
+/**
+ * Any web page can post to a loopback port, and with DNS rebinding it can read the response. This port serves no pages, so every request
+ * from a browser is foreign. Browsers send Origin with each POST, and Host shows the foreign name even if an extension removes Origin.
+ */
+function isFromWebPage({ headers }: IncomingMessage, origin: string): boolean {
+  if (headers.origin !== undefined || headers["sec-fetch-site"] !== undefined) return true;
+  return origin.startsWith("http:") && !isLoopbackHost((headers.host ?? "").replace(/^\[|]?:\d*$|]$/g, ""));
+}
+
+/** Reads an oversized body to its end too, so that the client gets the error instead of a reset connection. */
+async function readBody(request: IncomingMessage, bytesMax: number): Promise<Buffer> {
+  const body = Buffer.allocUnsafe(bytesMax);
+  let length = 0;
+  for await (const chunk of request as AsyncIterable<Buffer>) {
+    chunk.copy(body, length);
+    length += chunk.byteLength;
+  }
+  if (length > bytesMax) throw new TrivetError("kv-too-large", KV_ERRORS["kv-too-large"]);
+  return length === bytesMax ? body : Buffer.from(body.subarray(0, length));
+}
+
+function format([method, , message]: Route, bytes: Uint8Array): string {
+  // The descriptions of most responses lack the header, or have only its revision.
+  const result = { ...toJson(message, message.decode(bytes)), ...toJson(EMPTY, EMPTY.decode(bytes)) };
+  return `${JSON.stringify(STREAMS.includes(method) ? { result } : result)}\n`;
+}
