@@ -112,6 +112,11 @@ t.test("etcdctl works with any node, whichever node leads or dies", { skip: miss
     t.strictSame((await etcdctl("member", "list")).match(/(?<=http:..)[^,]+/g)?.sort(), endpoints.toSorted());
     const statuses = JSON.parse(await etcdctl("endpoint", "status", "-w", "json"));
     t.equal(new Set(statuses.map(({ Status }: { Status: { leader: number } }) => Status.leader)).size, 1);
+    // With `--cluster`, etcdctl 3.4 sends a whole URL as the `:authority`, which a strict HTTP/2 server rejects.
+    t.equal(
+      JSON.parse(await run(`http://${first}`, ["endpoint", "status", "--cluster", "-w", "json"])).length,
+      3,
+    );
     t.match(await (await fetch(`http://${first}/health`)).json(), { health: "true" });
     t.match(await (await fetch(`http://${first}/version`)).json(), { etcdserver: /^3\.6/ });
   });
