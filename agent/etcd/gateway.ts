@@ -10,7 +10,7 @@ import type { Message } from "../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { KV_ERRORS } from "../store/data/kv.ts";
 import * as kv from "../store/data/kv-messages.ts";
-import { Backlog } from "./backlog.ts";
+import type { Backlog } from "./backlog.ts";
 import * as lock from "./concurrency.ts";
 import { type GrpcMessage, type GrpcMethod, TIMEOUT_MS, toGrpcStatus } from "./grpc.ts";
 import { parseMessages, toJson } from "./json.ts";
@@ -56,10 +56,14 @@ const CALL_BYTES = 64 * KIB;
 const PROBE_MS = 60_000;
 
 /** Returns a request handler that serves gRPC methods as JSON, like etcd's gateway. It limits memory in the same way as `GrpcServer`. */
-export function createGateway({ scope, clock, logger }: Context, methods: ReadonlyMap<string, GrpcMethod>) {
+export function createGateway(
+  { scope, clock, logger }: Context,
+  methods: ReadonlyMap<string, GrpcMethod>,
+  backlog: Backlog,
+) {
   const byName = new Map([...methods].map(([path, method]) => [path.split("/")[2], method]));
   const limits = { requestsMax: Infinity, bytesMax: fitToMemory(32 * MIB) };
-  const [unaryCalls, streams, backlog] = [new Budget(limits), new Budget(limits), new Backlog(scope)];
+  const [unaryCalls, streams] = [new Budget(limits), new Budget(limits)];
   const untilDrained = (): Promise<void> => backlog.untilDrained();
   // Convert one message per turn of the event loop, so that many large messages do not delay heartbeats.
   let turn = Promise.resolve();

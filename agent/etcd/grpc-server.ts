@@ -5,9 +5,8 @@ import type { Timeout } from "../platform/async/scope.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
 import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
-import { GRPC_STATUS } from "../platform/errors.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
-import { TrivetError } from "../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { overloaded } from "../replica/sql-errors.ts";
 import { Backlog } from "./backlog.ts";
 import { CALL_BYTES, type CallContext, CallStream } from "./call-stream.ts";
@@ -55,11 +54,11 @@ interface Connection extends CallContext {
  * `hasleader: true` when this node has had no leader for a while, since a watch on a node that is cut off would just stay silent.
  */
 export class GrpcServer {
+  readonly backlog: Backlog;
   readonly #options: GrpcServerOptions;
   readonly #connections = new Set<Http2Connection>();
   readonly #unaryCalls = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
   readonly #streams = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
-  readonly #backlog: Backlog;
   /** The open streaming calls, each with the function that ends it. */
   readonly #streamingCalls = new Map<GrpcCall, (error: unknown) => void>();
   readonly #leaderGrace: Timeout;
@@ -68,7 +67,7 @@ export class GrpcServer {
   constructor(options: GrpcServerOptions) {
     const { scope } = options;
     this.#options = options;
-    this.#backlog = new Backlog(scope);
+    this.backlog = new Backlog(scope);
     this.#leaderGrace = scope.timeout();
     scope.defer(() => {
       for (const connection of this.#connections) connection.close();
@@ -79,7 +78,7 @@ export class GrpcServer {
   /** Serves gRPC on a new connection. `origin` is the URL at which the client has reached this node. */
   accept(socket: Socket, origin: string): void {
     const { scope, clock, logger } = this.#options;
-    const backlog = this.#backlog;
+    const { backlog } = this;
     const client = socket.remoteAddress ?? origin;
     const http2 = new Http2Connection(socket, {
       scope,
@@ -134,10 +133,9 @@ export class GrpcServer {
       }
       call.end(null);
     } catch (error) {
-      const failure = toGrpcStatus(error);
-      if (failure.status === GRPC_STATUS.unknown && call.isOpen)
+      if (!isTrivetError(error) && call.isOpen)
         logger.log("error", "An etcd request failed.", { method: path, reason: error });
-      call.end(failure);
+      call.end(toGrpcStatus(error));
     }
     connection.calls--;
   }

@@ -172,7 +172,7 @@ export class Http2Connection {
       if (!(error instanceof RangeError)) throw error;
       const reason = [uint32(this.#lastId), uint32(PROTOCOL_ERROR), Buffer.from(error.message)];
       this.#sendFrame(GOAWAY, 0, 0, Buffer.concat(reason));
-      this.#socket.write(Buffer.concat(this.#output));
+      writePieces(this.#socket, this.#output);
       this.#socket.destroy();
     }
     if (!this.#mayRead) this.#socket.pause();
@@ -318,7 +318,7 @@ export class Http2Connection {
     if (!socket.writable) return;
     const hasMore = !socket.writableNeedDrain && this.#sendStreams();
     this.#isFlushDue = false;
-    if (this.#output.length > 0) socket.write(Buffer.concat(this.#output));
+    writePieces(socket, this.#output);
     this.#output = [];
     if (socket.writableNeedDrain) this.#options.backlog.hold(this, socket.writableLength);
     else if (hasMore) this.#flushSoon();
@@ -373,6 +373,14 @@ export class Http2Connection {
     if (!stream.hasClientEnded) this.#sendFrame(RST_STREAM, 0, stream.id, uint32(NO_ERROR));
     this.#closeStream(stream);
   }
+}
+
+/** Small pieces are joined, because each write has a price. Large ones are not: the copies of a long list would pile up as garbage. */
+function writePieces(socket: Socket, pieces: readonly Uint8Array[]): void {
+  const isSmall = pieces.length > 0 && pieces.every(({ length }) => length < PAYLOAD_BYTES_MAX / 2);
+  socket.cork();
+  for (const piece of isSmall ? [Buffer.concat(pieces)] : pieces) socket.write(piece);
+  socket.uncork();
 }
 
 function check(isValid: boolean, violation: string): void {

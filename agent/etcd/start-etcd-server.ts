@@ -3,6 +3,7 @@ import type { Socket } from "node:net";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { KvService } from "../replica/kv-service.ts";
+import type { Backlog } from "./backlog.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";
 import type { GrpcMethod } from "./grpc.ts";
 import { GrpcServer } from "./grpc-server.ts";
@@ -33,7 +34,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
     ...options,
     scope,
     onHttp2: (socket, origin) => grpc.accept(socket, origin),
-    onHttp1: createHttp1Acceptor(options, methods),
+    onHttp1: createHttp1Acceptor(options, methods, grpc.backlog),
   });
   const onStatus = (status: AgentStatus): void => {
     recent = status;
@@ -43,9 +44,13 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
 }
 
 /** Returns the handler for HTTP/1.1 connections. */
-function createHttp1Acceptor(options: EtcdServerOptions, methods: ReadonlyMap<string, GrpcMethod>) {
+function createHttp1Acceptor(
+  options: EtcdServerOptions,
+  methods: ReadonlyMap<string, GrpcMethod>,
+  backlog: Backlog,
+) {
   const origins = new WeakMap<Socket, string>();
-  const load = async () => (await import("./gateway.ts")).createGateway(options, methods);
+  const load = async () => (await import("./gateway.ts")).createGateway(options, methods, backlog);
   let gateway: ReturnType<typeof load> | undefined;
   const server = createServer({ keepAliveTimeout: IDLE_MS }, async (request, response) => {
     const { url = "", socket } = request;

@@ -268,10 +268,15 @@ class Writer {
 /** Returns the encoded bytes, or a plain number if there is only one byte. */
 function encodeVarint(value: Integer): number | readonly number[] {
   if (value >= 0 && value < 0x80) return Number(value);
-  const encoded: number[] = [];
-  let rest = BigInt.asUintN(64, BigInt(value));
-  for (; rest > 0x7fn; rest >>= 7n) encoded.push(Number(rest & 0x7fn) | 0x80);
-  encoded.push(Number(rest));
+  // BigInt arithmetic is slow. Split off the first four bytes, so that both parts fit into numbers.
+  const whole =
+    typeof value === "number" && value > 0 ? value : fromBigInt(BigInt.asUintN(64, BigInt(value)));
+  const isLarge = typeof whole === "bigint";
+  const low = isLarge ? Number(whole & 0xfffffffn) : 0;
+  const encoded = isLarge ? [0, 7, 14, 21].map((shift) => ((low >> shift) & 0x7f) | 0x80) : [];
+  let rest = isLarge ? Number(whole >> 28n) : whole;
+  for (; rest > 0x7f; rest = Math.floor(rest / 0x80)) encoded.push((rest % 0x80) | 0x80);
+  encoded.push(rest);
   return encoded;
 }
 
