@@ -3,12 +3,12 @@ import type { TrivetError } from "../platform/trivet-error.ts";
 
 /** A point on the monotonic clock that a request must not outlive. */
 export class Deadline {
+  readonly atMs: number;
   readonly #clock: Clock;
-  readonly #atMs: number;
 
   constructor(clock: Clock, timeoutMs: number) {
     this.#clock = clock;
-    this.#atMs = clock.nowMs() + timeoutMs;
+    this.atMs = clock.nowMs() + timeoutMs;
   }
 
   static at(clock: Clock, atMs: number): Deadline {
@@ -17,7 +17,7 @@ export class Deadline {
 
   /** Never negative. */
   get remainingMs(): number {
-    return Math.max(0, this.#atMs - this.#clock.nowMs());
+    return Math.max(0, this.atMs - this.#clock.nowMs());
   }
 
   get hasPassed(): boolean {

@@ -23,6 +23,7 @@ import { notLeader, outcomeUnknown } from "../sql-errors.ts";
 import type { ReadLevel } from "../sql-service.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
 import { LeaderClient, PROPOSE } from "./leader-client.ts";
+import { ReadRounds } from "./read-rounds.ts";
 
 /** The minimum timeout for reading a page of keys or objects, even near the deadline, because a timeout restarts the store's thread. */
 const PAGE_MS_MIN = 1_000;
@@ -48,6 +49,7 @@ export class LocalDatastore implements Datastore {
   readonly #leader: LeaderClient;
   /** Shared by local queries and by writes forwarded from other nodes. */
   readonly #parseQueue: ParseQueue;
+  readonly #rounds: ReadRounds;
   readonly #feeds: Readonly<Record<Space, ChangeFeed>>;
 
   constructor(options: LocalDatastoreOptions) {
@@ -56,6 +58,7 @@ export class LocalDatastore implements Datastore {
     this.#options = options;
     this.#parseQueue = new ParseQueue(clock);
     this.#leader = new LeaderClient({ ...options, leaders: leadership, proposer });
+    this.#rounds = new ReadRounds(clock, (deadline) => this.#followLeader("linearizable", deadline));
     scope.defer(
       transport.handle(PROPOSE, (_from, body, { deadlineMs }) => this.#onPropose(body, deadlineMs)),
     );
@@ -88,17 +91,17 @@ export class LocalDatastore implements Datastore {
     request: DatastoreRequest,
     { level, deadline, signal }: ReadOptions,
   ): Promise<DatastoreResponse> {
-    const { store } = this.#options;
-    // Await nothing between `catchUp()` and the store access, because the replica could leave service in between.
-    const catchUp = () => this.#catchUp(level, deadline);
+    const { store, replica } = this.#options;
     const { kind } = request;
     if (kind === "query") {
       await this.#parseQueue.wait(request.statements);
       const plan = planQuery(request.statements);
-      await catchUp();
+      await this.#catchUp(level, deadline);
+      replica.state.assertServing();
       return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, signal }) };
     }
-    await catchUp();
+    await this.#catchUp(level, deadline);
+    replica.state.assertServing();
     switch (kind) {
       case "revision":
         return { kind, revision: store[request.space].revision };
@@ -130,16 +133,19 @@ export class LocalDatastore implements Datastore {
     return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
   }
 
-  /** Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. */
-  async #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {
-    const { reads, state } = this.#options.replica;
-    if (level === "none") await reads.waitReplayed(deadline.remainingMs);
-    else if (level !== "applied") {
-      const position = await this.#positionToRead(level, deadline);
-      await reads.waitApplied(position, deadline.remainingMs);
-    }
-    // Check last, at every level. The replica may have been quarantined during the wait, and its data may be wrong.
-    state.assertServing();
+  /**
+   * Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. The replica may be
+   * quarantined meanwhile, so the caller must then check that it still serves, and await nothing before it accesses the store.
+   */
+  #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> | undefined {
+    if (level === "linearizable") return this.#rounds.join(deadline);
+    if (level === "none") return this.#options.replica.reads.waitReplayed(deadline.remainingMs);
+    return level === "applied" ? undefined : this.#followLeader(level, deadline);
+  }
+
+  async #followLeader(level: "weak" | "linearizable" | "strong", deadline: Deadline): Promise<void> {
+    const position = await this.#positionToRead(level, deadline);
+    await this.#options.replica.reads.waitApplied(position, deadline.remainingMs);
   }
 
   /** Asks the leader for the entry that a read at `level` must see. */
