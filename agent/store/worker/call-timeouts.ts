@@ -18,12 +18,23 @@ interface Write {
   readonly blockedMs: () => number;
 }
 
-/** Cancels reads and dry runs: at their timeout, and when they block writes for too long. */
+/** A read or dry run that is waiting for the worker. */
+interface Limit {
+  readonly options: StoreQueryOptions;
+  dueMs: number;
+}
+
+/**
+ * Cancels reads and dry runs: at their timeout, and when they block writes for too long. Nearly all calls end within a millisecond, so they
+ * get no timers of their own. One check covers them all, every `SLOW_CALL_MS` while any are pending.
+ */
 export class CallTimeouts {
   readonly #clock: Clock;
   readonly #worker: WorkerSupervisor;
   readonly #allowance: BlockingAllowance;
   readonly #writes = new Set<Write>();
+  readonly #limits = new Map<Call, Limit>();
+  #isCheckDue = false;
 
   constructor(clock: Clock, worker: WorkerSupervisor) {
     this.#clock = clock;
@@ -31,21 +42,20 @@ export class CallTimeouts {
     this.#allowance = new BlockingAllowance(clock.nowMs());
   }
 
-  /** Awaits a cancellable call. Cancels it after `timeoutMs`, or soon after `signal` is aborted. */
-  async limit<Result>(call: Call<Result>, { timeoutMs, signal }: StoreQueryOptions): Promise<Result> {
-    const cancel = (): void =>
-      this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
-    const timer = this.#clock.setTimer(timeoutMs, cancel);
-    // Let a short query finish: cancelling it restarts the worker.
-    const cancelSoon = (): unknown => this.#clock.setTimer(SLOW_CALL_MS, cancel);
-    if (signal?.aborted === true) cancelSoon();
-    signal?.addEventListener("abort", cancelSoon);
+  /** The number of reads and dry runs that have not ended. */
+  get pending(): number {
+    return this.#limits.size;
+  }
+
+  /** Awaits a cancellable call. Cancels it soon after `timeoutMs`, or after `signal` is aborted. */
+  async limit<Result>(call: Call<Result>, options: StoreQueryOptions): Promise<Result> {
+    this.#limits.set(call, { options, dueMs: this.#clock.nowMs() + options.timeoutMs });
+    this.#checkSoon();
     try {
       return await call.result;
     } finally {
-      timer.cancel();
-      signal?.removeEventListener("abort", cancelSoon);
-      if (isRead(call.method) && call.ranMs >= SLOW_CALL_MS) this.#charge(this.#blockedMs(call, call.ranMs));
+      this.#limits.delete(call);
+      if (call.ranMs >= SLOW_CALL_MS && isRead(call.method)) this.#charge(this.#blockedMs(call, call.ranMs));
     }
   }
 
@@ -55,30 +65,41 @@ export class CallTimeouts {
    */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
-    const checkAfter = (ms: number) =>
-      this.#clock.setTimer(Math.max(SLOW_CALL_MS, ms), () => {
-        timer = checkAfter(this.#cancelBlocker());
-      });
-    let timer = checkAfter(this.#allowance.leftMs(write.sinceMs));
-    const end = (): void => {
-      timer.cancel();
-      this.#writes.delete(write);
-    };
+    const end = (): unknown => this.#writes.delete(write);
     this.#writes.add(write);
     call.result.then(end, end);
+    this.#checkSoon();
   }
 
-  /** Cancels the running call if it has blocked writes for long enough. Returns the milliseconds until the next check. */
-  #cancelBlocker(): number {
+  #checkSoon(): void {
+    if (!this.#isCheckDue) this.#clock.setTimer(SLOW_CALL_MS, () => this.#check());
+    this.#isCheckDue = true;
+  }
+
+  #check(): void {
+    const nowMs = this.#clock.nowMs();
+    for (const [call, limit] of this.#limits) {
+      const { timeoutMs, signal } = limit.options;
+      if (nowMs >= limit.dueMs)
+        this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
+      // Let an abandoned query run until the next check: cancelling it restarts the worker.
+      else if (signal?.aborted === true) limit.dueMs = nowMs;
+    }
+    if (this.#writes.size > 0) this.#cancelBlocker();
+    this.#isCheckDue = false;
+    if (this.#limits.size + this.#writes.size > 0) this.#checkSoon();
+  }
+
+  /** Cancels the running call if it has blocked writes for long enough. */
+  #cancelBlocker(): void {
     const { running } = this.#worker;
-    if (running === null) return WRITE_WAIT_MS_MAX;
+    if (running === null) return;
     const { call, ms } = running;
     const blockedMs = this.#blockedMs(call, ms);
     const allowedMs = isRead(call.method) ? this.#allowance.leftMs(this.#clock.nowMs()) : WRITE_WAIT_MS_MAX;
-    if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return allowedMs - blockedMs;
+    if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return;
     if (isRead(call.method)) this.#charge(blockedMs);
     this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
-    return WRITE_WAIT_MS_MAX;
   }
 
   /** Returns how long `call` has kept writes waiting. The result is at most `ranMs`, the time for which the call has run. */

@@ -117,11 +117,13 @@ export class WorkerSupervisor {
     method: Name,
     ...args: Parameters<WorkerMethods[Name]>
   ): Call<ReturnType<WorkerMethods[Name]>> {
-    let settle!: Pick<PendingCall, "resolve" | "reject">;
-    const result = new Promise((resolve, reject) => {
-      settle = { resolve, reject };
+    let resolve!: PendingCall["resolve"];
+    let reject!: PendingCall["reject"];
+    const result = new Promise((onValue, onError) => {
+      resolve = onValue;
+      reject = onError;
     });
-    const call = { method, args, result, ranMs: 0, isCancelled: false, ...settle };
+    const call = { method, args, result, resolve, reject, ranMs: 0, isCancelled: false };
     if (this.hasEnded) {
       call.reject(this.#end.signal.reason);
     } else {
