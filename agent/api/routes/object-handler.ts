@@ -14,7 +14,7 @@ import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from ".
 import { type ApiResponse, JSON_HEADERS, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
-import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
+import { parseTimeoutMs, type RouteContext, runRead } from "./route-context.ts";
 
 const LIST_LIMIT = 500;
 const BYTES_HEADERS = { ...JSON_HEADERS, "content-type": "application/octet-stream" } as const;
@@ -72,7 +72,7 @@ export async function listObjects(
 
 /** `PUT` or `DELETE /objects/KIND/NAMESPACE/NAME` */
 export function writeObject(
-  { objects, limits, budget, clock }: RouteContext,
+  { objects, limits, budget }: RouteContext,
   { incoming, target, parameters }: ApiRequest,
 ): Promise<ApiResponse> {
   const key = parseObjectKey(target);
@@ -85,7 +85,7 @@ export function writeObject(
       incoming.method === "DELETE"
         ? { kind: "delete", key, revision }
         : { kind: "put", key, body: await readBody(incoming, limits.bodyBytesMax, claim), revision };
-    const written = await withDeadline(clock, timeoutMs, objects.write([write], { session, timeoutMs }));
+    const written = await objects.write([write], { session, timeoutMs });
     const [uid] = written.uids;
     const headers =
       write.kind === "put" ? { etag: formatEtag(written.revision), ...JSON_HEADERS } : JSON_HEADERS;
@@ -100,7 +100,7 @@ function read<T>(
 ): Promise<T> {
   const level = parameters.choice("level", READ_LEVELS, "linearizable");
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
-  return api.budget.run(() => runRead(api, timeoutMs, () => run({ level, timeoutMs })));
+  return api.budget.run(() => runRead(api, () => run({ level, timeoutMs })));
 }
 
 function ownKind(kind: string): TrivetError {

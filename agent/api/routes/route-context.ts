@@ -56,10 +56,10 @@ export function admitToKeySpace({ isEtcdOpen }: RouteContext, { admit }: ApiRequ
   admit(isEtcdOpen ? "local" : "admin");
 }
 
-/** If a service has not responded by a request's deadline, the API waits this much longer before it gives up. */
+/** A wait with several steps gets this much extra time, so that a step that times out can report its own, more precise error. */
 const GRACE_MS = 1_000;
 
-/** Settles like `response`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
+/** Settles like `response`, or rejects with `timeout`. A single call of a service needs no such limit, since it enforces its own timeout. */
 export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promise<T>): Promise<T> {
   return new Deadline(clock, timeoutMs + GRACE_MS).race(response, () => {
     const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
@@ -67,10 +67,10 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promi
   });
 }
 
-/** Runs a read within `withDeadline`. Checks the memory held by unsent responses before and after, since other reads may add to it. */
-export async function runRead<T>(api: RouteContext, timeoutMs: number, read: () => Promise<T>): Promise<T> {
+/** Checks the memory held by unsent responses before and after a read, since other reads may add to it meanwhile. */
+export async function runRead<T>(api: RouteContext, read: () => Promise<T>): Promise<T> {
   api.unsent.assertCapacityForRead();
-  const found = await withDeadline(api.clock, timeoutMs, read());
+  const found = await read();
   api.unsent.assertCapacityForRead();
   return found;
 }

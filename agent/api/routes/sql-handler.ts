@@ -6,7 +6,7 @@ import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
-import { type TextPieces, writeJson } from "../http/write-json.ts";
+import { writeJson } from "../http/write-json.ts";
 import { encodeResults } from "./encode-results.ts";
 import { parseStatements } from "./parse-statements.ts";
 import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
@@ -14,7 +14,7 @@ import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./rout
 /** The SQL routes, which are compatible with rqlite. */
 
 /** Handles `POST /db/execute` and, if `mayRead` is true, `POST /db/request`, which runs a read-only request as a query. */
-export async function execute(
+export function execute(
   api: RouteContext,
   { incoming, parameters }: ApiRequest,
   mayRead = false,
@@ -24,41 +24,35 @@ export async function execute(
   const transaction = isTransaction(parameters);
   const session = parameters.session();
   const level = parseLevel(parameters);
-  const text = await runAndEncode(api, parameters, "requestTimeoutMs", async (timeoutMs, claim) => {
+  return respond(api, parameters, "requestTimeoutMs", async (timeoutMs, claim) => {
     const statements = parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim));
     if (mayRead && areReads(statements)) return read(api, statements, level, timeoutMs, incoming.socket);
-    const written = api.sql.execute(statements, { transaction, session, timeoutMs });
-    return withDeadline(api.clock, timeoutMs, written);
+    return await api.sql.execute(statements, { transaction, session, timeoutMs });
   });
-  api.unsent.assertCapacityForResult(text.bytes);
-  return jsonText(text);
 }
 
 /** `POST /db/session` */
 export function openSession(
-  { sql, limits, budget, clock }: RouteContext,
+  { sql, limits, budget }: RouteContext,
   { parameters }: ApiRequest,
 ): Promise<ApiResponse> {
   const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
-  return budget.run(async () =>
-    json({ session: await withDeadline(clock, timeoutMs, sql.openSession({ timeoutMs })) }),
-  );
+  return budget.run(async () => json({ session: await sql.openSession({ timeoutMs }) }));
 }
 
 /** `POST /db/query`, `GET /db/query?q=` */
-export async function query(api: RouteContext, { incoming, parameters }: ApiRequest): Promise<ApiResponse> {
+export function query(api: RouteContext, { incoming, parameters }: ApiRequest): Promise<ApiResponse> {
   refuseUnsupported(parameters);
   const level = parseLevel(parameters);
-  const text = await runAndEncode(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
+  return respond(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
     // Check before reading the body too, so that a rejected request uses no memory.
     api.unsent.assertCapacityForRead();
     const statements =
       incoming.method === "POST"
         ? parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim))
         : [statementInUrl(parameters)];
-    return read(api, statements, level, timeoutMs, incoming.socket);
+    return await read(api, statements, level, timeoutMs, incoming.socket);
   });
-  return jsonText(text);
 }
 
 function statementInUrl(parameters: QueryString): SqlStatement {
@@ -85,7 +79,7 @@ function read(
   client?: Socket,
 ): Promise<CommandResult> {
   const signal = client && disconnectSignal(client);
-  return runRead(api, timeoutMs, () => api.sql.query(statements, { level, timeoutMs, signal }));
+  return runRead(api, () => api.sql.query(statements, { level, timeoutMs, signal }));
 }
 
 /** One signal is kept per connection, since creating one costs more than a small query. */
@@ -120,27 +114,27 @@ function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString)
   });
 }
 
-function runAndEncode(
-  { limits, budget, clock }: RouteContext,
+function respond(
+  { limits, budget, unsent, clock }: RouteContext,
   parameters: QueryString,
   defaultTimeout: "requestTimeoutMs" | "queryTimeoutMs",
   run: (timeoutMs: number, claim: (bytes: number) => void) => Promise<CommandResult>,
-): Promise<TextPieces> {
+): Promise<ApiResponse> {
   const startMs = clock.nowMs();
   const timeoutMs = Math.min(
     parseTimeoutMs(parameters, limits, defaultTimeout),
     parseDbTimeoutMs(parameters),
   );
-  const format = {
-    associative: parameters.flag("associative"),
-    blobArray: parameters.flag("blob_array"),
-    pretty: parameters.flag("pretty"),
-  };
+  const associative = parameters.flag("associative");
+  const blobArray = parameters.flag("blob_array");
+  const pretty = parameters.flag("pretty");
   const timings = parameters.flag("timings");
   return budget.run(async (claim) => {
     const results = await run(timeoutMs, claim);
     const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
-    return encodeResults(results, { seconds, ...format }, clock);
+    const text = await encodeResults(results, { associative, blobArray, pretty, seconds }, clock);
+    unsent.assertCapacityForResult(text.bytes);
+    return jsonText(text);
   });
 }
 
@@ -158,7 +152,8 @@ function refuseUnsupported(parameters: QueryString): void {
 /** Parses `db_timeout`, where zero means no limit. rqlite applies it to the time in the database; here it bounds the whole request. */
 function parseDbTimeoutMs(parameters: QueryString): number {
   const none = Number.MAX_SAFE_INTEGER;
-  return /^0[a-z]*$/.test(parameters.text("db_timeout") ?? "0")
+  const given = parameters.text("db_timeout");
+  return given === undefined || /^0[a-z]*$/.test(given)
     ? none
     : parameters.durationMs("db_timeout", none, none);
 }
