@@ -8,7 +8,7 @@ import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { missingPrograms } from "../network/need-programs.ts";
 import { CLIENTS, compare, compareLoad, KIB, median, print, warmUp } from "./compare.ts";
-import type { Contender, LightRequest } from "./contender.ts";
+import type { Contender } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { measureCleanStop, measureFailover } from "./failover.ts";
 import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
@@ -48,6 +48,14 @@ try {
     await warmUp(contenders, operation, WARM_UP_SECONDS);
     for (const clients of CLIENTS) await compareLoad(contenders, { operation, clients, ...LOAD });
   }
+  for (const operation of ["read", "write"] as const)
+    await compareLoad(contenders, {
+      operation,
+      clients: 64,
+      ...LOAD,
+      atFollower: true,
+      remark: "at a follower",
+    });
   await compareCrowded();
   await compareOnOwnCore();
   await warmUp(contenders, "put an object", WARM_UP_SECONDS);
@@ -173,13 +181,11 @@ async function compareIdle(memoryTitle: string): Promise<void> {
 async function printOwn(): Promise<void> {
   const leader = await trivet.untilLed();
   const follower = trivet.members.find((member) => member !== leader) ?? leader;
-  const at = async (what: string, request: LightRequest): Promise<void> => {
-    const { perSecond } = await measureLoad(trivet, follower, request, { clients: 64, ...LOAD });
-    print(`${what}, 64 clients, per second`, [perSecond.toFixed(0)], "");
-  };
-  await at("writes through a follower", follower.requestOf("write"));
-  await at("linearizable reads through a follower", follower.requestOf("read"));
-  await at("reads with level=none", follower.requestOf("read here"));
+  const { perSecond } = await measureLoad(trivet, follower, follower.requestOf("read here"), {
+    clients: 64,
+    ...LOAD,
+  });
+  print("reads with level=none, 64 clients, per second", [perSecond.toFixed(0)], "");
 
   const startMs = performance.now();
   for (let request = 0; request < BULK_REQUESTS; request++) await leader.writeMany(BULK_ROWS);

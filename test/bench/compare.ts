@@ -9,6 +9,8 @@ interface Comparison extends Load {
   /** Extra text for the title. */
   readonly remark?: string;
   readonly rounds: number;
+  /** Sends the requests to a follower instead of the leader. */
+  readonly atFollower?: boolean;
   /** Runs before each round of each contender. */
   readonly prepare?: (contender: Contender) => Promise<unknown>;
 }
@@ -31,13 +33,14 @@ export async function warmUp(
 
 /** Loads the leader of each contender in turn. Every figure is the median of its rounds. */
 export async function compareLoad(contenders: readonly Contender[], comparison: Comparison): Promise<void> {
-  const { operation, remark = "", clients, rounds, prepare } = comparison;
+  const { operation, remark = "", clients, rounds, prepare, atFollower = false } = comparison;
   const measured = contenders.map((): LoadFigures[] => []);
   for (let round = 0; round < rounds; round++) {
     for (const [nth, contender] of contenders.entries()) {
       await prepare?.(contender);
       const leader = await contender.untilLed();
-      measured[nth]?.push(await measureLoad(contender, leader, leader.requestOf(operation), comparison));
+      const asked = (atFollower && contender.members.find((member) => member !== leader)) || leader;
+      measured[nth]?.push(await measureLoad(contender, asked, asked.requestOf(operation), comparison));
     }
   }
   const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number | null): void =>
@@ -52,8 +55,12 @@ export async function compareLoad(contenders: readonly Contender[], comparison: 
   row("per second", 0, ({ perSecond }) => perSecond);
   row("median ms", 2, ({ p50Ms }) => p50Ms);
   row("99th percentile ms", 2, ({ p99Ms }) => p99Ms);
-  row("CPU us per request, leader", 0, ({ cpuUsEach }) => cpuUsEach[0]);
-  row("CPU us per request, follower", 0, ({ cpuUsEach }) => cpuUsEach[1]);
+  row(`CPU us per request, ${atFollower ? "that follower" : "leader"}`, 0, ({ cpuUsEach }) => cpuUsEach[0]);
+  row(
+    `CPU us per request, ${atFollower ? "each other member" : "follower"}`,
+    0,
+    ({ cpuUsEach }) => cpuUsEach[1],
+  );
   if (operation !== "read" && operation !== "range")
     row("KiB to disk per request", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
   row("KiB between members per request", 2, ({ wireBytesEach }) => wireBytesEach && wireBytesEach / KIB);

@@ -1,4 +1,5 @@
 import { randomBytes } from "node:crypto";
+import { readFileSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
@@ -49,6 +50,11 @@ try {
     0,
     await Promise.all(contenders.map(measureMemory)),
   );
+  compare(
+    `a list of ${KEYS} values of 2 KiB: MiB that the leader grows`,
+    0,
+    await Promise.all(contenders.map(measureList)),
+  );
   if (IDLE_SECONDS > 0) await compareIdleKubernetes();
   for (const operation of ["put", "range"] as const) {
     await warmUp(contenders, operation, 4 * LOAD.seconds);
@@ -69,6 +75,27 @@ async function measureMemory(contender: Contender): Promise<number> {
   const { rss } = memoryOf(leader.pid);
   for (const client of clients) client.close();
   return rss;
+}
+
+/** Restarts the members before the list, so that it cannot reuse memory that the puts have left behind. Returns the peak growth of RSS. */
+async function measureList(contender: Contender): Promise<number> {
+  const [writer, large] = [await contender.untilLed(), randomBytes(2 * KIB)];
+  await repeat(KEYS, 16, (nth) => put(writer, Buffer.from(`/large/${nth}`), large));
+  await Promise.all(contender.members.map((member) => member.stop()));
+  for (const member of contender.members) member.start();
+  for (const member of contender.members) connections.delete(member);
+  const { pid, etcdUrl } = await contender.untilLed();
+  const client = new EtcdClient(etcdUrl);
+  await client.range({ ...below("/large"), limit: 1 });
+  const resident = (name: string): number =>
+    Number(new RegExp(`${name}:\\s*(\\d+)`).exec(readFileSync(`/proc/${pid}/status`, "utf8"))?.[1]) / KIB;
+  // Resets VmHWM (proc(5)).
+  writeFileSync(`/proc/${pid}/clear_refs`, "5");
+  const before = resident("VmRSS");
+  const { kvs } = await client.range(below("/large"));
+  client.close();
+  if (kvs.length !== KEYS) throw new Error(`${contender.name} listed ${kvs.length} of ${KEYS} keys`);
+  return resident("VmHWM") - before;
 }
 
 /** Measures both contenders at once. Omits the compaction that Kubernetes requests every five minutes. */
