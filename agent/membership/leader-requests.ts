@@ -4,7 +4,7 @@ import { struct, text, uint } from "../platform/codec.ts";
 import type { ErrorCode } from "../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import type { Leadership } from "../replica/member/leadership.ts";
-import { nodeIdOf } from "../replica/member-id.ts";
+import { isMemberId, nodeIdOf } from "../replica/member-id.ts";
 import type { Transport } from "../replica/ports.ts";
 import { notLeader } from "../replica/sql-errors.ts";
 
@@ -44,7 +44,7 @@ export function handleAsLeader(
   return bus.handle(method, async (from, body) => {
     const { clusterId, memberId, term } = REQUEST.decode(body);
     requireSameCluster(clusterId, leader.clusterId);
-    if (nodeIdOf(memberId) !== from)
+    if (!isMemberId(memberId) || nodeIdOf(memberId) !== from)
       throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
     if (!leader.leadsIn(term)) throw notLeader();
     return handler(from, memberId);

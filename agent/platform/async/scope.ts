@@ -43,6 +43,7 @@ export class Scope {
   readonly #pending = new Set<Timeout>();
   /** Cleanups and open children, the oldest first. */
   readonly #cleanups: (() => unknown)[] = [];
+  #isClosed = false;
   #leaveParent: (() => void) | null = null;
   /** Null unless `close` is waiting for a cleanup. */
   #closing: Promise<void> | null = null;
@@ -62,7 +63,7 @@ export class Scope {
 
   /** True from the beginning of `close`. */
   get isClosed(): boolean {
-    return this.signal.aborted;
+    return this.#isClosed;
   }
 
   /** Returns a scope that is closed when this one closes. The child may also be closed earlier, and this scope then forgets it. */
@@ -171,6 +172,7 @@ export class Scope {
 
   #close(): Promise<void> | null {
     if (this.isClosed) return this.#closing;
+    this.#isClosed = true;
     this.#controller.abort(new TrivetError("stopping", "The node is stopping."));
     for (const timeout of this.#pending) timeout.cancel();
     this.#closing = this.#unwind();

@@ -47,10 +47,10 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
     async execute(statements, { transaction: wantsTransaction, session = null, timeoutMs }) {
       const deadline = new Deadline(clock, timeoutMs);
       const needsTables = statements.some(({ sql }) => NEEDS_TABLES.test(sql));
-      const known = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
+      const { actsOnDelete, hasSequences } = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
       await parseQueue.wait(statements);
       const checks = checkRequest(statements);
-      const plan = planWrite(statements, checks, { wantsTransaction, ...known });
+      const plan = planWrite(statements, checks, { wantsTransaction, actsOnDelete, hasSequences });
       const { accepted, transaction } = plan;
       if (accepted.length === 0) return plan.complete([]);
       const traits = collectTraits(plan.checks);
@@ -65,7 +65,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, {
         wantsTransaction,
-        ...known,
+        hasSequences,
         actsOnDelete: () => hadMore,
       }).complete(result);
     },
