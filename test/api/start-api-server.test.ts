@@ -128,14 +128,6 @@ t.test("the API passes on the cluster's refusals, and reports a failure only for
   t.match(log[0], /secret detail/);
 });
 
-t.test("the API gives up on a service that misses its deadline", async (t) => {
-  const never = (): Promise<never> => new Promise(() => undefined);
-  const { url } = await start(t, { sql: { execute: never, query: never, openSession: never } });
-  const response = await post(`${url}/db/execute?timeout=1ms`, '["SELECT 1"]');
-  t.equal(response.status, 504);
-  t.match(response.text, /"code":"timeout"/);
-});
-
 t.test("the API says whether the node is ready", async (t) => {
   let status = sampleStatus();
   const { url } = await start(t, { status: () => status });

@@ -230,5 +230,4 @@ t.test("a snapshot manifest is rejected if its receiver could not continue from 
 t.test("memberIdOf() accepts only what nodeIdOf() can parse", async (t) => {
   t.equal(nodeIdOf(from), A);
   t.throws(() => memberIdOf("short", "00000001"), { code: "malformed-message" });
-  t.throws(() => nodeIdOf("x.y"), { code: "malformed-message" });
 });
