@@ -191,9 +191,9 @@
 # milliseconds (the default unit). (TRIVET_HEARTBEAT_MS)
 #heartbeat-ms: 150ms
 
-# Heartbeat interval after 3 s without writes. Longer intervals delay failure detection. Use 30s on
-# metered links, or 0 to keep the normal interval. The value must be a duration from 0 to 1m, in
-# whole milliseconds (the default unit). (TRIVET_IDLE_HEARTBEAT_MS)
+# Heartbeat interval between writes. Longer intervals delay failure detection. Use 30s on metered
+# links, or 0 to keep the normal interval. The value must be a duration from 0 to 1m, in whole
+# milliseconds (the default unit). (TRIVET_IDLE_HEARTBEAT_MS)
 #idle-heartbeat-ms: 1s
 
 # Time without a leader before a voter starts an election (randomized up to double). At least 3

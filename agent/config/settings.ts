@@ -358,7 +358,7 @@ export const SETTINGS = {
     name: "idle-heartbeat-ms",
     kind: duration({ min: 0, max: 60_000, unit: "milliseconds" }),
     defaultOf: () => 1_000,
-    doc: "heartbeat interval after 3 s without writes. Longer intervals delay failure detection. Use 30s on metered links, or 0 to keep the normal interval",
+    doc: "heartbeat interval between writes. Longer intervals delay failure detection. Use 30s on metered links, or 0 to keep the normal interval",
   },
   electionTimeoutMs: {
     name: "election-timeout-ms",

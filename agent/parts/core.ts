@@ -191,9 +191,6 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
   };
 }
 
-/** A cluster is idle after this long without a write. */
-const QUIESCE_AFTER_MS = 3_000;
-
 /** Creates this node's `Membership`. The node resumes, founds or joins a cluster only at `Membership.start`, once the services run. */
 export function openMembership(
   agent: AgentContext,
@@ -214,9 +211,7 @@ export function openMembership(
       heartbeatMs: settings.heartbeatMs,
       electionMs: settings.electionTimeoutMs,
       electionMaxMs: settings.electionTimeoutMsMax,
-      ...(settings.idleHeartbeatMs > settings.heartbeatMs && {
-        quiescence: { afterMs: QUIESCE_AFTER_MS, heartbeatMs: settings.idleHeartbeatMs },
-      }),
+      ...(settings.idleHeartbeatMs > settings.heartbeatMs && { idleHeartbeatMs: settings.idleHeartbeatMs }),
     },
     logRetainBytes: settings.logRetainBytes,
     etcdQuotaBytes: () => settings.etcdQuotaBytes,

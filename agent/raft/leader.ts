@@ -50,8 +50,6 @@ export class Leader implements Role {
   #checkQuorumMs: number;
   /** The time since which a commit has been waiting for a learner, or null if no commit is waiting. */
   #awaitsLearnerSinceMs: number | null = null;
-  /** When the newest entry was appended. */
-  #appendedMs = 0;
   /** The pause offered with the last heartbeats, or null while the leader is busy. */
   #pause: Pause | null = null;
 
@@ -75,10 +73,7 @@ export class Leader implements Role {
   }
 
   get deadlineMs(): number {
-    // While all peers are quiescent, neither heartbeats nor quorum checks are due.
-    const pauseEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.pauseEndMs);
-    const routineMs = Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
-    return Math.min(routineMs, this.#handover.deadlineMs, this.#diskHangsMs);
+    return Math.min(this.#routineMs, this.#handover.deadlineMs, this.#diskHangsMs);
   }
 
   get isTransferring(): boolean {
@@ -165,11 +160,7 @@ export class Leader implements Role {
 
   flush(): void {
     this.#settleConfiguration();
-    if (this.#pause !== null && this.#possiblePause === null) {
-      // mark: raft: work ends the rest
-      this.#pause = null;
-      this.#peers.endPauses();
-    }
+    if (this.#handover.isOn) this.#endPause();
     // A leader knows the true commit index only after committing an entry of its own term. Reads wait for that (Raft thesis 6.4).
     if (this.#core.commit >= this.#firstIndex && this.#reads.beginRound(this.#core.commit)) {
       this.#peers.endPauses();
@@ -242,11 +233,21 @@ export class Leader implements Role {
 
   #append(entry: Entry): Proposed {
     this.#core.append([entry]);
-    this.#appendedMs = this.#core.nowMs;
+    this.#endPause();
     this.#uncommittedBytes += entryBytes(entry);
     this.#gatheredBytes += entryBytes(entry);
     if (entry.kind !== "command") this.#release();
     return { kind: "proposed", index: entry.index, term: entry.term };
+  }
+
+  #endPause(): void {
+    if (this.#pause === null) return;
+    // mark: raft: work ends the rest
+    const { nowMs, timing } = this.#core;
+    // The message that ends the pause replaces a heartbeat that is overdue only because of the pause.
+    if (this.#heartbeatMs <= nowMs) this.#heartbeatMs = Math.min(nowMs + timing.heartbeatMs, this.#routineMs);
+    this.#pause = null;
+    this.#peers.endPauses();
   }
 
   #release(): void {
@@ -311,11 +312,17 @@ export class Leader implements Role {
     this.#reads.confirmed(this.#peers.quorumReadContext(this.#reads.context));
   }
 
-  /** The heartbeat pause to offer. Null if the leader has appended recently, has uncommitted entries, or is transferring leadership. */
+  /** When the next heartbeat or quorum check is due. Neither is due while all peers are quiescent. */
+  get #routineMs(): number {
+    const pauseEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.pauseEndMs);
+    return Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
+  }
+
+  /** The heartbeat pause to offer. Null if the leader has uncommitted entries or is transferring leadership. */
   get #possiblePause(): Pause | null {
     const { nowMs, timing, commit, log } = this.#core;
-    if (timing.quiescence === undefined || nowMs - this.#appendedMs < timing.quiescence.afterMs) return null;
-    return commit < log.lastIndex || this.#handover.isOn ? null : pauseFrom(nowMs, timing.quiescence);
+    if (timing.idleHeartbeatMs === undefined || commit < log.lastIndex || this.#handover.isOn) return null;
+    return pauseFrom(nowMs, timing.idleHeartbeatMs);
   }
 
   get #refusal(): "transferring" | "overloaded" | null {

@@ -76,7 +76,7 @@ export interface HeartbeatRequest extends Header {
   readonly electionMs: number;
   /** True if the follower has committed entries that the leader lacks. See `Progress`. */
   readonly isForked: boolean;
-  /** Set if an idle leader offers to pause its heartbeats for this long. The follower may agree or not. See `QuiescenceTiming`. */
+  /** Set if an idle leader offers to pause its heartbeats for this long. The follower may agree or not. See `Quiescence`. */
   readonly pauseMs?: number;
 }
 

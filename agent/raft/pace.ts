@@ -4,8 +4,11 @@ export interface Timing {
   readonly electionMs: number;
   /** The upper limit for the election timeout when a slow network or disk raises it. */
   readonly electionMaxMs: number;
-  /** If absent, this member never offers to pause heartbeats when it leads. As a follower, it still accepts such offers. */
-  readonly quiescence?: QuiescenceTiming;
+  /**
+   * The longest pause between two heartbeats: an integer of at most `PAUSE_MS_MAX`. See `Quiescence`. If absent, this member never offers a
+   * pause when it leads. As a follower, it still accepts such offers.
+   */
+  readonly idleHeartbeatMs?: number;
 }
 
 /** The election timeout T is at least this multiple of the round-trip time, and of the time that a disk write takes. */
@@ -88,8 +91,12 @@ function median(values: readonly number[]): number {
   return [...values].sort((a, b) => a - b)[Math.floor(values.length / 2)] ?? 0;
 }
 
+/** The longest pause that a follower accepts. */
+export const PAUSE_MS_MAX = 60_000;
+
 /**
- * Quiescence: the leader of an idle cluster sends fewer heartbeats. It agrees on each pause with each follower.
+ * Tracks the pause in heartbeats that the leader has agreed with one follower. The leader offers a pause whenever its whole log is
+ * committed. The heartbeat that announces a commit carries the offer, and the next append ends the pause, so neither costs a message.
  *
  *     leader                                    follower
  *     heartbeat, "the next within pauseMs"  ->   adds pauseMs to its election timeout, once
@@ -100,17 +107,6 @@ function median(values: readonly number[]): number {
  * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `pauseMs` later than
  * usual. Safety is not affected, because no vote, commit or read relies on time.
  */
-export interface QuiescenceTiming {
-  /** The leader offers pauses once it has appended nothing for this long. */
-  readonly afterMs: number;
-  /** The longest pause between two heartbeats. Must be an integer of at most `PAUSE_MS_MAX`. */
-  readonly heartbeatMs: number;
-}
-
-/** The longest pause that a follower accepts. */
-export const PAUSE_MS_MAX = 60_000;
-
-/** Tracks the heartbeat pause that the leader has agreed with one follower. See `QuiescenceTiming`. */
 export class Quiescence {
   /** The newest heartbeat, and the pause that it offers. */
   #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
@@ -156,7 +152,7 @@ export interface Pause {
   readonly endMs: number;
 }
 
-/** Returns a pause that ends at the next multiple of `heartbeatMs`, so that the leader wakes up once for all followers. */
-export function pauseFrom(nowMs: number, { heartbeatMs }: QuiescenceTiming): Pause {
-  return { pauseMs: heartbeatMs, endMs: (Math.floor(nowMs / heartbeatMs) + 1) * heartbeatMs };
+/** Returns a pause that ends at the next multiple of `pauseMs`, so that the leader wakes up once for all followers. */
+export function pauseFrom(nowMs: number, pauseMs: number): Pause {
+  return { pauseMs, endMs: (Math.floor(nowMs / pauseMs) + 1) * pauseMs };
 }

@@ -1,5 +1,4 @@
 import type { Message } from "../../agent/raft/messages.ts";
-import type { QuiescenceTiming } from "../../agent/raft/pace.ts";
 import type { Raft } from "../../agent/raft/raft.ts";
 import type { MemberId, RaftLimits } from "../../agent/raft/types.ts";
 import { describeConfiguration, describeMessage, describeWrite } from "./describe.ts";
@@ -18,7 +17,7 @@ export interface ConversationOptions {
   readonly termLeapMax?: number;
   readonly limits?: RaftLimits;
   /** By default, leaders never go quiescent. */
-  readonly quiescence?: QuiescenceTiming;
+  readonly idleHeartbeatMs?: number;
 }
 
 /** Selects messages by kind, sender and recipient. All given fields must match. */
@@ -55,12 +54,12 @@ export class Conversation {
   #lines: { readonly from: string; readonly to: string[]; readonly arrow: string; readonly text: string }[] =
     [];
   readonly #ofMembers: Pick<ConversationOptions, "termLeapMax" | "limits">;
-  readonly #quiescence: QuiescenceTiming | undefined;
+  readonly #idleHeartbeatMs: number | undefined;
   #nowMs = 0;
 
   constructor(options: ConversationOptions) {
     this.#ofMembers = options;
-    this.#quiescence = options.quiescence;
+    this.#idleHeartbeatMs = options.idleHeartbeatMs;
     const disks = disksOf(options.members);
     for (const [at, [id, disk]] of disks.entries()) {
       this.#add(id, disk, options.jitter?.[id] ?? at / disks.length);
@@ -282,7 +281,7 @@ export class Conversation {
       heartbeatMs: HEARTBEAT_MS,
       electionMs: ELECTION_MS,
       electionMaxMs: ELECTION_MAX_MS,
-      ...(this.#quiescence && { quiescence: this.#quiescence }),
+      ...(this.#idleHeartbeatMs && { idleHeartbeatMs: this.#idleHeartbeatMs }),
     };
     const member = new Member({ ...this.#ofMembers, id, disk, timing, random: () => jitter });
     this.#members.set(id, member);

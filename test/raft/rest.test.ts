@@ -3,12 +3,11 @@ import { PAUSE_MS_MAX } from "../../agent/raft/pace.ts";
 import { Conversation, ELECTION_MS, HEARTBEAT_MS } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
-const AFTER_MS = 1_000;
 /** Longer than any election timeout, so a member that ignores the pause would campaign. */
 const REST_MS = 5_000;
 
-function ledByA(members = ["a", "b", "c"], heartbeatMs = REST_MS): Conversation {
-  const conversation = new Conversation({ members, quiescence: { afterMs: AFTER_MS, heartbeatMs } });
+function ledByA(members = ["a", "b", "c"], idleHeartbeatMs = REST_MS): Conversation {
+  const conversation = new Conversation({ members, idleHeartbeatMs });
   conversation.elect("a");
   return conversation;
 }
@@ -24,15 +23,6 @@ function resting(sinceMs = 0, members = ["a", "b", "c"]): Conversation {
 t.test("an idle leader announces a pause, and no follower campaigns during it", async (t) => {
   const conversation = ledByA();
   const says = listen(t, conversation);
-  conversation.run(AFTER_MS);
-  says.last(`
-    a -> b, c  heartbeat-request 2, commit 2, round 0
-    b -> a  heartbeat-response 2, round 0
-    c -> a  heartbeat-response 2, round 0
-    a -> b, c  heartbeat-request 2, commit 2, round 0, rest 5000
-    b -> a  heartbeat-response 2, round 0, resting
-    c -> a  heartbeat-response 2, round 0, resting
-  `);
   for (let pause = 0; pause < 3; pause++) {
     conversation.run(REST_MS);
     says(`
@@ -48,19 +38,44 @@ t.test("a quiescent leader needs no tick before the pause ends, even when it is 
   t.equal(resting(0, ["a"]).raft("a").deadlineMs, 2 * REST_MS);
 });
 
-t.test("a write ends quiescence on the leader and on its followers", async (t) => {
+t.test("a write costs an append and a commit notice, and the notice starts the next pause", async (t) => {
   const conversation = resting(2_000);
-  const says = listen(t, conversation);
   conversation.propose("a", "x");
   t.equal(conversation.raft("a").commitIndex, 3);
-  conversation.run(HEARTBEAT_MS);
-  conversation.takeTranscript();
-  conversation.run(HEARTBEAT_MS);
-  says(`
-    a -> b, c  heartbeat-request 2, commit 3, round 0
-    b -> a  heartbeat-response 2, round 0
-    c -> a  heartbeat-response 2, round 0
+  t.notMatch(conversation.takeTranscript(), "heartbeat");
+  conversation.run(REST_MS - 2_001);
+  listen(
+    t,
+    conversation,
+  )(`
+    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 5000
+    b: commit 3
+    b -> a  heartbeat-response 2, round 0, resting
+    c: commit 3
+    c -> a  heartbeat-response 2, round 0, resting
   `);
+});
+
+t.test("pauses add no messages to steady writes, at any rate", async (t) => {
+  const countMessages = (conversation: Conversation, intervalMs: number): number => {
+    conversation.elect("a");
+    for (let write = 0; write < 100; write++) {
+      conversation.propose("a", "x");
+      conversation.run(intervalMs);
+    }
+    return conversation.takeTranscript().match(/^[bc] -> a/gm)?.length ?? 0;
+  };
+  const members = ["a", "b", "c"];
+  for (const intervalMs of [1, 15, 25, 90, 110, 130, 400]) {
+    const paused = countMessages(new Conversation({ members, idleHeartbeatMs: REST_MS }), intervalMs);
+    const plain = countMessages(new Conversation({ members }), intervalMs);
+    t.ok(paused > 0 && paused <= plain, `every ${intervalMs} ms: ${paused} against ${plain}`);
+  }
+});
+
+t.test("an append ends the followers' pause", async (t) => {
+  const conversation = resting(2_000);
+  conversation.propose("a", "x");
   conversation.cutOff("a");
   conversation.run(2 * ELECTION_MS);
   t.equal(conversation.raft("b").role, "leader");

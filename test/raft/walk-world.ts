@@ -11,7 +11,7 @@ export const TIMING = {
   heartbeatMs: 100,
   electionMs: 1000,
   electionMaxMs: 4000,
-  quiescence: { afterMs: 200, heartbeatMs: 1500 },
+  idleHeartbeatMs: 1500,
 };
 
 export interface WalkWorldOptions {

@@ -14,7 +14,6 @@ import { DiskWatch } from "../../../agent/replica/disk-state.ts";
 import type { Replica } from "../../../agent/replica/member/replica.ts";
 import { createServices, type Services } from "../../../agent/replica/services/services.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
-import { drawQuiescence } from "../faults/raft-limits-mix.ts";
 import type { Machine } from "./machine.ts";
 import { WATERMARK_BYTES } from "./sim-disk-space.ts";
 import type { Message as BusMessage } from "./sim-network.ts";
@@ -216,7 +215,7 @@ export class SimProcess {
       clusterId: CLUSTER_ID,
       memberId: data.memberId,
       epoch: this.#start,
-      timing: { ...TIMING, quiescence: drawQuiescence(env.streamOf("rest")) },
+      timing: { ...TIMING, idleHeartbeatMs: Math.round(env.streamOf("rest").magnitude(300, 3_000)) },
       raftLimits: env.mix.raftLimits,
       isFounder,
       logRetainBytes: env.mix.logRetainBytes,
