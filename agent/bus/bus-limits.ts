@@ -58,8 +58,8 @@ export const DEFAULT_BUS_LIMITS = {
   forgetPeerMs: 3_600_000,
   /** The minimum interval between presence updates. */
   presenceIntervalMs: 100,
-  /** The minimum interval between presence updates if only the commit index has changed. */
-  presenceCommitIntervalMs: 5_000,
+  /** The minimum interval between presence updates that an attacker can trigger. */
+  presenceSlowIntervalMs: 5_000,
   presenceBytesMax: 16 * KIB,
   /** A link is closed when this many presence messages are unacknowledged. */
   presenceUnackedMax: 16,

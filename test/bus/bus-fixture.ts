@@ -67,7 +67,7 @@ export function encrypted(from: ClusterCipher, to: string, plain: Uint8Array | s
   return packet;
 }
 
-export function presenceOf(name: string, broker: string | null, commit = 0): PresenceBody {
+export function presenceOf(name: string, broker: string | null): PresenceBody {
   return {
     name,
     version: "0.0.0",
@@ -76,7 +76,7 @@ export function presenceOf(name: string, broker: string | null, commit = 0): Pre
     api: null,
     broker,
     role: "voter",
-    raft: { term: 1, commit, leader: null },
+    raft: { term: 1, leader: null },
   };
 }
 

@@ -130,10 +130,10 @@ t.test("three nodes with one seed", async (t) => {
     const seen: string[] = [];
     const stop = a.onPeer((event) => seen.push(`${event.kind} ${event.peer.presence?.name}`));
     const changed = nextPeerEvent(a, (event) => event.peer.presence?.name === "b2");
-    for (let round = 0; round < 50; round++) b.announce(presenceOf("b2", b.brokerUrl, round));
+    for (let round = 0; round < 50; round++) b.announce(presenceOf("b2", b.brokerUrl));
     await changed;
     const last = nextPeerEvent(a, (event) => event.peer.presence?.name === "b3");
-    for (let round = 0; round < 50; round++) b.announce(presenceOf("b3", b.brokerUrl, round));
+    for (let round = 0; round < 50; round++) b.announce(presenceOf("b3", b.brokerUrl));
     await last;
     stop();
     t.strictSame(seen, ["changed b2", "changed b3"]);

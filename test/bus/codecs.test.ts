@@ -210,7 +210,7 @@ t.test("presence", async (t) => {
       { body: [] },
       { body: { ...message.body, name: 7 } },
       { body: { ...message.body, broker: "x".repeat(300) } },
-      { body: { ...message.body, raft: { term: 0, commit: 0 } } },
+      { body: { ...message.body, raft: { term: 0 } } },
       { body: { ...message.body, extra: 1 } },
     ];
     for (const over of wrong) {

@@ -334,7 +334,7 @@ t.test("nodes with one cluster key", async (t) => {
   const lines: string[] = [];
   const logger = { log: (_level: string, message: string) => lines.push(message) };
   const a = await openBusWithKey("a", KEY, { logger });
-  const limits = { presenceCommitIntervalMs: 200 };
+  const limits = { presenceSlowIntervalMs: 200 };
   const b = await openBusWithKey("b", KEY, { seeds: [urlOf(a)], limits });
   const heard: string[] = [];
   a.onDatagram("x", (from, body) => heard.push(`${from[0]} ${Buffer.from(body)}`));

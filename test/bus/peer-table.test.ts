@@ -269,45 +269,44 @@ t.test(
   },
 );
 
-t.test("Announcer publishes a change at once, then rate-limits, and a new commit index rarely", async (t) => {
+t.test("Announcer publishes a change at once, then rate-limits, and is silent without a change", async (t) => {
   const clock = new ManualClock();
-  const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
-  const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
+  const sent: { readonly atMs: number; readonly name: string }[] = [];
+  const limits = { presenceIntervalMs: 100, presenceSlowIntervalMs: 5_000 };
   const scope = testScope(clock);
   const publish = (): void => {
     const message = announcer.message("up", 1, null);
     sent.push({
       atMs: clock.nowMs(),
       name: message.body?.name ?? "",
-      commit: message.body?.raft.commit ?? -1,
     });
   };
   const announcer = new Announcer({ nodeId: A, epoch: { current: 1 }, limits, scope, clock, publish });
-  announcer.announce(presenceOf("one", null, 1));
-  for (let commit = 2; commit < 1_002; commit++) {
+  announcer.announce(presenceOf("one", null));
+  for (let round = 2; round < 1_002; round++) {
     clock.advance(10);
-    announcer.announce(presenceOf(commit < 300 ? "one" : "two", null, commit));
+    announcer.announce(presenceOf(round < 300 ? "one" : "two", null));
   }
   const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
   t.strictSame(
     times,
-    ["0 one", "2980 one", "2990 two"].filter((line) => line !== "2980 one").concat(["7990 two"]),
+    ["0 one", "2990 two"],
   );
-  announcer.announce(presenceOf("three", null, 0));
-  announcer.announce(presenceOf("four", null, 0));
-  t.equal(sent.length, 4, "the second of two changes waits");
+  announcer.announce(presenceOf("three", null));
+  announcer.announce(presenceOf("four", null));
+  t.equal(sent.length, 3, "the second of two changes waits");
   clock.advance(100);
-  t.equal(sent.length, 5);
+  t.equal(sent.length, 4);
   t.equal(sent.at(-1)?.name, "four");
   clock.advance(100);
   const news = announcer.message("up", 1, null).revision;
   announcer.repeat();
-  t.equal(sent.length, 6, "repeat() publishes again");
+  t.equal(sent.length, 5, "repeat() publishes again");
   t.equal(announcer.message("up", 1, null).revision, news, "with the same revision");
-  announcer.announce(presenceOf("five", null, 0));
+  announcer.announce(presenceOf("five", null));
   void scope.close();
   clock.advance(10_000);
-  t.equal(sent.length, 6);
+  t.equal(sent.length, 5);
   t.equal(clock.timers, 0);
 });
 
@@ -388,7 +387,7 @@ t.test("FragmentSender", async (t) => {
   });
   await t.test("send() fills the path to its high-water mark and continues as it drains", async (t) => {
     t.equal(sender.send("a", "x", Buffer.alloc(10_000)), true);
-    t.equal(sent.length, 5, "ten parts of 1000 bytes, until 4096 wait");
+    t.equal(sent.length, 4, "ten parts of 1000 bytes, until 4096 wait");
     backlog = 0;
     clock.advance(2);
     t.equal(sent.length, 10);

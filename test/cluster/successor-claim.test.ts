@@ -31,7 +31,7 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
   bus.announce({
     ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
     ...{ clusterId: newSuccessorId(cluster.id ?? "", random), role: "voter" },
-    ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
+    ...{ raft: { term: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
   });
   await agent.untilStatus("it has seen the claim", ({ cluster: { problems } }) =>
     problems.join().includes("old tale"),

@@ -54,7 +54,7 @@ class Newcomer {
 
   announce(clusterId: string | null, founding?: FoundingIntent): void {
     const { memberId, nodeId, bus } = this;
-    const raft = { term: 0, commit: 0, leader: null };
+    const raft = { term: 0, leader: null };
     const known = { version: "1", memberId, clusterId, api: null, broker: bus.brokerUrl, role: "spare" };
     bus.announce({ ...known, name: nodeId.slice(0, 1), raft, ...(founding && { extra: { founding } }) });
   }

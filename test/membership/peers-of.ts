@@ -17,7 +17,7 @@ export function peersOf(overrides: Readonly<Record<string, PeerOverrides>>): Rea
   const peers = Object.entries(overrides).map(([nodeId, each]): [string, Peer] => {
     const { up = true, leader = "a".repeat(32), term = 5, extra, ...body } = each;
     const known = { name: "", version: "1", clusterId: "one", api: null, broker: null, role: "voter" };
-    const raft = { term, commit: 1, leader };
+    const raft = { term, leader };
     const memberId = memberIdOf(nodeId, "00000001");
     const presence = { ...known, memberId, ...body, raft, ...(extra && { extra }) };
     return [nodeId, { nodeId, epoch: 1, presence, up, suspect: false }];

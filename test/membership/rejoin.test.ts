@@ -43,7 +43,7 @@ async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Pro
 }
 
 function announce(bus: Bus, leader: string | null, clusterId = "one", term = 2): void {
-  const raft = { term, commit: 1, leader };
+  const raft = { term, leader };
   const known = { version: "1", clusterId, api: null, broker: bus.brokerUrl, role: "voter" };
   bus.announce({ ...known, name: "n", memberId: "", raft });
 }
@@ -168,7 +168,7 @@ t.test(
 
 t.test("announcedLeaders() only considers nodes that are up and in the cluster", async (t) => {
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {
-    const raft = { term, commit: 1, leader };
+    const raft = { term, leader };
     const presence = {
       ...{ name: "", version: "1", memberId: "", clusterId, api: null, broker: null, role: "voter", raft },
     };

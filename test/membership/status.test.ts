@@ -16,7 +16,7 @@ const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
 const [a = "", b = "", c = ""] = voters;
 
 function peer(nodeId: string, memberId: string, options: { readonly up?: boolean } = {}): [string, Peer] {
-  const raft = { term: 1, commit: 1, leader: A };
+  const raft = { term: 1, leader: A };
   const known = { version: "1", clusterId: "one", broker: null, role: "voter", raft };
   const presence = { ...known, name: `name-${nodeId[0]}`, memberId, api: `http://${nodeId[0]}` };
   return [nodeId, { nodeId, epoch: 1, presence, up: options.up ?? true, suspect: false }];
@@ -522,7 +522,7 @@ t.test(
     const reported = { members: { voters: [b, c], learners: [] as string[] } };
     const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
       if (presence === null) throw new Error("a presence");
-      const raft = { term: 7, commit: 1, leader: nodeId };
+      const raft = { term: 7, leader: nodeId };
       const extra = id === nodeId ? { extra: reported } : {};
       return [id, { ...known, presence: { ...presence, raft, ...extra } }];
     };

@@ -6,20 +6,20 @@ import { type CurrentEpoch, type PresenceBody, type PresenceMessage, withSeenAdd
 interface AnnouncerOptions extends Pick<Context, "scope" | "clock"> {
   readonly nodeId: string;
   readonly epoch: CurrentEpoch;
-  readonly limits: Pick<BusLimits, "presenceIntervalMs" | "presenceCommitIntervalMs">;
+  readonly limits: Pick<BusLimits, "presenceIntervalMs" | "presenceSlowIntervalMs">;
   /** Must send `message("up")` to every broker. */
   readonly publish: () => void;
 }
 
 /**
  * Holds this node's presence, numbers its revisions, and decides when to publish it. Changes are published promptly, at most once per
- * `presenceIntervalMs`. The commit index changes constantly, so a change to it alone is published only every `presenceCommitIntervalMs`.
+ * `presenceIntervalMs`. Every node receives a change from every broker, so a presence must hold nothing that changes with each write.
  */
 export class Announcer {
   readonly #options: AnnouncerOptions;
   readonly #nextPublication: Timeout;
   #body: PresenceBody | null = null;
-  #published = { key: "", commit: -1, atMs: Number.NEGATIVE_INFINITY };
+  #published = { key: "", atMs: Number.NEGATIVE_INFINITY };
   #revision = 0;
 
   constructor(options: AnnouncerOptions) {
@@ -39,8 +39,7 @@ export class Announcer {
 
   announce(body: PresenceBody): void {
     this.#body = body;
-    if (withoutCommit(body) !== this.#published.key) this.repeat();
-    else if (body.raft.commit !== this.#published.commit) this.repeatSlowly();
+    if (JSON.stringify(body) !== this.#published.key) this.repeat();
   }
 
   /** Republishes, within the rate limit. Call this when the presence has changed, or when a broker holds a wrong one or none. */
@@ -48,9 +47,9 @@ export class Announcer {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceIntervalMs);
   }
 
-  /** Republishes at most once per `presenceCommitIntervalMs`. Use this for events that recur constantly or that an attacker can trigger. */
+  /** Republishes at most once per `presenceSlowIntervalMs`. Use this for events that an attacker can trigger. */
   repeatSlowly(): void {
-    if (this.#body !== null) this.#schedule(this.#options.limits.presenceCommitIntervalMs);
+    if (this.#body !== null) this.#schedule(this.#options.limits.presenceSlowIntervalMs);
   }
 
   /** Builds the message for one connection, on which the broker sees this node at `localAddress`. */
@@ -70,16 +69,10 @@ export class Announcer {
   #run(): void {
     this.#nextPublication.cancel();
     if (this.#body === null) return;
-    const key = withoutCommit(this.#body);
-    const { commit } = this.#body.raft;
+    const key = JSON.stringify(this.#body);
     // Increase the revision only if the presence has changed since it was last published.
-    if (key !== this.#published.key || commit !== this.#published.commit) this.#revision += 1;
-    this.#published = { key, commit, atMs: this.#options.clock.nowMs() };
+    if (key !== this.#published.key) this.#revision += 1;
+    this.#published = { key, atMs: this.#options.clock.nowMs() };
     this.#options.publish();
   }
-}
-
-/** Returns a comparison key that ignores the commit index. */
-function withoutCommit(body: PresenceBody): string {
-  return JSON.stringify({ ...body, raft: { ...body.raft, commit: 0 } });
 }

@@ -205,7 +205,7 @@ export class Membership {
     if (damage !== null) throw damaged(damage);
     if (clusterId === null || this.#present === null) throw noCluster();
     if (this.#present.replica.state.fault === "forked") {
-      if (kept === null) throw this.#recovery.twoHistories();
+      if (kept === null) throw await this.#recovery.twoHistories();
       return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.adoptOthers(clusterId);
     }
     const { failuresTolerated, health } = this.status().cluster;

@@ -20,6 +20,8 @@ import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
  */
 const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
+/** Asks a node for the index of its last log entry. */
+const LAST_INDEX = "cluster/last-index";
 const REQUEST_TIMEOUT_MS = 3_000;
 /** An unforced recovery is refused this long after startup. The network may come up late, and the nodes need time to elect a leader. */
 const STARTUP_MS = 30_000;
@@ -48,7 +50,9 @@ export class Recovery {
 
   constructor(options: RecoveryOptions) {
     this.#options = options;
-    options.scope.defer(options.bus.handle(MAY_RECOVER, (_from, body) => this.#respond(body)));
+    const { scope, bus, lifecycle } = options;
+    scope.defer(bus.handle(MAY_RECOVER, (_from, body) => this.#respond(body)));
+    scope.defer(bus.handle(LAST_INDEX, async () => uint.encode(lifecycle.member?.localData.index ?? 0)));
   }
 
   /**
@@ -99,14 +103,19 @@ export class Recovery {
   }
 
   /** Builds the error that gives the operator the facts for choosing between two histories. */
-  twoHistories(): TrivetError {
-    const { bus, lifecycle, data } = this.#options;
+  async twoHistories(): Promise<TrivetError> {
+    const { bus, lifecycle, data, scope } = this.#options;
     const { member } = lifecycle;
     const [led] = data.clusterId === null ? [] : announcedLeaders(bus.peers(), data.clusterId);
-    const presence = led && bus.peers().get(led.leader)?.presence;
-    const others = presence
-      ? `The leader${presence.name && ` (${presence.name})`} is at entry ${presence.raft.commit}`
-      : "The other nodes have no leader";
+    let others = "The other nodes have no leader";
+    if (led !== undefined) {
+      const options = { timeoutMs: REQUEST_TIMEOUT_MS, signal: scope.signal };
+      const position = await bus.request(led.leader, LAST_INDEX, new Uint8Array(0), options).then(
+        (body) => `is at entry ${uint.decode(body)}`,
+        () => "did not respond",
+      );
+      others = `The leader (${bus.peers().get(led.leader)?.presence?.name || led.leader.slice(0, 8)}) ${position}`;
+    }
     const until = formatTimeStamp(member?.localData.wallMs ?? 0);
     return new TrivetError(
       "two-histories",

@@ -87,7 +87,6 @@ export function buildPresence(
         : roleOf(members.find(({ memberId }) => memberId === node.memberId)?.role),
     raft: {
       term: raft.term,
-      commit: raft.commitIndex,
       // A spare announces no leader, because it only knows one from others' presence. Two spares could echo a stale leader forever.
       leader: raft.role === "spare" ? null : (raft.leader?.nodeId ?? null),
     },

@@ -14,11 +14,11 @@ export function peersSeenFrom(
   for (const { number: other, nodeId, memberId, process, score } of nodes) {
     const replica = process?.replica;
     if (other === number || process == null || replica == null || network.isCut(other, number)) continue;
-    const { term, leader, commitIndex: commit } = replica.raft;
+    const { term, leader } = replica.raft;
     const presence = {
       ...{ name: nodeId, version: "1", memberId, clusterId: process.clusterId },
       ...{ api: null, broker: null, role: "voter" },
-      raft: { term, commit, leader: leader === null ? null : nodeIdOf(leader) },
+      raft: { term, leader: leader === null ? null : nodeIdOf(leader) },
       extra: { format: FORMAT, placement: score.note, cluster: process.openCluster },
     };
     peers.set(nodeId, { nodeId, epoch: 1, presence, up: true, suspect: false });
