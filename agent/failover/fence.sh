@@ -19,9 +19,12 @@ OWN=/run/trivet-fence
 read_clock() { read -r now _ < /proc/uptime; now=$((10#${now/./})); }
 # Sleeps without starting a process, because the fence must still work when the disk has failed or memory has run out.
 exec 3<> <(:)
-nap() { read -rt 0.2 -u 3 || true; }
-# Reads the file $1 into BASH_REMATCH, if it has the form $2.
-read_lease() { [[ -f $1 && ! -L $1 ]] && read -t 1 -rn 8192 line < "$1" && [[ $line =~ ^(0|[1-9][0-9]{0,14})$2$ ]]; }
+SHORT=0.2 LONG=0.8
+nap() { read -rt "${1:-$SHORT}" -u 3 || true; }
+read_line() { [[ -f $1 && ! -L $1 ]] && read -t 1 -rn 8192 line < "$1" || line=''; }
+# Parses the line into BASH_REMATCH, if it has the form $1. That costs far more than reading, so the loops parse only a line that is new.
+is_lease() { [[ $line =~ ^(0|[1-9][0-9]{0,14})$1$ ]]; }
+read_lease() { read_line "$1"; is_lease "$2"; }
 PODS='(( [0-9a-f-]+)*)'
 
 # Kills the pods, but first the kubelet, which would restart them. Succeeds only if there was nothing left to kill.
@@ -38,11 +41,14 @@ stop_pods() {
 } 2> /dev/null # A process may end while it is being inspected.
 
 keep_pods() {
-  local end='' spared offered logged=''
+  local end='' spared known='' offered=() logged='' pause=$SHORT
   read_lease $OWN/pods.lease "$PODS" && end=${BASH_REMATCH[1]} spared=${BASH_REMATCH[2]}
-  while nap; do
-    offered=()
-    read_lease $AGENT/pods.lease "$PODS" && offered=("${BASH_REMATCH[@]}")
+  while nap $pause; do
+    read_line $AGENT/pods.lease
+    if [[ $line != "$known" ]]; then
+      known=$line offered=()
+      is_lease "$PODS" && offered=("${BASH_REMATCH[@]}")
+    fi
     # Read the clock after the file, so that an expired lease is always enforced before the next one is accepted.
     read_clock
     if [[ $end ]] && ((now >= end)) && ! stop_pods; then
@@ -53,6 +59,8 @@ keep_pods() {
       # Overwrite the file in place, so that a reader never finds it empty. Only the first line counts.
       echo "${offered[0]}" 1<> $OWN/pods.lease
     fi
+    # A long nap ends well before the lease, so it never delays a kill.
+    ((${end:-0} - now > 200)) && pause=$LONG || pause=$SHORT
   done
 }
 
@@ -64,13 +72,15 @@ is_free() {
 
 # The kernel removes the address when its lifetime ends. It is added as a /32, so the box never uses it as a source address.
 keep_address() {
-  local known='' held='' refused='' wanted left end address device byte='(0|[1-9][0-9]{0,2})'
+  local known='' held='' refused='' pause=$SHORT wanted left end address device byte='(0|[1-9][0-9]{0,2})'
   [[ -f $OWN/address ]] && read -r held < $OWN/address
-  while nap; do
-    # The file is deleted when the agent exits, which releases the address.
-    read_lease $AGENT/address.lease " ($byte(\.$byte){3}) ([[:alnum:]_.-]{1,15})" || line=''
+  while nap $pause; do
+    # The file is deleted when the agent exits, which releases the address. It exists on every box that may have to take the address over.
+    read_line $AGENT/address.lease
+    [[ $line ]] && pause=$SHORT || pause=$LONG
     [[ $line != "$known" ]] || continue
     known=$line
+    is_lease " ($byte(\.$byte){3}) ([[:alnum:]_.-]{1,15})" || line=''
     read_clock
     end=0
     [[ $line ]] && end=${BASH_REMATCH[1]} address=${BASH_REMATCH[2]} device=${BASH_REMATCH[6]}

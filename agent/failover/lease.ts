@@ -38,10 +38,11 @@ import {
  * The delays. Most only cost time, however long they are: the read and its reply, the mark's commit and replication, any request to
  * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
  * has killed the pods. D is a sleep of 0.2 s plus a SIGKILL. Safety requires that L on clock U, plus D, is shorter than 1.5 L on clock M.
- * With exact clocks D may be 5 s. If D is 1 s, U may run 16 % slow while M runs 16 % fast.
+ * With exact clocks D may be 5 s. If D is 1 s, U may run 16 % slow while M runs 16 % fast. The fence sleeps for 0.8 s only while its lease
+ * has over 2 s left, which does not add to D. It then takes a new lease later, even a shorter one, but L covers the old one until it has.
  *
- * No lease can cover two cases. If the whole box is suspended, its pods wake up together with the fence, and run for D. If a hypervisor
- * pauses the box and stops U as well, the pods run for the rest of the lease.
+ * No lease can cover two cases. If the whole box is suspended, its pods wake up together with the fence, and run for up to a second. If a
+ * hypervisor pauses the box and stops U as well, the pods run for the rest of the lease.
  */
 
 /** The default length of a lease. It is raised to three election timeouts if that is longer. */
