@@ -53,7 +53,7 @@ function introduce(one: ClusterCipher, other: ClusterCipher, otherId: string, ep
   if (typeof opened === "string") throw new Error(`it does not open: ${opened}`);
 }
 
-const textOf = (opened: DecryptedDatagram | PresenceMessage | DecryptFailure): string => {
+const textOf = (opened: DecryptedDatagram | PresenceMessage | DecryptFailure | "redundant"): string => {
   if (typeof opened === "string") return `fault: ${opened}`;
   return "plain" in opened ? opened.plain.toString() : `${opened.nodeId} is ${opened.up ? "up" : "down"}`;
 };
@@ -151,6 +151,19 @@ t.test("ClusterCipher", async (t) => {
     t.equal(textOf(b.decryptPresence(A, foreign)), "fault: wrong-key", "a will for another cluster");
   });
 
+  await t.test("drops a redundant presence only if it knows the process and uses the key", async (t) => {
+    const ring = { ...BOTH, inUse: 1 };
+    const [sender, receiver] = [cipherOf("a", { ring }), cipherOf("b", { ring })];
+    const hear = (from: ClusterCipher) =>
+      receiver.decryptPresence(A, from.encryptPresence(said(A)), () => true);
+    t.match(hear(sender), { nodeId: A });
+    t.equal(hear(sender), "redundant");
+    t.equal(hear(cipherOf("c", { ring })), "wrong-key");
+    sender.setRing({ ...BOTH, inUse: 2 });
+    t.match(hear(sender), { nodeId: A });
+    t.equal(receiver.inUse, 2);
+  });
+
   await t.test("lets no member impersonate another", async (t) => {
     const c = cipherOf("c");
     // The impostor has the cluster key and every message that A has ever sent.
@@ -236,7 +249,9 @@ t.test("ClusterCipher", async (t) => {
     });
     const isRefused = (packet: Buffer): boolean => {
       const results = [b.decryptDatagram(packet), b.decryptPresence(A, packet)];
-      return results.every((result) => typeof result === "string" && DECRYPT_FAILURES.includes(result));
+      return results.every(
+        (result) => typeof result === "string" && DECRYPT_FAILURES.some((each) => each === result),
+      );
     };
     const garbled = fc.property(splice, ({ which, at, remove, insert }) => {
       const packet = Buffer.concat([which.subarray(0, at), insert, which.subarray(at + remove)]);

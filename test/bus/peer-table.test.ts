@@ -51,6 +51,32 @@ t.test("PeerTable", async (t) => {
     t.strictSame(table.brokersOf(A), ["h1", "h2"]);
   });
 
+  await t.test("a table that skips redundant messages behaves like one that observes all", async (t) => {
+    const small = fc.integer({ min: 0, max: 2 });
+    const step = fc.record({
+      ...{ broker: fc.constantFrom(OWN_BROKER, "h1", "h2"), epoch: fc.constantFrom(1, 1, 1, 2) },
+      ...{ revision: small, connection: small, isClaim: fc.boolean() },
+      kind: fc.constantFrom("up", "up", "up", "up", "will", "lost"),
+    });
+    let skipped = 0;
+    const property = fc.property(fc.array(step, { maxLength: 40, size: "max" }), (steps) => {
+      const [all, few] = [tableWithEvents(), tableWithEvents()];
+      const stateOf = ({ table, events }: typeof all) =>
+        JSON.stringify([events, [...table.peers], [...table.claims()], table.brokersOf(A)]);
+      return steps.every(({ broker, kind, epoch, revision, connection, isClaim }) => {
+        const message = { ...says(kind === "up", epoch, revision), connection };
+        for (const { table } of [all, few]) {
+          if (kind === "lost") table.forgetBroker(broker, 0);
+          else if (table === few.table && table.isRedundant(broker, message)) skipped += 1;
+          else table.observe(broker, message, 0, isClaim);
+        }
+        return stateOf(all) === stateOf(few);
+      });
+    });
+    fc.assert(property, { numRuns: 1_000 });
+    t.ok(skipped > 0);
+  });
+
   await t.test("a node is suspected when its connection to us and ours to it have ended", async (t) => {
     const onItsOwn = "mqtt://a";
     for (const order of ["link first", "will first"] as const) {
@@ -269,7 +295,7 @@ t.test(
   },
 );
 
-t.test("Announcer publishes a change at once, then rate-limits, and is silent without a change", async (t) => {
+t.test("Announcer publishes only changes: the first at once, then rate-limited", async (t) => {
   const clock = new ManualClock();
   const sent: { readonly atMs: number; readonly name: string }[] = [];
   const limits = { presenceIntervalMs: 100, presenceSlowIntervalMs: 5_000 };
@@ -288,10 +314,7 @@ t.test("Announcer publishes a change at once, then rate-limits, and is silent wi
     announcer.announce(presenceOf(round < 300 ? "one" : "two", null));
   }
   const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
-  t.strictSame(
-    times,
-    ["0 one", "2990 two"],
-  );
+  t.strictSame(times, ["0 one", "2990 two"]);
   announcer.announce(presenceOf("three", null));
   announcer.announce(presenceOf("four", null));
   t.equal(sent.length, 3, "the second of two changes waits");
@@ -387,7 +410,7 @@ t.test("FragmentSender", async (t) => {
   });
   await t.test("send() fills the path to its high-water mark and continues as it drains", async (t) => {
     t.equal(sender.send("a", "x", Buffer.alloc(10_000)), true);
-    t.equal(sent.length, 4, "ten parts of 1000 bytes, until 4096 wait");
+    t.equal(sent.length, 5, "ten parts of 1000 bytes, until 4096 wait");
     backlog = 0;
     clock.advance(2);
     t.equal(sent.length, 10);

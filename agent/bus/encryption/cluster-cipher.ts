@@ -92,6 +92,7 @@ interface Channels {
   readonly header: Buffer;
   readonly directHeader: Buffer;
   readonly receiving: Channel;
+  readonly presenceKey: KeyObject;
 }
 
 export interface ClusterCipherOptions {
@@ -167,12 +168,21 @@ export class ClusterCipher {
     const plain = PRESENCE.encode(message);
     const header = Buffer.concat([Buffer.from([ENCRYPTED_PRESENCE]), this.#inUse.shortId, process]);
     const proof = this.#sign("presence", [process, plain]);
-    const key = this.#presenceKey(this.#inUse, this.#nodeId, process);
+    const key = this.#presenceKey(this.#inUse.secret, this.#nodeId, process);
     return this.#encryptor.encrypt(key, header, Buffer.concat([proof, plain]));
   }
 
-  /** Decrypts a presence, and checks that the node `nodeId` signed it. Then opens the channels to that node's process. */
-  decryptPresence(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
+  /**
+   * Decrypts a presence, and checks that the node `nodeId` signed it. Then opens the channels to that node's process.
+   *
+   * Every broker delivers each presence, and checking a signature is expensive. So a message of a known process is dropped as `redundant`,
+   * without that check, if `isRedundant` says that accepting it would change nothing.
+   */
+  decryptPresence(
+    nodeId: string,
+    packet: Buffer,
+    isRedundant?: (unverified: PresenceMessage) => boolean,
+  ): PresenceMessage | DecryptFailure | "redundant" {
     if (packet[0] === SIGNED_WILL) return this.#verifyWill(nodeId, packet);
     if (packet[0] !== ENCRYPTED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
     const keyId = packet.subarray(1, PROCESS_AT);
@@ -180,8 +190,13 @@ export class ClusterCipher {
     if (ringKey === undefined) return classifyMismatch(this.#inUse.shortId, keyId);
     if (this.#revoked.has(nodeId)) return "wrong-key";
     const process = packet.subarray(PROCESS_AT, PRESENCE_HEADER_BYTES);
-    const plain = decrypt(this.#presenceKey(ringKey, nodeId, process), PRESENCE_HEADER_BYTES, packet);
+    const peer = this.#peers.get(nodeId);
+    const known = peer?.process.equals(process) ? peer.channels.get(ringKey.number) : undefined;
+    const key = known?.presenceKey ?? this.#presenceKey(ringKey.secret, nodeId, process);
+    const plain = decrypt(key, PRESENCE_HEADER_BYTES, packet);
     if (plain === null) return "wrong-key";
+    const unverified = known && ringKey === this.#inUse && PRESENCE.tryDecode(plain.subarray(PROOF_BYTES));
+    if (unverified && isRedundant?.(unverified)) return "redundant";
     const message = this.#verify(nodeId, "presence", [process], plain);
     if (typeof message === "string") return message;
     // If the sender uses a newer key, this node missed the end of a key rotation. Switch too, because peers may reject the old key.
@@ -225,7 +240,7 @@ export class ClusterCipher {
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;
   }
 
-  #presenceKey({ secret }: RingKey, nodeId: string, process: Uint8Array): KeyObject {
+  #presenceKey(secret: RingKey["secret"], nodeId: string, process: Uint8Array): KeyObject {
     return deriveKey(secret, [process], ["presence", this.#options.cluster, nodeId]);
   }
 
@@ -283,7 +298,8 @@ export class ClusterCipher {
       this.#receiving.set(mapKey(receiving.id), { from, key: receiving.key });
       const header = Buffer.concat([Buffer.from([ENCRYPTED_DATAGRAM]), sending.id]);
       const directHeader = Buffer.concat([Buffer.from([DIRECT_DATAGRAM]), sending.id]);
-      return [number, { sending, header, directHeader, receiving }] as const;
+      const presenceKey = this.#presenceKey(clusterKey, from, peer.process);
+      return [number, { sending, header, directHeader, receiving, presenceKey }] as const;
     };
     peer.channels = new Map(this.#ring.map(open));
   }

@@ -132,6 +132,7 @@ export class HeardPresence {
       return;
     }
     const message = payload.length > limits.presenceBytesMax ? null : this.#decrypt(broker, subject, payload);
+    if (message === "redundant") return;
     if (message === null || message.nodeId !== subject) {
       counters.droppedPresence += 1;
       if (isSelf) onOwnPresence(null, isLive);
@@ -147,10 +148,10 @@ export class HeardPresence {
     }
   }
 
-  #decrypt(broker: string, subject: string, payload: Buffer): PresenceMessage | null {
-    const { cipher, onDecryptFailed, nodeId } = this.#options;
-    const result = cipher.decryptPresence(subject, payload);
-    if (typeof result !== "string") return result;
+  #decrypt(broker: string, subject: string, payload: Buffer): PresenceMessage | "redundant" | null {
+    const { cipher, peers, onDecryptFailed, nodeId } = this.#options;
+    const result = cipher.decryptPresence(subject, payload, (message) => peers.isRedundant(broker, message));
+    if (typeof result !== "string" || result === "redundant") return result;
     // Log no advice about keys for a last will, because its node is gone.
     if (payload[0] === SIGNED_WILL) return null;
     onDecryptFailed(result, subject);

@@ -147,6 +147,14 @@ export class PeerTable {
     return true;
   }
 
+  /** True if `observe` would change nothing: the broker has confirmed this connection, and another one has delivered this revision. */
+  isRedundant(broker: string, { nodeId, epoch, revision, up, connection }: PresenceMessage): boolean {
+    const record = this.#records.get(nodeId);
+    if (!up || record?.epoch !== epoch || revision > record.revision || record.suspect) return false;
+    const statement = record.statements.get(broker);
+    return statement?.connection === connection && !statement.isClaim;
+  }
+
   /** Discards the statements of a broker that has become unreachable. */
   forgetBroker(broker: string, nowMs: number): void {
     for (const record of this.#records.values()) {
