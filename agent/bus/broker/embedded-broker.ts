@@ -34,11 +34,8 @@ const FORWARD_FREELY_BYTES = 64 * 1024;
 /** The SUBACK return code for a refused subscription (MQTT 3.1.1, 3.9.3). */
 const SUBSCRIPTION_REFUSED = 0x80;
 
-/**
- * Once aedes has accepted a datagram for this node, later datagrams on the same connection bypass aedes for this long. After that, one goes
- * through aedes again, so that aedes rechecks the access rules and sees that the client is alive [MQTT-3.1.2-24].
- */
-const SHORTCUT_MS = 250;
+/** A client with aedes's private timer, which disconnects the client when it has been silent for too long [MQTT-3.1.2-24]. */
+type TimedClient = AedesClient & { readonly _keepaliveTimer?: NodeJS.Timeout | null };
 
 /**
  * The longest heartbeat interval that aedes can multiply by four and still pass to `setInterval`. Every four heartbeats, aedes publishes
@@ -74,8 +71,8 @@ export class EmbeddedBroker implements Route {
   readonly #ownInboxes = new Map<string, Receiver>();
   /** Tracks which member published a payload while it passes through aedes. */
   readonly #authors = new WeakMap<Buffer, string>();
-  /** For each connection, the topic whose datagrams may bypass aedes, and until when; see `SHORTCUT_MS`. */
-  readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly untilMs: number }>();
+  /** For each connection, the inbox for which aedes has accepted a datagram. The access rules never change, so later ones bypass aedes. */
+  readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly client: TimedClient }>();
   #droppedSlow = 0;
   #url = "";
 
@@ -258,11 +255,11 @@ export class EmbeddedBroker implements Route {
   /** Delivers the first packet in `bytes` directly if it is a datagram that may bypass aedes. Returns its length, or 0 if it may not. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
-    if (shortcut === undefined || this.#options.clock.nowMs() >= shortcut.untilMs || socket.destroyed)
-      return 0;
+    if (shortcut === undefined || socket.destroyed) return 0;
     const packet = decodePublish(bytes, this.#options.limits.packetBytesMax);
     // If the topic has other subscribers, the packet must go through aedes to reach them.
     if (packet?.topic !== shortcut.topic || this.#fanout.subscriberCount(shortcut.topic) > 1) return 0;
+    shortcut.client._keepaliveTimer?.refresh();
     const tlsPeer = this.#access.member(socket)?.nodeId ?? null;
     const isUseful = this.#ownInboxes.get(packet.topic)?.(packet.topic, packet.payload, tlsPeer);
     if (!isUseful) this.#limiter.spend(addressOf(socket), WASTED_COST);
@@ -270,9 +267,9 @@ export class EmbeddedBroker implements Route {
   }
 
   /** Called when aedes is about to accept a datagram for this node. */
-  #noteDatagram(connection: object, { topic, payload }: Message): void {
-    this.#shortcuts.set(connection, { topic, untilMs: this.#options.clock.nowMs() + SHORTCUT_MS });
-    const member = this.#access.member(connection);
+  #noteDatagram(client: AedesClient, { topic, payload }: Message): void {
+    this.#shortcuts.set(client.conn, { topic, client });
+    const member = this.#access.member(client.conn);
     if (member !== null && typeof payload !== "string") this.#authors.set(payload, member.nodeId);
   }
 
@@ -290,7 +287,7 @@ export class EmbeddedBroker implements Route {
         if (refusal === null) {
           const { topic, retain, payload } = packet;
           if (retain) this.#access.noteRetained(topic, address, payload.length);
-          if (this.#ownInboxes.has(topic)) this.#noteDatagram(conn, packet);
+          if (client && this.#ownInboxes.has(topic)) this.#noteDatagram(client, packet);
           // A presence may be forwarded to every client, so count one packet per client against the publisher's rate limit.
           if (topic.includes("/presence/")) this.#limiter.spend(address, this.#sockets.size);
         }
