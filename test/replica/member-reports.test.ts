@@ -42,6 +42,12 @@ class ReportingMember {
     const member = this;
     const replica: ReplicaPart = {
       status: () => this.#status(members),
+      get raft() {
+        return {
+          term: member.term,
+          role: member.leader === member.memberId ? "leader" : "follower",
+        } as const;
+      },
       leadership: {
         get current() {
           const { leader, memberId, fault } = member;

@@ -13,10 +13,12 @@ import { type ClusterNode, type ClusterNodes, dayOf, nextRecordChange } from "./
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
 export interface ClusterPlannerOptions extends Context {
-  readonly replica: Pick<Replica, "status" | "leadership" | "members" | "hasIntactReplica">;
+  readonly replica: Pick<Replica, "raft" | "status" | "leadership" | "members" | "hasIntactReplica">;
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   readonly nodes: ClusterNodes;
+  /** Grows whenever the replica's objects may have changed. Writes of SQL or etcd keys leave it alone. */
+  readonly objectsVersion: () => number;
   /** Returns this node's own name, score and uptime. */
   readonly self: () => PlannerViewInput["self"];
   readonly store: { readonly format: number };
@@ -39,7 +41,7 @@ export class ClusterPlanner {
   #decision: readonly string[] = [];
   /** Null while this node does not lead. */
   #leadsSinceMs: number | null = null;
-  #listed: { readonly appliedIndex: number; readonly nodes: readonly ClusterNode[] } | null = null;
+  #listed: { readonly version: number; readonly nodes: readonly ClusterNode[] } | null = null;
 
   constructor(options: ClusterPlannerOptions) {
     this.#options = options;
@@ -52,7 +54,7 @@ export class ClusterPlanner {
 
   /** The number of nodes in the cluster, according to the last list that this node read. */
   get size(): number {
-    const holders = allMembers(this.#options.replica.status()).length;
+    const holders = allMembers(this.#options.replica.raft.configuration).length;
     return Math.max(this.#listed?.nodes.length ?? 0, holders);
   }
 
@@ -86,7 +88,7 @@ export class ClusterPlanner {
   /** Resolves with the IDs of the cluster's nodes. Rejects like `ObjectsService`. */
   async members(): Promise<readonly string[]> {
     const nodes = await this.#list();
-    const holders = allMembers(this.#options.replica.status()).map(nodeIdOf);
+    const holders = allMembers(this.#options.replica.raft.configuration).map(nodeIdOf);
     return nodes.length > 0 ? nodes.map(({ nodeId }) => nodeId) : holders;
   }
 
@@ -136,11 +138,11 @@ export class ClusterPlanner {
     return false;
   }
 
-  /** Lists the cluster's nodes. The result is cached until an entry is applied, or an idle cluster would run a query every second. */
+  /** Lists the cluster's nodes. The result is cached until an object changes, or the leader would run a query every second. */
   async #list(): Promise<readonly ClusterNode[]> {
-    const { appliedIndex } = this.#options.replica.status();
-    if (this.#listed?.appliedIndex !== appliedIndex)
-      this.#listed = { appliedIndex, nodes: await this.#options.nodes.list() };
+    const version = this.#options.objectsVersion();
+    if (this.#listed?.version !== version)
+      this.#listed = { version, nodes: await this.#options.nodes.list() };
     return this.#listed.nodes;
   }
 
@@ -173,7 +175,7 @@ export class ClusterPlanner {
   /** Returns the name and the score note that a node announces. */
   #announced(nodeId: string): { readonly name: string; readonly note: ScoreNote } {
     const { bus, replica, self } = this.#options;
-    if (nodeId === nodeIdOf(replica.status().memberId)) return self();
+    if (nodeId === nodeIdOf(replica.raft.id)) return self();
     const presence = bus.peers().get(nodeId)?.presence;
     return { name: presence?.name ?? "", note: parseScoreNote(presence?.extra?.["placement"]) };
   }

@@ -16,7 +16,7 @@ import { LEAVE } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
 const TICK_MS = 1_000;
-/** The shorter tick interval that is used while the log is growing, because one membership change often leads to another. */
+/** The shorter tick interval that is used after a change of the members or the objects, because one membership change often leads to another. */
 const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
@@ -28,6 +28,8 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
   readonly store: { readonly format: number };
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
+  /** See `ClusterPlannerOptions`. */
+  readonly objectsVersion: () => number;
   /** Null with manual placement. */
   readonly planner: ClusterPlanner | null;
   /** Null without a cluster key. */
@@ -40,14 +42,15 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
  * rejoined takes priority over the planner's steps. Also handles the requests to join, leave and lead.
  */
 export function controlMembership(options: ControllerOptions): void {
-  const { replica, scope, logger } = options;
+  const { replica, objectsVersion, scope, logger } = options;
   handleRequests(options);
-  let lastIndex = 0;
+  let lastVersion = 0;
   const tick = async (): Promise<number> => {
     // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
-    const isBusy = replica.leadership.isLeader && replica.raft.lastIndex !== lastIndex;
-    lastIndex = replica.raft.lastIndex;
+    const version = replica.raft.configurationIndex + objectsVersion();
+    const isBusy = replica.leadership.isLeader && version !== lastVersion;
+    lastVersion = version;
     return isBusy ? BUSY_TICK_MS : TICK_MS;
   };
   scope.every(TICK_MS, tick, BUSY_TICK_MS);
@@ -97,11 +100,10 @@ async function takeNextStep(options: ControllerOptions): Promise<void> {
   else await replica.members.change(step, CHANGE_TIMEOUT_MS);
 }
 
-async function updateKeys({ replica, planner, keys }: ControllerOptions): Promise<void> {
+async function updateKeys({ replica, planner, keys, objectsVersion }: ControllerOptions): Promise<void> {
   if (keys === null || !replica.hasIntactReplica) return;
-  const status = replica.status();
-  const nodeIds = (await planner?.members()) ?? allMembers(status).map(nodeIdOf);
-  await keys.step(nodeIds, status.appliedIndex);
+  const nodeIds = (await planner?.members()) ?? allMembers(replica.raft.configuration).map(nodeIdOf);
+  await keys.step(nodeIds, objectsVersion());
 }
 
 type RepairInput = PresentMembers & LeaderView;

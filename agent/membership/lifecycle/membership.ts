@@ -123,7 +123,7 @@ export class Membership {
   }
 
   /** Builds the status from local knowledge, without waiting. */
-  status(): AgentStatus {
+  status(conditions = this.#conditions()): AgentStatus {
     const { node, clusterName, expect, data, bus, services } = this.#options;
     return buildStatus({
       node: { ...node, ...services.urls },
@@ -132,7 +132,7 @@ export class Membership {
       clusterName,
       clusterId: data.clusterId,
       expect,
-      conditions: this.#conditions(),
+      conditions,
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
@@ -334,8 +334,8 @@ export class Membership {
       founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
     };
-    const status = this.status();
     const conditions = this.#conditions();
+    const status = this.status(conditions);
     services.onStatus(status, conditions);
     bus.announce(buildPresence(status, conditions, announced));
     return status;

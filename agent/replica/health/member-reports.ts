@@ -86,6 +86,7 @@ export const MEMBER_REPORT = struct<MemberReport>({
 
 interface MemberReportsOptions extends Context {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {
+    readonly raft: Pick<Replica["raft"], "term" | "role">;
     readonly leadership: Pick<Leadership, "current" | "isLeader" | "leadsIn" | "yieldTo">;
     readonly snapshots: Pick<SnapshotManager, "quarantine">;
   };
@@ -305,7 +306,7 @@ export class MemberReports {
    * because members do not resend a confirmed report.
    */
   #followTerm(): void {
-    const { term, role } = this.#options.replica.status();
+    const { term, role } = this.#options.replica.raft;
     if (term === this.#term && role === "leader") return;
     this.#term = term;
     this.#reports.clear();

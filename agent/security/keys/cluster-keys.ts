@@ -283,9 +283,14 @@ export class ClusterKeys {
   }
 }
 
+/** The leader compares key IDs every second, and deriving one is expensive. */
+const hexKeyIds = new WeakMap<Uint8Array, string>();
+
 /** Returns the hex id under which the key record lists this key. */
 export function hexKeyId(secret: Uint8Array): string {
-  return keyIdOf(secret).toString("hex");
+  const id = hexKeyIds.get(secret) ?? keyIdOf(secret).toString("hex");
+  hexKeyIds.set(secret, id);
+  return id;
 }
 
 function isBefore(one: RecordVersion, other: RecordVersion | null): boolean {

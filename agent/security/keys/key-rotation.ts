@@ -31,8 +31,8 @@ interface KeyRotationOptions extends Pick<Context, "clock" | "logger"> {
 export class KeyRotation {
   readonly #options: KeyRotationOptions;
   readonly #tokens: JoinTokens;
-  #tokensSeen = { appliedIndex: 0, count: 0 };
-  #read: { readonly appliedIndex: number; readonly found: FoundKeyRecord } | null = null;
+  #tokensSeen = { version: -1, count: 0 };
+  #read: { readonly version: number; readonly found: FoundKeyRecord } | null = null;
   /** The current stage of the rotation, and when this leader first saw it. */
   #stage = { text: "", sinceMs: 0 };
 
@@ -43,14 +43,14 @@ export class KeyRotation {
 
   /**
    * Takes the next step, if any. Call it only on a leader that has applied all entries from earlier terms. `nodeIds` lists the cluster's
-   * members. Rejects as `ObjectsService` does.
+   * members. `version` must change whenever an object does. Rejects as `ObjectsService` does.
    */
-  async step(nodeIds: readonly string[], appliedIndex: number): Promise<void> {
+  async step(nodeIds: readonly string[], version: number): Promise<void> {
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
-    // Look for expired join tokens, unless there were no tokens last time and no entry has been applied since.
-    if (this.#tokensSeen.appliedIndex !== appliedIndex || this.#tokensSeen.count > 0)
-      this.#tokensSeen = { appliedIndex, count: await this.#tokens.expire(clock) };
-    const { record, revision } = await this.#find(appliedIndex);
+    // Look for expired join tokens, unless there were no tokens last time and no object has changed since.
+    if (this.#tokensSeen.version !== version || this.#tokensSeen.count > 0)
+      this.#tokensSeen = { version, count: await this.#tokens.expire(clock) };
+    const { record, revision } = await this.#find(version);
     const text = JSON.stringify([record?.inUse, record?.keys.map(({ number }) => number)]);
     if (text !== this.#stage.text) this.#stage = { text, sinceMs: clock.nowMs() };
     const next = nextKeyRecord({
@@ -82,11 +82,11 @@ export class KeyRotation {
     );
   }
 
-  /** Reads the key record. The result is cached by applied index, so that an idle cluster does not query twice a second. */
-  async #find(appliedIndex: number): Promise<FoundKeyRecord> {
-    if (this.#read?.appliedIndex === appliedIndex) return this.#read.found;
+  /** Reads the key record. The result is cached until an object changes, so that the leader does not query on every tick. */
+  async #find(version: number): Promise<FoundKeyRecord> {
+    if (this.#read?.version === version) return this.#read.found;
     const found = await readKeyRecord(this.#options.objects, "applied");
-    this.#read = { appliedIndex, found };
+    this.#read = { version, found };
     return found;
   }
 }
