@@ -11,8 +11,9 @@ import { CLIENTS, compare, compareLoad, KIB, median, print, warmUp } from "./com
 import type { Contender } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { measureCleanStop, measureFailover } from "./failover.ts";
+import { measureFence } from "./fence.ts";
 import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
-import { memoryOf } from "./process-memory.ts";
+import { cpuMsOf, memoryOf } from "./process-memory.ts";
 import { measureStartUp } from "./start-up.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
@@ -29,6 +30,7 @@ const KILLS = Number(parseArgs({ options: { kills: { type: "string", default: "5
 const IDLE_SECONDS = 20;
 /** The last write reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
+const [OCCASIONAL_WRITES, OCCASIONAL_MS] = [12, 5_000];
 const [BULK_REQUESTS, BULK_ROWS] = [25, 4_000];
 
 const hasEtcd = (await missingPrograms(["etcd"])).length === 0;
@@ -43,6 +45,7 @@ try {
     contenders.length > 1 ? "ratio" : "",
   );
   await compareIdle("memory per member at the start, MiB RSS");
+  await compareOccasionalWrites();
   await compareCold();
   for (const operation of ["write", "read"] as const) {
     await warmUp(contenders, operation, WARM_UP_SECONDS);
@@ -66,6 +69,30 @@ try {
   await printOwn();
 } finally {
   await Promise.all(contenders.map((contender) => contender.end()));
+}
+
+/** An idle Kubernetes writes about this often. */
+async function compareOccasionalWrites(): Promise<void> {
+  const used = await Promise.all(
+    contenders.map(async (contender) => {
+      const leader = await contender.untilLed();
+      const pids = [leader, contender.members.find((member) => member !== leader) ?? leader].map(
+        ({ pid }) => pid,
+      );
+      const before = pids.map(cpuMsOf);
+      for (let write = 0; write < OCCASIONAL_WRITES; write++)
+        await Promise.all([leader.write(), delay(OCCASIONAL_MS)]);
+      return pids.map(
+        (pid, nth) => (100 * (cpuMsOf(pid) - (before[nth] ?? 0))) / (OCCASIONAL_WRITES * OCCASIONAL_MS),
+      );
+    }),
+  );
+  for (const [nth, role] of ["leader", "follower"].entries())
+    compare(
+      `a write every ${OCCASIONAL_MS / 1_000} s: % of a core, ${role}`,
+      2,
+      used.map((own) => own[nth] ?? null),
+    );
 }
 
 function compareCold(): Promise<void> {
@@ -194,6 +221,11 @@ async function printOwn(): Promise<void> {
     [((performance.now() - startMs) / 1_000).toFixed(2)],
     "",
   );
+
+  for (const hasAddress of [false, true]) {
+    const what = `the fence, idle${hasAddress ? ", on standby for a site address" : ""}: % of a core`;
+    print(what, [(await measureFence(hasAddress))?.toFixed(2) ?? "-"], "");
+  }
 
   const { firstMs, againMs } = await measureStartUp();
   print("one agent alone: first start to the first write, ms", [firstMs.toFixed(0)], "");

@@ -11,8 +11,8 @@ import { HostClient } from "../network/host-client.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
 
 /**
- * `npm run bench -- idle`: the cost of three idle agents with a cluster key. Each agent has its own network namespace, so the kernel counts
- * its IP traffic, including TLS, headers and acknowledgements.
+ * `npm run bench -- idle`: the cost of three (or `--boxes`) idle agents with a cluster key. Each agent has its own network namespace, so
+ * the kernel counts its IP traffic, including TLS, headers and acknowledgements.
  *
  * Each `--beside` starts one more cluster in the same run. It names a bundle, and may add flags for its agents:
  *
@@ -23,10 +23,11 @@ const { values } = parseArgs({
     beside: { type: "string", multiple: true, default: [] },
     // An agent measures its box more often in its first half minute.
     settle: { type: "string", default: "45" },
+    boxes: { type: "string", default: "3" },
     seconds: { type: "string", default: "120" },
   },
 });
-const SIZE = 3;
+const SIZE = Number(values.boxes);
 const DAY_SECONDS = 86_400;
 
 /** The usage of one agent since it started. */
@@ -87,7 +88,7 @@ async function measure(cluster: TestCluster, seconds: number): Promise<readonly 
     }),
   );
   const dayBytes = DAY_SECONDS * used.reduce((sum, { bytes }) => sum + bytes, 0);
-  return [...used.map(({ line }) => line), `all three send ${(dayBytes / 1e6).toFixed(1)} MB a day`];
+  return [...used.map(({ line }) => line), `together they send ${(dayBytes / 1e6).toFixed(1)} MB a day`];
 }
 
 /** See proc(5). Each voluntary context switch of a thread counts as one wake-up. */
