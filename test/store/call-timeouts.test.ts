@@ -56,3 +56,33 @@ t.test("a series of endless queries blocks writes for less time with each query"
     others.join(),
   );
 });
+
+t.test(
+  "a write overtakes queries that are queued in the worker, and they all get their own result",
+  async (t) => {
+    const node = await StoreNode.create();
+    t.teardown(() => node.remove());
+    const { store } = node;
+    await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
+    const slow =
+      "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 50000) SELECT max(x) FROM c";
+    const queries = Array.from({ length: 100 }, (_, nth) =>
+      store.query(planQuery([statement(`SELECT ${nth}, count(*), (${slow}) FROM t`)]), {
+        timeoutMs: LONG_TIMEOUT_MS,
+      }),
+    );
+    await store.apply([entry(2, ["INSERT INTO t VALUES (1)"])]);
+    const rows = (await Promise.all(queries)).map(([result]) =>
+      result?.kind === "rows" ? result.values[0] : [],
+    );
+    t.strictSame(
+      rows.map((row) => row?.[0]),
+      [...rows.keys()],
+    );
+    t.strictSame(
+      [...new Set(rows.map((row) => row?.[1]))].sort(),
+      [0, 1],
+      "some ran before the write, and some after",
+    );
+  },
+);

@@ -123,8 +123,8 @@ export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 /** The limits on one message to the worker: the number of entries, and the total size of their commands. */
 export const SLICE_ENTRIES_MAX = 256;
 export const SLICE_BYTES_MAX = 1024 * 1024;
-/** The limit on unfinished calls that the worker has at once. This many are enough to keep it busy. */
-export const CALLS_IN_FLIGHT_MAX = 16;
+/** The limit on unfinished calls that the worker has at once. The reads of one round should fit into one message. */
+export const CALLS_IN_FLIGHT_MAX = 128;
 
 /** The worker starts no new query while more than this many bytes of its responses are waiting for the main thread to read them. */
 export const UNREAD_BYTES_MAX = 1024 * 1024;

@@ -85,18 +85,20 @@ export class CallTimeouts {
       // Let an abandoned query run until the next check: cancelling it restarts the worker.
       else if (signal?.aborted === true) limit.dueMs = nowMs;
     }
-    if (this.#writes.size > 0) this.#cancelBlocker();
+    if (this.#writes.size > 0) this.#makeWay(nowMs);
     this.#isCheckDue = false;
     if (this.#limits.size + this.#writes.size > 0) this.#checkSoon();
   }
 
-  /** Cancels the running call if it has blocked writes for long enough. */
-  #cancelBlocker(): void {
+  /** Lets a waiting write overtake queued reads, and cancels the running call if it has blocked writes for long enough. */
+  #makeWay(nowMs: number): void {
     const { running } = this.#worker;
     if (running === null) return;
     const { call, ms } = running;
+    if (isRead(call.method) && this.#blockedMs(call, SLOW_CALL_MS) === SLOW_CALL_MS)
+      this.#worker.recallReads();
     const blockedMs = this.#blockedMs(call, ms);
-    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(this.#clock.nowMs()) : WRITE_WAIT_MS_MAX;
+    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(nowMs) : WRITE_WAIT_MS_MAX;
     if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return;
     if (isRead(call.method)) this.#charge(blockedMs);
     this.#worker.cancel(call, () => blockedWrites(call, blockedMs));

@@ -151,6 +151,11 @@ export class WorkerSupervisor {
     this.#restart();
   }
 
+  /** Lets other calls overtake the reads that the worker has not started. It skips those reads, and they return to the queue. */
+  recallReads(): void {
+    for (const [id, { method }] of this.#sent) if (isRead(method)) this.#thread?.control.cancel(id);
+  }
+
   pauseReads(arePaused: boolean): void {
     this.areReadsPaused = arePaused;
     this.#send();
@@ -250,8 +255,10 @@ export class WorkerSupervisor {
     invariant(call !== undefined, `a response to the unknown call ${id}`);
     this.#sent.delete(id);
     call.ranMs = ranMs;
-    if (error === undefined) call.resolve(value);
-    else call.reject(new TrivetError(error.code, error.message));
+    if (error !== undefined) call.reject(new TrivetError(error.code, error.message));
+    else if (value !== undefined || !isRead(call.method)) call.resolve(value);
+    // The worker has skipped this read.
+    else if (!call.isCancelled) this.#waiting.unshift(call);
   }
 
   #onEvent(event: WorkerEvent): void {
