@@ -90,6 +90,10 @@ export class ChangeFeed {
     scope.defer(() => this.wakeAll());
   }
 
+  get isWatched(): boolean {
+    return this.#watchers.size > 0;
+  }
+
   async next(range: KeyRange, first: number, options: WatchOptions): Promise<KvChanges> {
     const { space, store, clock } = this.#options;
     const { deadline, signal } = options;

@@ -72,6 +72,8 @@ export class LocalDatastore implements Datastore {
     const assertServing = (): void => replica.state.assertServing();
     const newFeed = (space: Space) => new ChangeFeed({ ...options, space, assertServing, limits });
     this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv"), stream: newFeed("stream") };
+    // Objects do not count, because the agent itself always watches them.
+    replica.hurryWhile(() => this.#feeds.kv.isWatched || this.#feeds.stream.isWatched);
     scope.defer(
       replica.onInstalled(() => {
         for (const feed of Object.values(this.#feeds)) feed.wakeAll();

@@ -4,7 +4,7 @@ import { Deadline } from "../deadline.ts";
 /** Reads whose deadlines fall into the same interval of this length share a round, so a read may time out this much too late. */
 const SLOT_MS = 50;
 /** A round waits this long at most for the previous one, whose messages may have been lost. */
-const WAIT_MS_MAX = 5;
+const WAIT_MS_MAX = 20;
 
 /**
  * Lets linearizable reads share one round: one request for a read index, and one wait until that index is applied. A read joins only a

@@ -17,7 +17,9 @@ const FIRST_BATCH_ENTRIES = 16;
 /** A batch may be at most this many times as large as the previous batch. */
 const BATCH_GROWTH_MAX = 8;
 /** If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. */
-const GATHER_MS = 10;
+const GATHER_MS = 50;
+/** The interval while a client is watching for changes. */
+const WATCHED_GATHER_MS = 10;
 
 interface ApplierOptions extends Pick<Context, "scope" | "clock"> {
   readonly store: Store;
@@ -41,6 +43,8 @@ export interface AppliedMembership extends MembershipRecord {
 
 /** Feeds committed entries to the store in order, one batch at a time. After the scope closes, only a running batch still finishes. */
 export class Applier {
+  /** Returns true while a client waits for changes on this member. */
+  isWatched = (): boolean => false;
   readonly #options: ApplierOptions;
   readonly #gathering: Timeout;
   #appliedIndex: number;
@@ -89,7 +93,7 @@ export class Applier {
     this.#applicable = Math.max(this.#applicable, index);
     if (this.#applicable === this.#target) return;
     const { clock } = this.#options;
-    const leftMs = this.#targetSetMs + GATHER_MS - clock.nowMs();
+    const leftMs = this.#targetSetMs + (this.isWatched() ? WATCHED_GATHER_MS : GATHER_MS) - clock.nowMs();
     if (leftMs <= 0 || this.#awaited > this.#target) this.#setTarget();
     else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#setTarget());
   }

@@ -226,6 +226,11 @@ export class Replica {
     return () => this.#installedListeners.delete(listener);
   }
 
+  /** Applies entries sooner while `isWatched` returns true. */
+  hurryWhile(isWatched: () => boolean): void {
+    this.#applier.isWatched = isWatched;
+  }
+
   /** Stops applying entries and cancels any snapshot download, until `resumeStoring`. Reads still work. */
   pauseStoring(): void {
     void this.#applier.hold("disk");
