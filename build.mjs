@@ -11,10 +11,11 @@ import { loadAll } from "js-yaml";
 const OUT_DIR = "dist";
 /** What every agent loads. */
 const LOADED_BYTES_MAX = 900_000;
-/** An agent loads these only if it uses them: multicast DNS, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
+/** An agent loads these only if it uses them: multicast DNS, metrics, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
   "agent/cli/commands.ts",
+  "agent/api/routes/agent-metrics.ts",
   "agent/api/routes/stream-handler.ts",
   "agent/api/routes/backup-handler.ts",
   "agent/api/routes/load-handler.ts",

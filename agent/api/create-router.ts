@@ -1,11 +1,10 @@
 import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
-import type { AgentScore } from "../membership/view/agent-status.ts";
+import { type AgentScore, checkReadiness } from "../membership/view/agent-status.ts";
 import { Services } from "../membership/view/service.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
-import { checkReadiness } from "./routes/agent-metrics.ts";
 import type { BackupHandler } from "./routes/backup-handler.ts";
 import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
 import type { LoadHandler } from "./routes/load-handler.ts";
@@ -57,15 +56,15 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   };
 
   const read = { GET: "reader" } as const;
-  const query = orLeader((request) => sql.query(api, request));
+  const query = orLeader((request) => sql.run(api, request, "query"));
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
   // The reader role is enough: a reader can already query all the data in its backup.
   router.route("/db/backup", read, orLeader(download));
 
   const write = { POST: "writer" } as const;
-  const execute = orLeader((request) => sql.execute(api, request));
+  const execute = orLeader((request) => sql.run(api, request, "execute"));
   router.route("/db/execute", write, execute);
-  const unified = orLeader((request) => sql.execute(api, request, true));
+  const unified = orLeader((request) => sql.run(api, request, "request"));
   router.route("/db/request", write, unified);
   router.route("/db/session", write, (request) => sql.openSession(api, request));
 

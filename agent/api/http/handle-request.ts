@@ -39,33 +39,33 @@ export async function handleRequest(
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
   const isShared = parts.origins.has(origin);
   const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
-  const response = isPreflight ? PREFLIGHT : await findResponse(incoming, outgoing, parts, dispatch);
-  await sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
+  let response = PREFLIGHT;
+  try {
+    if (!isPreflight) response = await dispatch(checkRequest(incoming, outgoing, parts));
+  } catch (error) {
+    response = errorResponse(error, parts.logger);
+  }
+  return sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }
 
-async function findResponse(
+/** Throws if the request is malformed, comes from a foreign web page, or is meant for another cluster. */
+function checkRequest(
   incoming: Incoming,
   outgoing: Outgoing,
-  { guard, authorizer, clusterId, logger }: Parts,
-  dispatch: Handler,
-): Promise<ApiResponse> {
-  try {
-    const target = parseRequestTarget(incoming.url ?? "");
-    const listener = listenerKind(incoming.socket);
-    const parameters = new QueryString(target.query);
-    const admit: ApiRequest["admit"] = (needed) => authorizer.admit(request, needed);
-    const request = { incoming, outgoing, target, parameters, listener, admit };
-    guard({ listener, host: parseHost(request), path: target.path, headers: incoming.headers });
-    const expected = incoming.headers[CLUSTER_HEADER];
-    if (expected !== undefined && expected !== clusterId())
-      throw new TrivetError(
-        "other-cluster",
-        "This address now belongs to a different cluster. Nothing was changed.",
-      );
-    return await dispatch(request);
-  } catch (error) {
-    return errorResponse(error, logger);
-  }
+  { guard, authorizer, clusterId }: Parts,
+): ApiRequest {
+  const target = parseRequestTarget(incoming.url ?? "");
+  const listener = listenerKind(incoming.socket);
+  const parameters = new QueryString(target.query);
+  const admit: ApiRequest["admit"] = (needed) => authorizer.admit(request, needed);
+  const request = { incoming, outgoing, target, parameters, listener, admit };
+  guard({ listener, host: parseHost(request), path: target.path, headers: incoming.headers });
+  const expected = incoming.headers[CLUSTER_HEADER];
+  if (expected === undefined || expected === clusterId()) return request;
+  throw new TrivetError(
+    "other-cluster",
+    "This address now belongs to a different cluster. Nothing was changed.",
+  );
 }
 
 /** Some clients read the response only after sending the whole body. The server discards the body for this long, then disconnects. */
@@ -79,30 +79,36 @@ function discardRest(incoming: IncomingMessage, clock: Clock): void {
   incoming.resume();
 }
 
-/** Sends a response, respecting backpressure. Resolves when the socket has accepted all of it or the client has disconnected. */
-async function sendResponse(
-  outgoing: Outgoing,
-  { status, headers, body, generatedBytes }: ApiResponse,
-  parts: Parts,
-): Promise<void> {
+/** Returns a promise if the body is sent in pieces. */
+function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): Promise<void> | undefined {
   // If the client has already disconnected, no "close" event would clean up what the code below sets up.
   if (outgoing.destroyed) return;
+  const { status, headers, body } = response;
   const whole = body instanceof TextPieces ? (body.text ?? body) : body;
-  if (typeof whole === "string" || whole instanceof Uint8Array) {
-    const bytes = Buffer.byteLength(whole);
-    outgoing.writeHead(status, { "content-length": bytes, ...headers });
-    outgoing.end(whole);
-    if (outgoing.writableLength === 0) return;
-    parts.unsent.hold(outgoing, null);
+  if (typeof whole !== "string" && !(whole instanceof Uint8Array))
+    return sendPieces(outgoing, response, whole, parts);
+  const bytes = Buffer.byteLength(whole);
+  outgoing.writeHead(status, { "content-length": bytes, ...headers });
+  outgoing.end(whole);
+  if (outgoing.writableLength === 0) return;
+  parts.unsent.hold(outgoing, null);
+  limitReading(outgoing, bytes, parts);
+  return;
+}
+
+/** Respects backpressure. Resolves when the socket has accepted the whole body or the client has disconnected. */
+async function sendPieces(
+  outgoing: Outgoing,
+  { status, headers, generatedBytes }: ApiResponse,
+  body: TextPieces | AsyncIterable<Uint8Array>,
+  parts: Parts,
+): Promise<void> {
+  if (body instanceof TextPieces) {
+    const { bytes } = body;
+    parts.unsent.hold(outgoing, body);
     limitReading(outgoing, bytes, parts);
-    return;
-  }
-  if (whole instanceof TextPieces) {
-    const { bytes } = whole;
-    parts.unsent.hold(outgoing, whole);
-    limitReading(outgoing, bytes, parts);
     outgoing.writeHead(status, { "content-length": bytes, ...headers });
-    for (let piece = whole.take(); piece !== undefined; piece = whole.take()) {
+    for (let piece = body.take(); piece !== undefined; piece = body.take()) {
       await write(outgoing, piece);
     }
   } else {
@@ -110,7 +116,7 @@ async function sendResponse(
     // A watch has no `generatedBytes`, and its client may read as slowly as it likes.
     if (generatedBytes !== undefined) limitReading(outgoing, generatedBytes, parts);
     outgoing.writeHead(status, headers);
-    for await (const piece of whole) await write(outgoing, piece);
+    for await (const piece of body) await write(outgoing, piece);
   }
   outgoing.end();
 }

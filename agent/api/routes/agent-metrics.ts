@@ -1,4 +1,9 @@
-import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/view/agent-status.ts";
+import {
+  type AgentScore,
+  type AgentStatus,
+  checkReadiness,
+  RAFT_ROLES,
+} from "../../membership/view/agent-status.ts";
 import type { Services } from "../../membership/view/service.ts";
 import type { ProcessUsage } from "../../platform/files/system-files.ts";
 import { type DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
@@ -210,21 +215,4 @@ function describeProcess(text: MetricsText, { usage, wallMs }: AgentFigures): vo
 
 function kebabCase(name: string): string {
   return name.replace(/(?!^)[A-Z]/g, "-$&").toLowerCase();
-}
-
-/**
- * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
- * `behind` is the reason why the node could not catch up with the leader. It is null if the node did, and undefined without `?sync`.
- */
-export function checkReadiness(
-  { unready: { leader, store } }: Pick<AgentStatus, "unready">,
-  behind?: string | null,
-): { readonly isReady: boolean; readonly lines: readonly string[] } {
-  const lines = ["[+]node ok", formatCheck("leader", leader), formatCheck("store", store)];
-  if (behind !== undefined) lines.push(formatCheck("sync", behind));
-  return { isReady: leader === null && store === null && !behind, lines };
-}
-
-function formatCheck(what: string, obstacle: string | null): string {
-  return obstacle === null ? `[+]${what} ok` : `[-]${what} ${obstacle}`;
 }

@@ -2,7 +2,7 @@ import type { Socket } from "node:net";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
-import type { CommandResult, SqlStatement } from "../../store/data/types.ts";
+import type { SqlStatement } from "../../store/data/types.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
@@ -13,21 +13,43 @@ import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./rout
 
 /** The SQL routes, which are compatible with rqlite. */
 
-/** Handles `POST /db/execute` and, if `mayRead` is true, `POST /db/request`, which runs a read-only request as a query. */
-export function execute(
+/** Handles `/db/execute`, `/db/query`, and `/db/request`, which runs a read-only request as a query. Only a query may use GET. */
+export function run(
   api: RouteContext,
   { incoming, parameters }: ApiRequest,
-  mayRead = false,
+  route: "execute" | "query" | "request",
 ): Promise<ApiResponse> {
+  const { sql, limits, budget, unsent, clock } = api;
   refuseUnsupported(parameters);
-  if (parameters.flag("queue") && !mayRead) return enqueue(api, incoming, parameters);
-  const transaction = isTransaction(parameters);
-  const session = parameters.session();
+  if (route === "execute" && parameters.flag("queue")) return enqueue(api, incoming, parameters);
+  const startMs = clock.nowMs();
+  const transaction = route !== "query" && isTransaction(parameters);
+  const session = route === "query" ? null : parameters.session();
   const level = parseLevel(parameters);
-  return respond(api, parameters, "requestTimeoutMs", async (timeoutMs, claim) => {
-    const statements = parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim));
-    if (mayRead && areReads(statements)) return read(api, statements, level, timeoutMs, incoming.socket);
-    return await api.sql.execute(statements, { transaction, session, timeoutMs });
+  const timeoutMs = Math.min(
+    parseTimeoutMs(parameters, limits, route === "query" ? "queryTimeoutMs" : "requestTimeoutMs"),
+    parseDbTimeoutMs(parameters),
+  );
+  const associative = parameters.flag("associative");
+  const blobArray = parameters.flag("blob_array");
+  const pretty = parameters.flag("pretty");
+  const timings = parameters.flag("timings");
+  return budget.run(async (claim) => {
+    // Check before reading the body too, so that a rejected request uses no memory.
+    if (route === "query") unsent.assertCapacityForRead();
+    const statements =
+      incoming.method === "POST"
+        ? parseStatements(await readBody(incoming, limits.bodyBytesMax, claim))
+        : [statementInUrl(parameters)];
+    const results = await (route === "query" || (route === "request" && areReads(statements))
+      ? runRead(api, () =>
+          sql.query(statements, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }),
+        )
+      : sql.execute(statements, { transaction, session, timeoutMs }));
+    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
+    const text = await encodeResults(results, { associative, blobArray, pretty, seconds }, clock);
+    unsent.assertCapacityForResult(text.bytes);
+    return jsonText(text);
   });
 }
 
@@ -38,21 +60,6 @@ export function openSession(
 ): Promise<ApiResponse> {
   const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
   return budget.run(async () => json({ session: await sql.openSession({ timeoutMs }) }));
-}
-
-/** `POST /db/query`, `GET /db/query?q=` */
-export function query(api: RouteContext, { incoming, parameters }: ApiRequest): Promise<ApiResponse> {
-  refuseUnsupported(parameters);
-  const level = parseLevel(parameters);
-  return respond(api, parameters, "queryTimeoutMs", async (timeoutMs, claim) => {
-    // Check before reading the body too, so that a rejected request uses no memory.
-    api.unsent.assertCapacityForRead();
-    const statements =
-      incoming.method === "POST"
-        ? parseStatements(await readBody(incoming, api.limits.bodyBytesMax, claim))
-        : [statementInUrl(parameters)];
-    return await read(api, statements, level, timeoutMs, incoming.socket);
-  });
 }
 
 function statementInUrl(parameters: QueryString): SqlStatement {
@@ -68,18 +75,10 @@ function statementInUrl(parameters: QueryString): SqlStatement {
 export function catchUp(api: RouteContext, parameters: QueryString): Promise<string | null> {
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
   const statements = [{ sql: "SELECT 1", parameters: [] }];
-  return read(api, statements, "linearizable", timeoutMs).then(() => null, messageOf);
-}
-
-function read(
-  api: RouteContext,
-  statements: readonly SqlStatement[],
-  level: ReadLevel,
-  timeoutMs: number,
-  client?: Socket,
-): Promise<CommandResult> {
-  const signal = client && disconnectSignal(client);
-  return runRead(api, () => api.sql.query(statements, { level, timeoutMs, signal }));
+  return runRead(api, () => api.sql.query(statements, { level: "linearizable", timeoutMs })).then(
+    () => null,
+    messageOf,
+  );
 }
 
 /** One signal is kept per connection, since creating one costs more than a small query. */
@@ -111,30 +110,6 @@ function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString)
     const { number, done } = api.queue.add(statements, body.byteLength, { transaction });
     if (mustWait) await withDeadline(api.clock, timeoutMs, done);
     return jsonText(writeJson({ results: [], sequence_number: number }));
-  });
-}
-
-function respond(
-  { limits, budget, unsent, clock }: RouteContext,
-  parameters: QueryString,
-  defaultTimeout: "requestTimeoutMs" | "queryTimeoutMs",
-  run: (timeoutMs: number, claim: (bytes: number) => void) => Promise<CommandResult>,
-): Promise<ApiResponse> {
-  const startMs = clock.nowMs();
-  const timeoutMs = Math.min(
-    parseTimeoutMs(parameters, limits, defaultTimeout),
-    parseDbTimeoutMs(parameters),
-  );
-  const associative = parameters.flag("associative");
-  const blobArray = parameters.flag("blob_array");
-  const pretty = parameters.flag("pretty");
-  const timings = parameters.flag("timings");
-  return budget.run(async (claim) => {
-    const results = await run(timeoutMs, claim);
-    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
-    const text = await encodeResults(results, { associative, blobArray, pretty, seconds }, clock);
-    unsent.assertCapacityForResult(text.bytes);
-    return jsonText(text);
   });
 }
 

@@ -194,3 +194,20 @@ export function localApiUrls(status: AgentStatus): readonly string[] {
     .flatMap((member) => (status.cluster.name === "dev" ? member.api : apiUrlFor(member, way, status)) ?? [])
     .filter((url) => LOOPBACK.test(url));
 }
+
+/**
+ * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
+ * `behind` is the reason why the node could not catch up with the leader. It is null if the node did, and undefined without `?sync`.
+ */
+export function checkReadiness(
+  { unready: { leader, store } }: Pick<AgentStatus, "unready">,
+  behind?: string | null,
+): { readonly isReady: boolean; readonly lines: readonly string[] } {
+  const lines = ["[+]node ok", formatCheck("leader", leader), formatCheck("store", store)];
+  if (behind !== undefined) lines.push(formatCheck("sync", behind));
+  return { isReady: leader === null && store === null && !behind, lines };
+}
+
+function formatCheck(what: string, obstacle: string | null): string {
+  return obstacle === null ? `[+]${what} ok` : `[-]${what} ${obstacle}`;
+}
