@@ -12,6 +12,11 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # The container's Node 20, which Debian 13 ships, and conda-forge's Node 24.
+        node: ["", "24"]
     # .ci/run installs Debian's packages, and only as root. The tests create network namespaces (--privileged), and wait for orphaned
     # processes to disappear (--init).
     container:
@@ -26,4 +31,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.node }}
