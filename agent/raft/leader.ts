@@ -12,6 +12,9 @@ import type { Configuration, Entry, MemberId } from "./types.ts";
 
 /** The leader announces a new commit index within this time, even if it has nothing else to send. */
 const COMMIT_NOTICE_MS = 20;
+/** A cluster counts as busy for this long after an append. Its pauses stay short, so that a write need not wait long for a new leader. */
+const BUSY_MS = 3_000;
+const BUSY_PAUSE_MS_MAX = 1_000;
 
 type ProposeRefusal = "not-leader" | "overloaded" | "transferring";
 
@@ -50,6 +53,8 @@ export class Leader implements Role {
   #checkQuorumMs: number;
   /** The time since which a commit has been waiting for a learner, or null if no commit is waiting. */
   #awaitsLearnerSinceMs: number | null = null;
+  /** When the newest entry was appended. */
+  #appendedMs = 0;
   /** The pause offered with the last heartbeats, or null while the leader is busy. */
   #pause: Pause | null = null;
 
@@ -233,6 +238,7 @@ export class Leader implements Role {
 
   #append(entry: Entry): Proposed {
     this.#core.append([entry]);
+    this.#appendedMs = this.#core.nowMs;
     this.#endPause();
     this.#uncommittedBytes += entryBytes(entry);
     this.#gatheredBytes += entryBytes(entry);
@@ -322,7 +328,11 @@ export class Leader implements Role {
   get #possiblePause(): Pause | null {
     const { nowMs, timing, commit, log } = this.#core;
     if (timing.idleHeartbeatMs === undefined || commit < log.lastIndex || this.#handover.isOn) return null;
-    return pauseFrom(nowMs, timing.idleHeartbeatMs);
+    const isBusy = nowMs - this.#appendedMs < BUSY_MS;
+    return pauseFrom(
+      nowMs,
+      isBusy ? Math.min(timing.idleHeartbeatMs, BUSY_PAUSE_MS_MAX) : timing.idleHeartbeatMs,
+    );
   }
 
   get #refusal(): "transferring" | "overloaded" | null {

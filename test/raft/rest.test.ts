@@ -21,7 +21,7 @@ function resting(sinceMs = 0, members = ["a", "b", "c"]): Conversation {
 }
 
 t.test("an idle leader announces a pause, and no follower campaigns during it", async (t) => {
-  const conversation = ledByA();
+  const conversation = resting();
   const says = listen(t, conversation);
   for (let pause = 0; pause < 3; pause++) {
     conversation.run(REST_MS);
@@ -38,17 +38,17 @@ t.test("a quiescent leader needs no tick before the pause ends, even when it is 
   t.equal(resting(0, ["a"]).raft("a").deadlineMs, 2 * REST_MS);
 });
 
-t.test("a write costs an append and a commit notice, and the notice starts the next pause", async (t) => {
+t.test("a write costs an append and a commit notice, and the notice starts a short pause", async (t) => {
   const conversation = resting(2_000);
   conversation.propose("a", "x");
   t.equal(conversation.raft("a").commitIndex, 3);
   t.notMatch(conversation.takeTranscript(), "heartbeat");
-  conversation.run(REST_MS - 2_001);
+  conversation.run(999);
   listen(
     t,
     conversation,
   )(`
-    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 5000
+    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 1000
     b: commit 3
     b -> a  heartbeat-response 2, round 0, resting
     c: commit 3
@@ -166,6 +166,8 @@ t.test("a follower that lacks entries is offered no pause, and an overlong pause
   behind.run(REST_MS);
   t.notMatch(behind.takeTranscript("c"), ", rest");
   const endless = ledByA(["a", "b"], PAUSE_MS_MAX + 1);
+  endless.run(REST_MS);
+  endless.takeTranscript();
   endless.run(REST_MS);
   t.notMatch(endless.takeTranscript(), "resting");
 });
