@@ -138,9 +138,16 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a weak read does not ask the leader",
     file: "replica/client/local-datastore.ts",
-    find: 'else if (level !== "applied")',
-    replace: 'else if (level !== "applied" && level !== "weak")',
+    find: 'level === "applied" ?',
+    replace: 'level === "applied" || level === "weak" ?',
     seeds: 30,
+  },
+  {
+    name: "a read joins a round that has started",
+    file: "replica/client/read-rounds.ts",
+    find: "this.#waiting.delete(atMs);",
+    replace: "",
+    seeds: 100,
   },
   {
     name: "forget the session of a write of objects",
