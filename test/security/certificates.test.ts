@@ -61,7 +61,8 @@ t.test("Authority", async (t) => {
       "-certopt",
       "ext_error",
     ]);
-    t.match(stdout, `Subject: O = ${CLUSTER}, CN = ${nodeId}`);
+    // Newer versions of OpenSSL print no spaces around the equals signs.
+    t.match(stdout.replaceAll(" = ", "="), `Subject: O=${CLUSTER}, CN=${nodeId}`);
     t.match(stdout, "Public Key Algorithm: ED25519");
   });
 
