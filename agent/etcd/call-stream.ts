@@ -66,19 +66,29 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
    * backlog until the message begins.
    */
   async receive(bytesMax: number, idleBytes: number): Promise<Uint8Array | null> {
-    while (this.#unread.length < PREFIX_BYTES) if (!(await this.#awaitData(idleBytes))) return null;
-    if (this.#unread[0] !== 0)
-      throw new TrivetError("grpc-unimplemented", "compression is not supported: disable it in the client");
-    const length = this.#unread.readUInt32BE(1);
-    if (length > bytesMax) throw new TrivetError("grpc-invalid", "etcdserver: request is too large");
-    const framed = Buffer.allocUnsafe(PREFIX_BYTES + length);
-    for (let filled = 0; ; ) {
-      const copied = this.#unread.copy(framed, filled);
-      this.#unread = copied === this.#unread.length ? NOTHING : this.#unread.subarray(copied);
-      this.#context.http2.consumed(this.#id, copied);
-      filled += copied;
-      if (filled === framed.length) return framed.subarray(PREFIX_BYTES);
-      if (!(await this.#awaitData(CALL_BYTES + length))) return null;
+    const { http2, backlog } = this.#context;
+    // One entry covers the whole message, so that a client cannot keep it young by sending a little at a time.
+    const holder = { evict: () => this.evict() };
+    const awaitData = (bytes: number): Promise<void> => {
+      if (bytes > 0) backlog.hold(holder, bytes);
+      return new Promise((resolve) => {
+        this.#wakeReceiver = resolve;
+      });
+    };
+    try {
+      while (this.#unread.length < PREFIX_BYTES && this.#isReceiving) await awaitData(idleBytes);
+      if (this.#unread.length < PREFIX_BYTES) return null;
+      const framed = Buffer.allocUnsafe(PREFIX_BYTES + parsePrefix(this.#unread, bytesMax));
+      for (let filled = 0; ; await awaitData(CALL_BYTES + framed.length)) {
+        const copied = this.#unread.copy(framed, filled);
+        this.#unread = copied === this.#unread.length ? NOTHING : this.#unread.subarray(copied);
+        http2.consumed(this.#id, copied);
+        filled += copied;
+        if (filled === framed.length) return framed.subarray(PREFIX_BYTES);
+        if (!this.#isReceiving) return null;
+      }
+    } finally {
+      backlog.release(holder);
     }
   }
 
@@ -116,6 +126,7 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
 
   /** Sends the status after the last message. Null means success. */
   end(failure: GrpcStatus | null): void {
+    if (!this.isOpen) return;
     const isUsual = failure === null && this.#hasSentHeaders;
     const { status, message } = failure ?? { status: GRPC_STATUS.ok, message: "" };
     const block = isUsual
@@ -127,6 +138,7 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
           "grpc-message": encodeURI(Buffer.from(message.slice(0, STATUS_CHARACTERS_MAX)).toString()),
         });
     this.#context.http2.sendTrailers(this.#id, block);
+    this.#context.backlog.hold(this, CALL_BYTES + this.#unsentBytes + block.length);
     this.isOpen = false;
     this.stopReceiving();
   }
@@ -154,17 +166,13 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
   evict(): void {
     this.#context.http2.evict();
   }
+}
 
-  /** Waits for more data, and charges `bytes` to the backlog meanwhile. Resolves with false if no more will come. */
-  async #awaitData(bytes: number): Promise<boolean> {
-    if (!this.#isReceiving) return false;
-    const { backlog } = this.#context;
-    const holder = { evict: () => this.evict() };
-    if (bytes > 0) backlog.hold(holder, bytes);
-    await new Promise<void>((resolve) => {
-      this.#wakeReceiver = resolve;
-    });
-    backlog.release(holder);
-    return true;
-  }
+/** Returns the length of the message that follows. */
+function parsePrefix(prefix: Buffer, bytesMax: number): number {
+  if (prefix[0] !== 0)
+    throw new TrivetError("grpc-unimplemented", "compression is not supported: disable it in the client");
+  const length = prefix.readUInt32BE(1);
+  if (length > bytesMax) throw new TrivetError("grpc-invalid", "etcdserver: request is too large");
+  return length;
 }

@@ -48,8 +48,8 @@ const HTTP_STATUS: Readonly<Record<number, number>> = { 3: 400, 5: 404, 8: 429, 
 const [KIB, MIB] = [1024, 1024 * 1024];
 /** The largest gRPC requests fit into these sizes as base64. */
 const [BODY_BYTES_MAX, STREAM_BODY_BYTES_MAX] = [2 * MIB + 64 * KIB, 48 * KIB];
-/** The limit on one protobuf response. It is lower than with gRPC, because the conversion to JSON blocks the main thread. */
-const RESPONSE_BYTES_MAX = 5 * MIB;
+/** The limits on one protobuf response. They are lower than with gRPC, because the conversion to JSON blocks the main thread. */
+const [RESPONSE_BYTES_MAX, RESPONSE_FIELDS_MAX] = [5 * MIB, 30_000];
 /** The estimated memory overhead of a call, excluding its messages. */
 const CALL_BYTES = 64 * KIB;
 /** TCP probes a silent client after this long, to detect a machine that has disappeared. */
@@ -89,10 +89,7 @@ export function createGateway(
       return wait.finally(() => backlog.release(client));
     };
     const send = async (message: GrpcMessage): Promise<void> => {
-      const chunks = [message].flat();
-      if (chunks.reduce((sum, chunk) => sum + chunk.byteLength, 0) > RESPONSE_BYTES_MAX)
-        throw new TrivetError("kv-answer-too-large", KV_ERRORS["kv-answer-too-large"]);
-      const text = await convert(() => format(route, Buffer.concat(chunks)));
+      const text = await convert(() => format(route, [message].flat()));
       // An error may have ended the response meanwhile, and Node would treat another write as an unhandled error.
       if (!response.writableEnded && !response.write(text))
         await hold(response.writableLength, once(response, "drain", { signal: call.signal }));
@@ -146,8 +143,19 @@ async function readBody(request: IncomingMessage, bytesMax: number): Promise<Buf
   return length === bytesMax ? body : Buffer.from(body.subarray(0, length));
 }
 
-function format([method, , message]: Route, bytes: Uint8Array): string {
-  // The descriptions of most responses lack the header, or have only its revision.
-  const result = { ...toJson(message, message.decode(bytes)), ...toJson(EMPTY, EMPTY.decode(bytes)) };
-  return `${JSON.stringify(STREAMS.includes(method) ? { result } : result)}\n`;
+function format([method, , message]: Route, chunks: readonly Uint8Array[]): string {
+  const tooLarge = () => new TrivetError("kv-answer-too-large", KV_ERRORS["kv-answer-too-large"]);
+  if (chunks.reduce((sum, { length }) => sum + length, 0) > RESPONSE_BYTES_MAX) throw tooLarge();
+  const bytes = Buffer.concat(chunks);
+  try {
+    // The descriptions of most responses lack the header, or have only its revision.
+    const result = {
+      ...toJson(message, message.decode(bytes, RESPONSE_FIELDS_MAX)),
+      ...toJson(EMPTY, EMPTY.decode(bytes)),
+    };
+    return `${JSON.stringify(STREAMS.includes(method) ? { result } : result)}\n`;
+  } catch (error) {
+    // This node has encoded the response, so it can only have too many fields.
+    throw isTrivetError(error, "malformed-protobuf") ? tooLarge() : error;
+  }
 }

@@ -123,7 +123,8 @@ export class GrpcServer {
     connection.calls++;
     try {
       if (connection.calls > STREAMS_MAX) throw overloaded();
-      if (method === undefined) throw new TrivetError("grpc-unimplemented", `unknown method ${path}`);
+      if (method === undefined)
+        throw new TrivetError("grpc-unimplemented", `unknown method ${path.slice(0, 100)}`);
       if ("stream" in method) await this.#runStreaming(method.stream, call);
       else {
         const request = await call.receive(REQUEST_BYTES_MAX, CALL_BYTES);

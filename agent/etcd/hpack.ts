@@ -147,12 +147,16 @@ function decodeHuffman(encoded: Uint8Array): string {
  * size the client allows.
  */
 export function encodeHeaders(headers: Headers): Buffer {
-  const literal = (text: string): number[] => {
-    const length = [Math.min(text.length, 0x7f)];
-    for (let rest = text.length - 0x7f; rest >= 0; rest = rest < 0x80 ? -1 : rest >> 7)
-      length.push(rest < 0x80 ? rest : (rest & 0x7f) | 0x80);
-    return [...length, ...Buffer.from(text, "latin1")];
-  };
-  const fields = Object.entries(headers).flatMap(([name, value]) => [0, ...literal(name), ...literal(value)]);
-  return Buffer.from([0x20, ...fields]);
+  const fields = Object.entries(headers).map(
+    ([name, value]) => `\0${encodeString(name)}${encodeString(value)}`,
+  );
+  return Buffer.from(`\x20${fields.join("")}`, "latin1");
+}
+
+/** Sections 5.1 and 5.2, for a text of under 16 KiB. Each character of the result stands for a byte. */
+function encodeString(text: string): string {
+  const rest = text.length - 0x7f;
+  const length =
+    rest < 0 ? [text.length] : rest < 0x80 ? [0x7f, rest] : [0x7f, (rest & 0x7f) | 0x80, rest >> 7];
+  return String.fromCharCode(...length) + text;
 }

@@ -26,13 +26,13 @@ const UINT31_MAX = 2 ** 31 - 1;
 
 export const STREAMS_MAX = 1_000;
 /**
- * A connection may read this much, and write this much, in one turn of the event loop. Each frame that it reads counts as `FRAME_COST` more
- * bytes. A flood of any kind of frame therefore delays other clients and heartbeats only by one such share per turn.
+ * A connection may read this much, and write this much, in one turn of the event loop. Each frame that it reads, and each stream that it
+ * opens, counts as some extra bytes. A flood of any kind therefore delays other clients and heartbeats only by one such share per turn.
  */
 const TURN_BYTES = 128 * 1024;
-const FRAME_COST = 256;
-/** Reading pauses while this much output is queued. Data waits in its stream instead, so only unread control frames reach the limit. */
-const QUEUED_BYTES_MAX = 4 * TURN_BYTES;
+const [FRAME_COST, STREAM_COST] = [256, 1_024];
+/** Reading pauses while this many writes are unfinished. Bytes would be the wrong measure: a tiny write can pin a whole pooled buffer. */
+const WRITES_MAX = 8;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
 const NOTHING = Buffer.alloc(0);
@@ -85,6 +85,7 @@ export class Http2Connection {
   #receivedBytes = 0;
   /** The output of this turn of the event loop, which goes to the socket in one write. */
   #output: Uint8Array[] = [];
+  #unfinishedWrites = 0;
   #readAllowance = TURN_BYTES;
   #isFlushDue = false;
   #isClosing = false;
@@ -104,10 +105,6 @@ export class Http2Connection {
     socket.on("data", (chunk: Buffer) => {
       this.#unread = this.#unread.length === 0 ? chunk : Buffer.concat([this.#unread, chunk]);
       this.#read();
-    });
-    socket.on("drain", () => {
-      options.backlog.release(this);
-      this.#flushSoon();
     });
     // A "close" event follows each error.
     socket.on("error", () => undefined).on("end", () => socket.destroy());
@@ -172,14 +169,14 @@ export class Http2Connection {
       if (!(error instanceof RangeError)) throw error;
       const reason = [uint32(this.#lastId), uint32(PROTOCOL_ERROR), Buffer.from(error.message)];
       this.#sendFrame(GOAWAY, 0, 0, Buffer.concat(reason));
-      writePieces(this.#socket, this.#output);
+      this.#write();
       this.#socket.destroy();
     }
     if (!this.#mayRead) this.#socket.pause();
   }
 
   get #mayRead(): boolean {
-    return this.#readAllowance > 0 && this.#socket.writableLength < QUEUED_BYTES_MAX && this.#socket.writable;
+    return this.#readAllowance > 0 && this.#unfinishedWrites < WRITES_MAX && this.#socket.writable;
   }
 
   /** Returns false if the next frame is incomplete. */
@@ -233,6 +230,7 @@ export class Http2Connection {
 
   #openStream(id: number, headers: Headers): void {
     this.#lastId = id;
+    this.#readAllowance -= STREAM_COST;
     if (this.#isClosing || this.#streams.size >= STREAMS_MAX) {
       this.#sendFrame(RST_STREAM, 0, id, uint32(REFUSED_STREAM));
       return;
@@ -316,12 +314,9 @@ export class Http2Connection {
   #flush(): void {
     const socket = this.#socket;
     if (!socket.writable) return;
-    const hasMore = !socket.writableNeedDrain && this.#sendStreams();
+    if (!socket.writableNeedDrain) this.#sendStreams();
     this.#isFlushDue = false;
-    writePieces(socket, this.#output);
-    this.#output = [];
-    if (socket.writableNeedDrain) this.#options.backlog.hold(this, socket.writableLength);
-    else if (hasMore) this.#flushSoon();
+    if (this.#output.length > 0) this.#write();
     if (this.#isClosing && this.#streams.size === 0) socket.destroySoon();
     this.#readAllowance = TURN_BYTES;
     if (!socket.isPaused()) return;
@@ -329,11 +324,30 @@ export class Http2Connection {
     this.#read();
   }
 
-  /** Moves data and trailers to the output, as far as the windows allow. Returns true if it stopped because this turn's share is used up. */
-  #sendStreams(): boolean {
+  #write(): void {
+    const socket = this.#socket;
+    // Join small pieces, because each write has a price. Do not join large ones: the copies of a long list would pile up as garbage.
+    const isSmall = this.#output.every(({ length }) => length < PAYLOAD_BYTES_MAX / 2);
+    const pieces = isSmall ? [Buffer.concat(this.#output)] : this.#output;
+    const last = pieces.pop() ?? NOTHING;
+    this.#output = [];
+    this.#unfinishedWrites++;
+    socket.cork();
+    for (const piece of pieces) socket.write(piece);
+    socket.write(last, () => {
+      if (--this.#unfinishedWrites === 0) this.#options.backlog.release(this);
+      if (this.#sending.size > 0 || socket.isPaused()) this.#flushSoon();
+    });
+    socket.uncork();
+    if (socket.writableLength > 0)
+      this.#options.backlog.hold(this, socket.writableLength + this.#unfinishedWrites * Buffer.poolSize);
+  }
+
+  /** Moves data and trailers to the output, as far as the windows and this turn's share allow. */
+  #sendStreams(): void {
     let allowance = TURN_BYTES;
     for (const stream of this.#sending) {
-      if (allowance <= 0) return true;
+      if (allowance <= 0) return;
       const window = Math.min(this.#sendWindow, this.#initialSendWindow + stream.sendCredit);
       if (stream.unsent.length > 0 && window <= 0) continue;
       if (stream.unsent.length > 0)
@@ -343,7 +357,6 @@ export class Http2Connection {
       else if (stream.trailers === null) stream.listener.onSent();
       else this.#endStream(stream, stream.trailers);
     }
-    return false;
   }
 
   /** Returns the size of the frame's payload. */
@@ -373,14 +386,6 @@ export class Http2Connection {
     if (!stream.hasClientEnded) this.#sendFrame(RST_STREAM, 0, stream.id, uint32(NO_ERROR));
     this.#closeStream(stream);
   }
-}
-
-/** Small pieces are joined, because each write has a price. Large ones are not: the copies of a long list would pile up as garbage. */
-function writePieces(socket: Socket, pieces: readonly Uint8Array[]): void {
-  const isSmall = pieces.length > 0 && pieces.every(({ length }) => length < PAYLOAD_BYTES_MAX / 2);
-  socket.cork();
-  for (const piece of isSmall ? [Buffer.concat(pieces)] : pieces) socket.write(piece);
-  socket.uncork();
 }
 
 function check(isValid: boolean, violation: string): void {

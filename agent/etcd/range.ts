@@ -13,6 +13,8 @@ import type { GrpcCall } from "./grpc.ts";
 const MIB = 1024 * 1024;
 /** Pages are small because writes wait while the store reads one, and because a page must fit into one message on the bus. */
 const PAGE_BYTES = 2 * MIB;
+/** A larger response waits for its turn, so that a burst of them cannot overflow the `Backlog`, which would evict healthy clients. */
+const SMALL_BYTES = MIB / 4;
 /** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
 const LIMITED_BYTES = 24 * MIB;
 /** A range without a limit is never truncated. Above this size it is refused. */
@@ -38,10 +40,14 @@ export function rangeReader(
   return (request, call) => {
     const deadline = new Deadline(clock, call.timeoutMs);
     const isSerializable = RANGE_REQUEST.decode(request, REQUEST_FIELDS_MAX).serializable;
-    const read = async (request: Uint8Array, isLocal = isSerializable): Promise<KvWritten> => {
+    const read = async (
+      request: Uint8Array,
+      isLocal = isSerializable,
+      pageBytes = PAGE_BYTES,
+    ): Promise<KvWritten> => {
       if (deadline.hasPassed) throw readTimeout();
       const options = { level: isLocal ? "none" : "linearizable", timeoutMs: deadline.remainingMs } as const;
-      const found = await kv.read({ kind: "kv-range", request, pageBytes: PAGE_BYTES }, options);
+      const found = await kv.read({ kind: "kv-range", request, pageBytes }, options);
       invariant(found.kind === "kv-range", "the response has the kind of the request");
       return found;
     };
@@ -54,8 +60,8 @@ export function rangeReader(
       });
     };
     // A large range must queue. Discard its first page and read that page again later, so that queued requests hold no memory.
-    return read(request).then(({ revision, response }) =>
-      response.byteLength < PAGE_BYTES ? { revision, chunks: [response] } : large.run(readLarge),
+    return read(request, isSerializable, SMALL_BYTES).then(({ revision, response }) =>
+      response.byteLength < SMALL_BYTES ? { revision, chunks: [response] } : large.run(readLarge),
     );
   };
 }

@@ -270,7 +270,7 @@ function encodeVarint(value: Integer): number | readonly number[] {
   if (value >= 0 && value < 0x80) return Number(value);
   // BigInt arithmetic is slow. Split off the first four bytes, so that both parts fit into numbers.
   const whole =
-    typeof value === "number" && value > 0 ? value : fromBigInt(BigInt.asUintN(64, BigInt(value)));
+    Number.isSafeInteger(value) && value > 0 ? value : fromBigInt(BigInt.asUintN(64, BigInt(value)));
   const isLarge = typeof whole === "bigint";
   const low = isLarge ? Number(whole & 0xfffffffn) : 0;
   const encoded = isLarge ? [0, 7, 14, 21].map((shift) => ((low >> shift) & 0x7f) | 0x80) : [];

@@ -245,9 +245,25 @@ t.test("a flood takes turns with other connections, and its unread replies are b
   const { raw, sockets } = await startServer(t);
   raw(Buffer.alloc(17 * 1_000_000, floods.pings())).socket.pause();
   const queued = () => Math.max(0, ...sockets.map(({ writableLength }) => writableLength));
-  await until("replies pile up", WAIT_MS, async () => queued() >= 512 * 1024 || null);
+  await until("replies pile up", WAIT_MS, async () => queued() > 0 || null);
   for (let turn = 0; turn < 1_000; turn++) await nextTurn(clock);
-  t.ok(queued() < 600 * 1024, "the server stops reading");
+  t.ok(queued() < 100 * 1024, "the server stops reading");
+});
+
+t.test("a client that trickles is still the first to be evicted", async (t) => {
+  const { raw, seen } = await startServer(t);
+  const prefix = frame(Buffer.alloc(1_500_000)).subarray(0, 5);
+  const stall = (id: number): Buffer => Buffer.concat([open(id, "/echo"), http2Frame(DATA, 0, id, prefix)]);
+  const ping = http2Frame(PING, 0, 0, Buffer.alloc(8));
+  const older = raw(many(50, stall), ping);
+  await older.next(PING);
+  const newer = raw(stall(1), ping);
+  await newer.next(PING);
+  older.socket.write(Buffer.concat([many(50, (id) => http2Frame(DATA, 0, id, Buffer.of(0))), ping]));
+  await until("a pong", WAIT_MS, async () => older.ofType(PING)[1] ?? null);
+  older.socket.write(many(20, (id) => stall(100 + id)));
+  await until("the eviction", WAIT_MS, async () => older.socket.closed || null);
+  t.strictSame([newer.socket.closed, seen.errors.length], [false, 1]);
 });
 
 t.test(`garbage, TRIVET_SEED=${SEED}`, { timeout: 600_000 }, async (t) => {

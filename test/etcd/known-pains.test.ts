@@ -135,6 +135,14 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     t.strictSame(await untilEvents(stuck, LARGE_VALUES), written);
   });
 
+  await t.test("a burst of medium lists does not disconnect a client that reads them", async (t) => {
+    const request = RANGE_REQUEST.encode({ ...below("large"), limit: 4 });
+    const outcomes = await repeat(64, 64, () => reader.call("KV/Range", request).then(() => "read", String));
+    // On a slow machine, the last lists may time out.
+    t.ok(outcomes.includes("read"));
+    t.notMatch(outcomes.join(), /cut/);
+  });
+
   await t.test(`a list of ${LARGE_VALUES / 2} MB alongside 57 watches`, async (t) => {
     const watches = await repeat(57, 57, (nth) => reader.watch(below(`kind/${nth}`)));
     const list = reader.open("KV/Range");
