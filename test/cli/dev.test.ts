@@ -209,7 +209,13 @@ t.test(
       devices: ports[nth + 9],
     }));
     await writeFile(join(directory, "dev.json"), JSON.stringify({ nodes }));
-    const env = { ...process.env, NODE_OPTIONS: AS_MACOS, PATH: `${directory}:${process.env["PATH"]}` };
+    const env = {
+      ...process.env,
+      NODE_OPTIONS: AS_MACOS,
+      PATH: `${directory}:${process.env["PATH"]}`,
+      // Without /proc, the loader cannot find the libraries of a Node that keeps them beside itself, as conda-forge's does.
+      LD_LIBRARY_PATH: join(process.execPath, "../../lib"),
+    };
     const dev = new DevProcess(t, ["--data", directory], WITHOUT_PROC, env);
     const [, pid] = await dev.line(/^node-1 starting, process (\d+)/);
     await dev.line(/^all nodes agree on a leader/);

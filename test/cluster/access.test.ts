@@ -50,7 +50,7 @@ async function ask(api: ApiAddress, path: string, proof: string | null, body?: s
 
 async function filesBelow(directory: string): Promise<readonly string[]> {
   const entries = await readdir(directory, { recursive: true, withFileTypes: true });
-  return entries.filter((entry) => entry.isFile()).map(({ path, name }) => join(path, name));
+  return entries.filter((entry) => entry.isFile()).map(({ parentPath, name }) => join(parentPath, name));
 }
 
 async function clusterOfTwo(t: Test, directory: string): Promise<readonly [AgentProcess, AgentProcess]> {
