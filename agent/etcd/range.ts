@@ -11,8 +11,8 @@ import { KEY_VALUE, RANGE_REQUEST } from "../store/data/kv-messages.ts";
 import type { GrpcCall } from "./grpc.ts";
 
 const MIB = 1024 * 1024;
-/** Pages are small because writes wait while the store reads one, and because a page must fit into one message on the bus. */
-const PAGE_BYTES = 2 * MIB;
+/** Pages are small because writes wait while the store reads one, and because each leaves garbage of several times its size. */
+const PAGE_BYTES = MIB / 2;
 /** A larger response waits for its turn, so that a burst of them cannot overflow the `Backlog`, which would evict healthy clients. */
 const SMALL_BYTES = MIB / 4;
 /** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
