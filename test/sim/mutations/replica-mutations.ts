@@ -146,7 +146,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "a read joins a round that has started",
     file: "replica/client/read-rounds.ts",
     find: "this.#waiting.delete(atMs);",
-    replace: "",
+    replace: "{}",
     seeds: 100,
   },
   {
