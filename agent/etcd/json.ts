@@ -17,8 +17,14 @@ const ENUMS: Readonly<Record<string, readonly unknown[]>> = {
 };
 /** etcd's names for the response fields that are not the snake case form of ours. */
 const NAMES: Readonly<Record<string, string>> = {
-  ...{ id: "ID", ttl: "TTL", grantedTtl: "grantedTTL", clientUrls: "clientURLs", txn: "response_txn" },
-  ...{ range: "response_range", put: "response_put", deleteRange: "response_delete_range" },
+  id: "ID",
+  ttl: "TTL",
+  grantedTtl: "grantedTTL",
+  clientUrls: "clientURLs",
+  txn: "response_txn",
+  range: "response_range",
+  put: "response_put",
+  deleteRange: "response_delete_range",
 };
 /** A string, a number or a punctuation mark. The closing quote is optional, or unterminated strings would take quadratic time. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[-\d][-+.\deE]*|[[\]{},]/gs;

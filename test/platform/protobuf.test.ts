@@ -83,3 +83,7 @@ function lengthOf({ byteLength }: Uint8Array): Uint8Array {
   // Encodes the length as a varint, by dropping the tag of an integer field.
   return TREE.encode({ size: byteLength }).subarray(1);
 }
+
+t.test("an infinite number is an error, not an endless varint", async (t) => {
+  t.throws(() => message({ limit: int(1) }).encode({ limit: Number.POSITIVE_INFINITY }), RangeError);
+});

@@ -43,6 +43,7 @@ export class Scope {
   readonly #pending = new Set<Timeout>();
   /** Cleanups and open children, the oldest first. */
   readonly #cleanups: (() => unknown)[] = [];
+  /** Equals `signal.aborted`, whose getter is too slow for a value that every request reads. */
   #isClosed = false;
   #leaveParent: (() => void) | null = null;
   /** Null unless `close` is waiting for a cleanup. */
