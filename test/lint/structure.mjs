@@ -52,6 +52,7 @@ const FOLDERS = {
     layers: ["http", "routes", "."],
     folders: [
       ...["store/data/types.ts", "store/data/objects.ts"],
+      ...["store/sql/parse-statements.ts", "store/sql/encode-results.ts"],
       ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
       ...["config/duration.ts", "tls", "replica", "membership", "platform"],
     ],

@@ -1,7 +1,7 @@
 import { type ErrorCode, errorTraits } from "../../platform/errors.ts";
+import type { TextPieces } from "../../platform/json/write-json.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
-import type { TextPieces } from "./write-json.ts";
 
 /** The value of Retry-After. It is about the length of an election, so clients retry sooner than they would with their own backoff. */
 const RETRY_AFTER_SECONDS = 1;

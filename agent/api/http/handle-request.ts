@@ -1,6 +1,7 @@
 import type { IncomingMessage } from "node:http";
 import type { Context } from "../../platform/async/context.ts";
 import type { Clock } from "../../platform/clock.ts";
+import { TextPieces } from "../../platform/json/write-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type ApiRequest,
@@ -16,7 +17,6 @@ import { listenerKind } from "./extra-listeners.ts";
 import { QueryString } from "./query-string.ts";
 import type { Handler } from "./router.ts";
 import { limitReading, type ReadingPace, type UnsentResponses } from "./unsent-responses.ts";
-import { TextPieces } from "./write-json.ts";
 
 interface Parts extends Pick<Context, "clock" | "logger"> {
   readonly authorizer: Authorizer;

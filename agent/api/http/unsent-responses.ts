@@ -1,9 +1,9 @@
 import type { Duplex } from "node:stream";
 import type { Clock } from "../../platform/clock.ts";
+import type { TextPieces } from "../../platform/json/write-json.ts";
 import { fitToMemory } from "../../platform/memory-limit.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Outgoing } from "./api-request.ts";
-import type { TextPieces } from "./write-json.ts";
 
 /** Above this many unsent bytes, large responses are dropped. */
 const BYTES_MAX = fitToMemory(64 * 1024 * 1024);

@@ -5,9 +5,9 @@ import { invariant } from "../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
 import type { CommandResult } from "../../store/data/types.ts";
+import { encodeResults } from "../../store/sql/encode-results.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
-import { encodeResults } from "./encode-results.ts";
 import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 const DATABASE_HEAD = "SQLite format 3\0";

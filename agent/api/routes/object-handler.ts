@@ -1,5 +1,6 @@
 import type { IncomingHttpHeaders } from "node:http";
 import { isInternalKind } from "../../membership/own-kinds.ts";
+import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../../platform/json/write-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectFilter, ObjectReadOptions } from "../../replica/objects-service.ts";
 import { READ_LEVELS } from "../../replica/sql-service.ts";
@@ -13,7 +14,6 @@ import type {
 import { type ApiRequest, decodePathPart, type RequestTarget, readBody } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
-import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../http/write-json.ts";
 import { parseTimeoutMs, type RouteContext, runRead } from "./route-context.ts";
 
 const LIST_LIMIT = 500;

@@ -1,14 +1,14 @@
 import type { Socket } from "node:net";
+import { writeJson } from "../../platform/json/write-json.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
 import type { SqlStatement } from "../../store/data/types.ts";
+import { encodeResults } from "../../store/sql/encode-results.ts";
+import { parseStatements } from "../../store/sql/parse-statements.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
-import { writeJson } from "../http/write-json.ts";
-import { encodeResults } from "./encode-results.ts";
-import { parseStatements } from "./parse-statements.ts";
 import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
 
 /** The SQL routes, which are compatible with rqlite. */

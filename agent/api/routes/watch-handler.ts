@@ -1,10 +1,10 @@
 import { isSecretKind } from "../../membership/own-kinds.ts";
+import { writeJson } from "../../platform/json/write-json.ts";
 import { LruCache } from "../../platform/lru-cache.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
-import { writeJson } from "../http/write-json.ts";
 import { objectToJson, parseObjectPath } from "./object-handler.ts";
 import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
 

@@ -1,5 +1,5 @@
-import { parseJson } from "../../api/http/parse-json.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
+import { parseJson } from "../../platform/json/parse-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
 import {

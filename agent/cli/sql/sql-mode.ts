@@ -1,4 +1,4 @@
-import { type JsonValue, writeJson } from "../../api/http/write-json.ts";
+import { type JsonValue, writeJson } from "../../platform/json/write-json.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 /** The output formats, named as in the sqlite3 shell. */

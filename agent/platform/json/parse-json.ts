@@ -1,4 +1,4 @@
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../trivet-error.ts";
 
 /**
  * Parses JSON (RFC 8259) like `JSON.parse`, except that a signed 64-bit integer too large for a double becomes a BigInt. `JSON.parse` does

@@ -1,7 +1,7 @@
 import { isJsonObject } from "../../platform/codec.ts";
+import { JsonReal, parseJson } from "../../platform/json/parse-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { SqlParameter, SqlParameters, SqlStatement } from "../../store/data/types.ts";
-import { JsonReal, parseJson } from "../http/parse-json.ts";
+import type { SqlParameter, SqlParameters, SqlStatement } from "../data/types.ts";
 
 /** A request with more statements is almost certainly a mistake, and would delay all other writes. */
 const STATEMENTS_MAX = 10_000;

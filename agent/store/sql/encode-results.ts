@@ -1,7 +1,7 @@
 import type { Clock } from "../../platform/clock.ts";
+import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../../platform/json/write-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { CommandResult, SqlValue, StatementResult } from "../../store/data/types.ts";
-import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../http/write-json.ts";
+import type { CommandResult, SqlValue, StatementResult } from "../data/types.ts";
 
 /** The response format that the client requested. */
 interface ResultFormat {

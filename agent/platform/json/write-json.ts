@@ -1,4 +1,4 @@
-import { type Clock, nextTurn } from "../../platform/clock.ts";
+import { type Clock, nextTurn } from "../clock.ts";
 
 /** A JSON value or a BigInt. Any iterable except a string is written as an array, so that items can be generated lazily. */
 export type JsonValue =
