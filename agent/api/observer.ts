@@ -58,7 +58,7 @@ export class Observer {
     const { writes, reads } = this.#times;
     return {
       execute: (statements, options) => this.#time(writes, () => sql.execute(statements, options)),
-      query: (statements, options) => this.#time(reads, () => sql.query(statements, options)),
+      query: (query, options) => this.#time(reads, () => sql.query(query, options)),
       openSession: (options) => sql.openSession(options),
     };
   }

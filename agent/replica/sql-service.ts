@@ -1,5 +1,6 @@
+import type { TextParts } from "../platform/json/write-json.ts";
 import type { StoreSnapshot } from "../store/data/snapshot.ts";
-import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/types.ts";
+import type { CommandResult, Query, SessionGuard, SqlStatement } from "../store/data/types.ts";
 import type { BackupOptions, BackupPart } from "../store/store.ts";
 
 export interface SqlOptions {
@@ -35,10 +36,9 @@ export interface SqlService {
    */
   execute(statements: readonly SqlStatement[], options: ExecuteOptions): Promise<CommandResult>;
   /**
-   * Never changes data. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or an error from `Store.query`: `query-timeout`,
-   * `query-failed`, `result-too-large`, `too-large`, `store-busy`, `store-closed`.
+   * Never changes data. Resolves like `Store.query`. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or like `Store.query`.
    */
-  query(statements: readonly SqlStatement[], options: QueryOptions): Promise<CommandResult>;
+  query(query: Query, options: QueryOptions): Promise<TextParts>;
   /** Resolves with the ID of a new session, which is valid on all nodes. Rejects like `query` at level `strong`. */
   openSession(options: SqlOptions): Promise<number>;
 }

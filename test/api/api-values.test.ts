@@ -4,11 +4,15 @@ import type { ListenerKind } from "../../agent/api/http/api-request.ts";
 import { createRequestGuard } from "../../agent/api/http/authorizer.ts";
 import { QueryString } from "../../agent/api/http/query-string.ts";
 import { Budget } from "../../agent/platform/budget.ts";
-import { systemClock } from "../../agent/platform/clock.ts";
 import { parseJson } from "../../agent/platform/json/parse-json.ts";
 import { type JsonValue, writeJson } from "../../agent/platform/json/write-json.ts";
-import type { StatementResult } from "../../agent/store/data/types.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
+import {
+  type CommandResult,
+  PLAIN_FORMAT,
+  type ResultFormat,
+  type StatementResult,
+} from "../../agent/store/data/types.ts";
+import { encodeResults, wrapResults } from "../../agent/store/sql/encode-results.ts";
 import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 
 const DEEP = 16;
@@ -104,7 +108,7 @@ t.test("writeJson() writes what JSON.stringify() writes, indented or not", async
   t.equal(writeJson([Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY, Number.NaN]), "[9e999,-9e999,null]");
 });
 
-const parse = (body: string): unknown => parseStatements(Buffer.from(body));
+const parse = (body: string): unknown => parseStatements(body);
 
 t.test("parseStatements() takes rqlite's forms", async (t) => {
   t.same(parse('["SELECT 1", ["SELECT ?, ?", 1, "a"], ["SELECT :a", {"a": null}], ["SELECT 2"]]'), [
@@ -152,13 +156,12 @@ t.test("parseStatements() says which statement has the wrong shape", async (t) =
     [`[${'"a",'.repeat(10_000)}"a"]`, /limit of 10000/],
   ];
   for (const [body, message] of refused) t.throws(() => parse(body), { code: "wrong-shape", message });
-  t.throws(() => parseStatements(Uint8Array.of(0x5b, 0x22, 0xff, 0x22, 0x5d)), { code: "malformed-json" });
   // A name like this is a parameter, not a prototype.
   t.match(parse('[["a", {"__proto__": 1}]]'), [{ parameters: JSON.parse('{"__proto__": 1}') }]);
 });
 
 t.test("parseStatements() keeps a REAL that has an integer's value, as Python sends it", async (t) => {
-  const parametersOf = (text: string): unknown => parseStatements(Buffer.from(text))[0]?.parameters;
+  const parametersOf = (text: string): unknown => parseStatements(text)[0]?.parameters;
   t.strictSame(parametersOf('[["SELECT ?, ?, ?, ?", 5.0, 5, 2e3, 5.5]]'), [[5], 5, [2000], 5.5]);
   t.strictSame(parametersOf('[["SELECT :a", {"a": -1.0}]]'), { a: [-1] });
   t.strictSame(parametersOf('[["SELECT ?", "x:5.0"]]'), ["x:5.0"]);
@@ -166,16 +169,21 @@ t.test("parseStatements() keeps a REAL that has an integer's value, as Python se
 });
 
 t.test("parseStatements() limits the number of names, which are expensive", async (t) => {
-  const named = (count: number): Buffer => {
+  const named = (count: number): string => {
     const names = Array.from({ length: count }, (_, nth) => `"a${nth}" : 1`);
-    return Buffer.from(`[["SELECT 1", {${names.join(",")}}]]`);
+    return `[["SELECT 1", {${names.join(",")}}]]`;
   };
   t.throws(() => parseStatements(named(60_000)), { code: "too-large" });
   t.throws(() => parseStatements(named(40_000)), { code: "wrong-shape" });
   t.equal(Object.keys(parseStatements(named(30_000))[0]?.parameters ?? {}).length, 30_000);
   const document = JSON.stringify(JSON.stringify(Object.fromEntries(Array(60_000).entries())));
-  t.ok(parseStatements(Buffer.from(`[["SELECT ?", ${document}]]`)), "names inside a string do not count");
+  t.ok(parseStatements(`[["SELECT ?", ${document}]]`), "names inside a string do not count");
 });
+
+function respond(results: CommandResult, wanted: Partial<ResultFormat> = {}, seconds?: number) {
+  const format = { ...PLAIN_FORMAT, ...wanted };
+  return wrapResults(encodeResults(results, format), format, seconds);
+}
 
 t.test("encodeResults() uses rqlite's formats", async (t) => {
   const results: StatementResult[] = [
@@ -190,51 +198,40 @@ t.test("encodeResults() uses rqlite's formats", async (t) => {
     },
     { kind: "rows", columns: ["id"], types: ["integer"], values: [] },
   ];
-  const plain = { associative: false, blobArray: false, pretty: false, seconds: undefined };
   t.equal(
-    (await encodeResults(results, plain, systemClock)).text,
+    respond(results).text,
     '{"results":[{"last_insert_id":7,"rows_affected":1},{},{"error":"near \\"x\\": syntax error","code":"sql"},' +
       '{"columns":["id","b"],"types":["integer","blob"],"values":[[4611686018427387904,"AQID"]]},' +
       '{"columns":["id"],"types":["integer"]}]}',
   );
   t.equal(
-    (
-      await encodeResults(
-        results.slice(3),
-        { ...plain, associative: true, blobArray: true, seconds: 0.5 },
-        systemClock,
-      )
-    ).text,
+    respond(results.slice(3), { associative: true, blobArray: true }, 0.5).text,
     '{"results":[{"types":{"id":"integer","b":"blob"},"rows":[{"id":4611686018427387904,"b":[1,2,3]}]},' +
       '{"types":{"id":"integer"},"rows":[]}],"time":0.5}',
   );
+  const small = results.slice(0, 3);
+  const indented = JSON.stringify(JSON.parse(respond(small, {}, 0.5).text ?? ""), null, 4);
+  t.equal(respond(small, { pretty: true }, 0.5).text, indented);
 });
 
 t.test("encodeResults() writes no large BLOB byte by byte", async (t) => {
   const row = [new Uint8Array(300_000)];
   const results = [{ kind: "rows", columns: ["a"], types: ["blob"], values: [row] }] as const;
-  const format = { associative: false, pretty: false, seconds: undefined };
-  await t.rejects(encodeResults(results, { ...format, blobArray: true }, systemClock), {
-    code: "answer-too-large",
-  });
-  t.ok(await encodeResults(results, { ...format, blobArray: false }, systemClock));
+  t.throws(() => respond(results, { blobArray: true }), { code: "answer-too-large" });
+  t.ok(respond(results));
+});
+
+t.test("encodeResults() limits a response that repeats a long column name", async (t) => {
+  const values = Array.from({ length: 100_000 }, () => [1]);
+  const results = [{ kind: "rows", columns: ["a".repeat(1_000_000)], types: [""], values }] as const;
+  t.throws(() => respond(results, { associative: true }), { code: "answer-too-large" });
+  t.ok(respond(results));
 });
 
 t.test("encodeResults() streams a long response in chunks", async (t) => {
   const values = Array.from({ length: 5_000 }, (_, nth) => [nth, "\u{1f3d4} é".repeat(20)]);
-  const plain = { associative: false, blobArray: false, pretty: false, seconds: undefined };
   const result = { kind: "rows", columns: ["n", "a"], types: ["", ""], values } as const;
-  let [looks, turns] = [0, 0];
-  const clock = {
-    // Simulate one row per millisecond. The encoder reads the clock every 32 rows.
-    nowMs: () => 32 * looks++,
-    defer: (callback: () => void) => {
-      turns += 1;
-      callback();
-    },
-  };
-  const pieces = await encodeResults([result], plain, clock);
-  t.ok(turns > 50, `it yielded ${turns} times`);
+  const pieces = respond([result]);
   const text = JSON.stringify({ results: [{ columns: ["n", "a"], types: ["", ""], values }] });
   t.equal(pieces.text, null, "not as a single string");
   t.equal(pieces.bytes, Buffer.byteLength(text));

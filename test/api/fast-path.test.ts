@@ -3,6 +3,8 @@ import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import t from "tap";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
+import type { CommandResult } from "../../agent/store/data/types.ts";
+import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import { readUntil, start, statusOf } from "./api-fixture.ts";
@@ -13,10 +15,14 @@ const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${
 const LIVE = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 /** Responds immediately with the statements that it was given. */
-const echo: SqlService["query"] = async (statements) => [
-  { kind: "rows", columns: ["asked"], types: ["text"], values: [[JSON.stringify(statements)]] },
+const echo = (asked: unknown): CommandResult => [
+  { kind: "rows", columns: ["asked"], types: ["text"], values: [[JSON.stringify(asked)]] },
 ];
-const sql: SqlService = { execute: echo as never, query: echo, openSession: async () => 1 };
+const sql: SqlService = {
+  execute: async (statements) => echo(statements),
+  query: async ({ json, format }) => encodeResults(echo(json), format),
+  openSession: async () => 1,
+};
 
 let readByNode = 0;
 subscribe("http.server.request.start", () => readByNode++);

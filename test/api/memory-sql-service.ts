@@ -1,12 +1,16 @@
 import sqlite from "node-sqlite3-wasm";
+import type { TextParts } from "../../agent/platform/json/write-json.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type {
   CommandResult,
+  Query,
   SqlParameter,
   SqlStatement,
   SqlValue,
   StatementResult,
 } from "../../agent/store/data/types.ts";
+import { encodeResults } from "../../agent/store/sql/encode-results.ts";
+import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 
 /** A single-node SQL service on an in-memory database. */
 export class MemorySqlService implements SqlService {
@@ -36,12 +40,12 @@ export class MemorySqlService implements SqlService {
     return results;
   }
 
-  async query(
-    statements: readonly SqlStatement[],
-    options: { readonly timeoutMs: number },
-  ): Promise<CommandResult> {
+  async query({ json, format }: Query, options: { readonly timeoutMs: number }): Promise<TextParts> {
     this.lastOptions = options;
-    return statements.map((statement) => this.#run(statement, "rows"));
+    return encodeResults(
+      parseStatements(json).map((statement) => this.#run(statement, "rows")),
+      format,
+    );
   }
 
   async openSession(options: { readonly timeoutMs: number }): Promise<number> {

@@ -114,7 +114,7 @@ t.test("/db/execute?queue responds before the write is applied, or after it with
   const { url } = await start(t, {
     sql: {
       openSession: (options) => elected.then(() => memory.openSession(options)),
-      query: (statements, options) => memory.query(statements, options),
+      query: (query, options) => memory.query(query, options),
       execute: (statements, options) => memory.execute(statements, options),
     },
   });

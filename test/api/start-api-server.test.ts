@@ -6,7 +6,8 @@ import t from "tap";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { CommandResult } from "../../agent/store/data/types.ts";
+import type { SqlService } from "../../agent/replica/sql-service.ts";
+import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { until } from "../cluster/until.ts";
 import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
@@ -216,12 +217,20 @@ t.test("the API refuses a body over its limit, early and without keeping it", as
   t.equal((await post(`${url}/db/query`, `${fitting} `)).status, 413);
 });
 
+function respondingWith(values: readonly (readonly string[])[]): SqlService {
+  const results = [{ kind: "rows", columns: ["a"], types: [""], values }] as const;
+  return {
+    execute: async () => results,
+    query: async ({ format }) => encodeResults(results, format),
+    openSession: async () => 1,
+  };
+}
+
 t.test("the API limits unread responses, and keeps accepting writes", async (t) => {
   // The result is 24 MiB, of which the kernel buffers 2 to 6.
   const { rows, text } = { rows: 192, text: "x".repeat(128 * 1024) };
   const values = Array.from({ length: rows }, () => [text]);
-  const large = async (): Promise<CommandResult> => [{ kind: "rows", columns: ["a"], types: [""], values }];
-  const sql = { execute: large, query: large, openSession: async () => 1 };
+  const sql = respondingWith(values);
   const { url, port } = await start(t, { sql });
   // Node reads only the start of the response.
   const ask = async (path: string): Promise<{ readonly socket: Socket; readonly status: number }> => {
@@ -254,8 +263,7 @@ t.test("the API limits unread responses, and keeps accepting writes", async (t) 
 
 t.test("the API disconnects a client that reads a response too slowly, however steadily", async (t) => {
   const values = Array.from({ length: 192 }, () => ["x".repeat(128 * 1024)]);
-  const large = async (): Promise<CommandResult> => [{ kind: "rows", columns: ["a"], types: [""], values }];
-  const sql = { execute: large, query: large, openSession: async () => 1 };
+  const sql = respondingWith(values);
   // The test decides when their deadlines expire.
   const hourMs = 3_600_000;
   const cuts: (() => void)[] = [];
@@ -411,4 +419,15 @@ t.test("close() lets a running request finish and accepts no new one", async (t)
   t.same([status, headers.get("connection")], [200, "close"], "and does not wait for the client to leave");
   await closed;
   await t.resolves(close(), "again");
+});
+
+t.test("the API rejects SQL that is not UTF-8", async (t) => {
+  const { url } = await start(t);
+  const body = Uint8Array.of(0x5b, 0x22, 0xff, 0x22, 0x5d);
+  for (const path of ["/db/query", "/db/execute", "/db/execute?queue"])
+    t.match(
+      await (await fetch(url + path, { method: "POST", body })).json(),
+      { code: "malformed-json" },
+      path,
+    );
 });

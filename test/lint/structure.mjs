@@ -6,7 +6,7 @@ import { dirname, join, normalize } from "node:path";
  * A layer is a subfolder, a single file, or `.` for the folder itself.
  */
 const FOLDERS = {
-  platform: { layers: [".", "async", "files"], packages: ["node:*"] },
+  platform: { layers: [".", "async", "files", "json"], packages: ["node:*"] },
   config: { packages: ["node:net", "node:path", "js-yaml"] },
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },

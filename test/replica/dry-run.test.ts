@@ -5,6 +5,7 @@ import { Deadline } from "../../agent/replica/deadline.ts";
 import { isSchemaFinal } from "../../agent/replica/member/dry-run-rules.ts";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
+import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests potentially endless writes on the leader of a real trio. The dry run must see the state that the write is applied to. */
@@ -29,7 +30,7 @@ const WALK =
 
 async function countOf(table: string): Promise<unknown> {
   const options = { level: "linearizable", timeoutMs: 20_000 } as const;
-  const [result] = await trio.get(2).sql.query(sql(`SELECT count(*) FROM ${table}`), options);
+  const [result] = await runQuery(trio.get(2).sql, sql(`SELECT count(*) FROM ${table}`), options);
   return result?.kind === "rows" ? result.values[0]?.[0] : result;
 }
 
@@ -88,7 +89,7 @@ t.test(
     const made = execute(...triggers);
     const cascade = t.rejects(execute("INSERT INTO level0 VALUES (1)"), { code: "too-expensive" });
     // This query waits in the same queue, which limits the write to one second.
-    const after = leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+    const after = runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
     await Promise.all([made, cascade, after]);
     t.equal(await countOf("level1"), 0);
     await execute(...triggers.map((_, nth) => `DROP TRIGGER t${nth + 1}`));
@@ -111,7 +112,7 @@ t.test("short but expensive writes are rejected by the leader, and never reach t
   for (const text of ["DELETE FROM parent", `UPDATE large SET a = ${joined}`]) {
     const refused = t.rejects(execute(text), { code: "too-expensive" }, text.slice(0, 40));
     // This query waits in the same queue, which limits the write to one second.
-    await leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+    await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
     await refused;
   }
   t.match(await execute("INSERT INTO parent VALUES (0)", "INSERT INTO large VALUES ('')"), [
@@ -210,7 +211,7 @@ t.test("the leader does not trust another node's claim about what a write may do
   await t.rejects(send(`INSERT INTO other VALUES ${"(4),".repeat(TOKENS_MAX / 4)}`), { code: "too-large" });
   // A strong query waits in the same queue, which limits the write to one second.
   const endless = t.rejects(send(WALK), { code: "too-expensive" });
-  await leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+  await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
   await endless;
   t.equal(leader.replica.raft.lastIndex, lastIndex + 1, "nothing but the read is in the log");
 });

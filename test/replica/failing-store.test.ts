@@ -3,6 +3,7 @@ import { join } from "node:path";
 import { t } from "tap";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
+import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Clients do not notice a failure of the leader's store as long as another node can serve their request. */
@@ -24,7 +25,7 @@ t.test("if the disk of the leader fails during a dry run, the next leader runs t
   t.match(await execute(LARGE), [{ kind: "changed", rowsAffected: 1 }]);
 
   const read = { sql: "SELECT a FROM t ORDER BY a", parameters: [] };
-  const rows = await follower.sql.query([read], { level: "linearizable", timeoutMs: 20_000 });
+  const rows = await runQuery(follower.sql, [read], { level: "linearizable", timeoutMs: 20_000 });
   t.match(rows, [{ values: [[1], [10]] }]);
   t.not(follower.replica.leadership.leader, leader.replica.raft.id);
 });

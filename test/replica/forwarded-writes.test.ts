@@ -7,6 +7,7 @@ import { COMMAND } from "../../agent/store/command.ts";
 import { POSITION } from "../../agent/store/data/codecs.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
+import { runQuery } from "../store/query.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests writes that a follower forwards to the leader: each is applied once, and only before its deadline. */
@@ -24,9 +25,10 @@ await follower.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], 
 
 async function count(id: number): Promise<unknown> {
   const statement = { sql: "SELECT count(*) FROM kept WHERE id = ?", parameters: [id] };
-  const [result] = await trio
-    .get(2)
-    .sql.query([statement], { level: "linearizable", timeoutMs: DEADLINE_MS });
+  const [result] = await runQuery(trio.get(2).sql, [statement], {
+    level: "linearizable",
+    timeoutMs: DEADLINE_MS,
+  });
   return result?.kind === "rows" ? result.values[0]?.[0] : result;
 }
 
@@ -117,7 +119,10 @@ t.test("a request to a silent leader is retried with a doubled timeout", async (
   trio.network.answerMs = (method) => (method === "command/read-index" ? DEADLINE_MS : 1);
   const asked = (): number => trio.network.delivered.get("command/read-index") ?? 0;
   const before = asked();
-  const read = follower.sql.query([], { level: "linearizable", timeoutMs: 3_500 });
+  const read = runQuery(follower.sql, [{ sql: "SELECT 1", parameters: [] }], {
+    level: "linearizable",
+    timeoutMs: 3_500,
+  });
   await t.rejects(read, { code: "timeout" });
   trio.network.answerMs = () => 1;
   t.ok([2, 3].includes(asked() - before), `${asked() - before} times: at once, after 1 s, after 3 s`);
@@ -131,7 +136,13 @@ t.test("a request that the leader keeps refusing immediately is retried until it
     refusals += 1;
     throw new TrivetError("not-leader", "not now");
   });
-  t.strictSame(await follower.sql.query([], { level: "linearizable", timeoutMs: DEADLINE_MS }), []);
+  t.strictSame(
+    await runQuery(follower.sql, [{ sql: "SELECT 1", parameters: [] }], {
+      level: "linearizable",
+      timeoutMs: DEADLINE_MS,
+    }),
+    [],
+  );
   t.equal(refusals, 60);
 });
 
@@ -139,7 +150,11 @@ t.test("a write that waits for an election needs a session only if another node 
   const trio = await ServiceTrio.start(t);
   const [gone, ...others] = [trio.get(0), trio.get(1), trio.get(2)];
   await gone.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
-  for (const { sql } of others) await sql.query([], { level: "linearizable", timeoutMs: DEADLINE_MS });
+  for (const { sql } of others)
+    await runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], {
+      level: "linearizable",
+      timeoutMs: DEADLINE_MS,
+    });
   const from = gone.replica.raft.lastIndex + 1;
   gone.stopReplica();
   for (const { replica } of others) replica.leadership.nodeLost(gone.nodeId);

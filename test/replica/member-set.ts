@@ -18,6 +18,7 @@ import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { until } from "../cluster/until.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { testScope } from "../platform/test-scope.ts";
+import { runQuery } from "../store/query.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 import "../store/keep-sqlite.ts";
 
@@ -216,7 +217,7 @@ export class MemberSet {
   /** The row IDs in the member's local replica. */
   async ids(letter: string, level: "none" | "linearizable" = "none"): Promise<readonly SqlValue[]> {
     const statement = { sql: "SELECT id FROM kept ORDER BY id", parameters: [] };
-    const [result] = await this.get(letter).sql.query([statement], { timeoutMs: DEADLINE_MS, level });
+    const [result] = await runQuery(this.get(letter).sql, [statement], { timeoutMs: DEADLINE_MS, level });
     if (result?.kind !== "rows") throw new Error(JSON.stringify(result));
     return result.values.map(([id]) => id ?? null);
   }

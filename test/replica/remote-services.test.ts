@@ -12,6 +12,7 @@ import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { scopeFor } from "../platform/test-scope.ts";
+import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests a spare without a replica, together with three nodes that have one. */
@@ -56,11 +57,11 @@ t.test("a spare applies a write once even if the response is lost, and reads at 
   t.match(await sql.execute(insert, { ...OPTIONS, session }), [{ kind: "changed", rowsAffected: 1 }]);
   t.match(await sql.execute(insert, { ...OPTIONS, session }), [{ kind: "changed", rowsAffected: 1 }]);
   for (const level of READ_LEVELS.filter((level) => level !== "none"))
-    t.match(await sql.query(sqlOf("SELECT count(*) FROM kept"), { ...READ, level }), [{ values: [[1]] }]);
-  t.match(await sql.query(sqlOf("SELECT 1, 2.5, 'a', x'01', NULL"), { ...READ, level: "none" }), [
+    t.match(await runQuery(sql, sqlOf("SELECT count(*) FROM kept"), { ...READ, level }), [{ values: [[1]] }]);
+  t.match(await runQuery(sql, sqlOf("SELECT 1, 2.5, 'a', x'01', NULL"), { ...READ, level: "none" }), [
     { kind: "rows", values: [[1, 2.5, "a", new Uint8Array([1]), null]] },
   ]);
-  t.match(await sql.query(sqlOf("SELECT * FROM missing"), READ), [{ kind: "error", message: /missing/ }]);
+  t.match(await runQuery(sql, sqlOf("SELECT * FROM missing"), READ), [{ kind: "error", message: /missing/ }]);
   t.match(await sql.execute(sqlOf("BEGIN"), OPTIONS), [{ kind: "error" }], "it was rejected locally");
 });
 
@@ -68,23 +69,26 @@ t.test("a read fails over to another node", async (t) => {
   const [first, second] = trio.nodes;
   if (first === undefined || second === undefined) throw new Error("three nodes");
   empty.add(first.nodeId);
-  t.match(await sql.query(sqlOf("SELECT 1"), READ), [{ values: [[1]] }], "it has no data");
+  t.match(await runQuery(sql, sqlOf("SELECT 1"), READ), [{ values: [[1]] }], "it has no data");
   empty.clear();
   trio.network.answersToDrop.add(READ_METHOD);
-  t.match(await sql.query(sqlOf("SELECT 2"), READ), [{ values: [[2]] }], "its response was lost");
+  t.match(await runQuery(sql, sqlOf("SELECT 2"), READ), [{ values: [[2]] }], "its response was lost");
   const all = holders;
   holders = [{ nodeId: "e".repeat(32), isSound: false }, ...all];
   const before = asked(READ_METHOD);
-  t.match(await sql.query(sqlOf("SELECT 3"), READ), [{ values: [[3]] }]);
+  t.match(await runQuery(sql, sqlOf("SELECT 3"), READ), [{ values: [[3]] }]);
   t.equal(asked(READ_METHOD), before + 1, "an unhealthy node is tried last");
   holders = [];
-  await t.rejects(sql.query([], { ...READ, timeoutMs: 50 }), {
+  await t.rejects(runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { ...READ, timeoutMs: 50 }), {
     code: "not-serving",
     message: /is reachable/,
   });
   holders = all;
   for (const { nodeId } of all) empty.add(nodeId);
-  await t.rejects(sql.query([], { ...READ, timeoutMs: 50 }), { code: "not-serving", message: /no replica/ });
+  await t.rejects(runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { ...READ, timeoutMs: 50 }), {
+    code: "not-serving",
+    message: /no replica/,
+  });
   empty.clear();
 });
 
@@ -101,13 +105,13 @@ t.test("concurrent reads are spread across the nodes", async (t) => {
     new RemoteDatastore({ ...parts, transport: asking as typeof transport }),
     clock,
   ).sql;
-  await Promise.all([1, 2, 3].map((n) => reader.query(sqlOf("SELECT ?", n), READ)));
+  await Promise.all([1, 2, 3].map((n) => runQuery(reader, sqlOf("SELECT ?", n), READ)));
   t.equal(responsive.size, 3);
 });
 
 t.test("an invalid request fails immediately", async (t) => {
   const before = asked(READ_METHOD);
-  await t.rejects(sql.query(sqlOf("SELECT zeroblob(9000000)"), READ), { code: "result-too-large" });
+  await t.rejects(runQuery(sql, sqlOf("SELECT zeroblob(9000000)"), READ), { code: "result-too-large" });
   t.equal(asked(READ_METHOD), before + 1);
 });
 

@@ -3,6 +3,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { SESSION_TTL_MS } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
+import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 const OPTIONS = { transaction: false, timeoutMs: 10_000 } as const;
@@ -19,9 +20,10 @@ await trio.get(1).sql.execute([statement("CREATE TABLE kept (id)")], OPTIONS);
 
 async function count(id: number): Promise<unknown> {
   const sql = "SELECT count(*) FROM kept WHERE id = ?";
-  const results = await trio
-    .get(2)
-    .sql.query([statement(sql, id)], { level: "linearizable", timeoutMs: 10_000 });
+  const results = await runQuery(trio.get(2).sql, [statement(sql, id)], {
+    level: "linearizable",
+    timeoutMs: 10_000,
+  });
   return valuesOf(results)[0]?.[0];
 }
 
@@ -74,7 +76,7 @@ t.test("execute() keeps statements out of the log whose results would differ bet
   t.match(await sql.execute(statements, OPTIONS), [refused, { kind: "changed" }, refused]);
   t.match(await sql.execute(statements, { ...OPTIONS, transaction: true }), [refused]);
   t.equal(await count(13), 1);
-  const asked = await sql.query([statement("EXPLAIN SELECT 1")], { level: "none", timeoutMs: 10_000 });
+  const asked = await runQuery(sql, [statement("EXPLAIN SELECT 1")], { level: "none", timeoutMs: 10_000 });
   t.match(asked, [{ kind: "rows" }]);
 });
 
@@ -99,7 +101,7 @@ t.test("execute() without a session still works after its node's sessions have e
   await ageSessions();
   for (const result of await writes(2_000)) t.match(result, [{ kind: "changed", rowsAffected: 1 }]);
   t.equal(
-    valuesOf(await sql.query([statement("SELECT count(*) FROM kept WHERE id >= 1000")], READ))[0]?.[0],
+    valuesOf(await runQuery(sql, [statement("SELECT count(*) FROM kept WHERE id >= 1000")], READ))[0]?.[0],
     200,
   );
 });
@@ -132,7 +134,7 @@ t.test("a clock jump expires no session, and the log's time recovers with the cl
     // Opening another session evicts expired ones.
     await sql.openSession(OPTIONS);
   }
-  t.strictSame(valuesOf(await sql.query([statement("SELECT count(*) FROM dated")], READ)), [[5]]);
+  t.strictSame(valuesOf(await runQuery(sql, [statement("SELECT count(*) FROM dated")], READ)), [[5]]);
 });
 
 t.test("execute() never reports that nothing was done after a response was lost", async (t) => {
@@ -208,6 +210,8 @@ t.test(
     isRunning = false;
     await running;
     const back = "SELECT count(*) FROM timed AS a JOIN timed AS b ON b.nth = a.nth + 1 WHERE b.at < a.at";
-    t.strictSame(valuesOf(await sql.query([statement(back)], { level: "none", timeoutMs: 10_000 })), [[0]]);
+    t.strictSame(valuesOf(await runQuery(sql, [statement(back)], { level: "none", timeoutMs: 10_000 })), [
+      [0],
+    ]);
   },
 );

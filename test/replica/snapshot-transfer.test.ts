@@ -15,6 +15,7 @@ import {
 } from "../../agent/replica/snapshot/snapshot-server.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { scopeFor, testContext } from "../platform/test-scope.ts";
+import { runQuery } from "../store/query.ts";
 import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 /** Snapshot transfers between real replicas, with faults that the simulator meets only by chance. "a" leads at the start. */
@@ -149,7 +150,7 @@ testMembers(
         await Promise.all([readByte(members, "e", id, offset), delay(200)]);
     })();
     await members.until("the log is full", () => replica.status().logBytes > BOUND_BYTES / 2);
-    await sql.query([{ sql: "SELECT 1", parameters: [] }], { timeoutMs: 30_000, level: "strong" });
+    await runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { timeoutMs: 30_000, level: "strong" });
     const early = await members.ids("a", "linearizable");
     t.ok(
       early.length * ROW_BYTES < BOUND_BYTES + 2 ** 20,

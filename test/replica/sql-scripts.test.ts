@@ -6,6 +6,7 @@ import { SqlScript } from "../../agent/cli/sql/sql-script.ts";
 import { splitStatements } from "../../agent/cli/sql/sql-text.ts";
 import { decodeScript, splitScript } from "../../agent/replica/split-script.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
+import { runQuery } from "../store/query.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
@@ -37,7 +38,7 @@ async function ask(t: Test, sql: string): Promise<unknown> {
   const all: unknown[] = [];
   for (const { sql: service } of trio.nodes) {
     const statements = [{ sql, parameters: [] }];
-    const [result] = await service.query(statements, { level: "linearizable", timeoutMs: DEADLINE_MS });
+    const [result] = await runQuery(service, statements, { level: "linearizable", timeoutMs: DEADLINE_MS });
     all.push(result?.kind === "rows" ? result.values : result);
   }
   const [first] = all;

@@ -155,7 +155,10 @@ pin<Message>("Raft messages", { encode: encodeMessage, decode: (bytes) => decode
 ]);
 
 pin("reads", READ_REQUEST, [
-  { level: "none", request: { kind: "query", statements: [] } },
+  {
+    level: "none",
+    request: { kind: "query", json: "[]", format: { associative: true, blobArray: false, pretty: false } },
+  },
   { level: "weak", request: { kind: "tables" } },
   { level: "linearizable", request: { kind: "revision", space: "kv" } },
   { level: "strong", request: { kind: "get-object", key } },

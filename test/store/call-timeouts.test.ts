@@ -4,8 +4,8 @@ import {
   READ_BLOCKING_SHARE,
   WRITE_WAIT_MS_MAX,
 } from "../../agent/store/data/limits.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { BlockingAllowance } from "../../agent/store/worker/call-timeouts.ts";
+import { runQuery } from "./query.ts";
 import { entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
 t.test(
@@ -29,7 +29,7 @@ t.test("a series of endless queries blocks writes for less time with each query"
   t.teardown(() => node.remove());
   const { store } = node;
   const ask = (sql: string): Promise<unknown> =>
-    store.query(planQuery([statement(sql)]), { timeoutMs: LONG_TIMEOUT_MS });
+    runQuery(store, [statement(sql)], { timeoutMs: LONG_TIMEOUT_MS });
   await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
   let index = 2;
   let isOver = false;
@@ -67,7 +67,7 @@ t.test(
     const slow =
       "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 50000) SELECT max(x) FROM c";
     const queries = Array.from({ length: 100 }, (_, nth) =>
-      store.query(planQuery([statement(`SELECT ${nth}, count(*), (${slow}) FROM t`)]), {
+      runQuery(store, [statement(`SELECT ${nth}, count(*), (${slow}) FROM t`)], {
         timeoutMs: LONG_TIMEOUT_MS,
       }),
     );

@@ -1,7 +1,7 @@
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import type { CommandResult, StoreEntry } from "../../agent/store/data/types.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
+import { runQuery } from "./query.ts";
 import { ENDLESS, type StoreNode } from "./store-node.ts";
 
 /** What happens to a node between entries; the outcome must not depend on it. */
@@ -49,7 +49,7 @@ async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<voi
 /** A query that hits its deadline kills the worker, along with everything that SQLite has not committed. */
 export async function killWorker(node: StoreNode): Promise<void> {
   try {
-    await node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 });
+    await runQuery(node.store, [ENDLESS], { timeoutMs: 1 });
   } catch (error) {
     if (!isTrivetError(error, "query-timeout")) throw error;
   }

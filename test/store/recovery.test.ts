@@ -9,9 +9,9 @@ import t from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { CLOSE_TIMEOUT_MS, QUERIES_MAX, WORKER_RESTARTS_MAX } from "../../agent/store/data/limits.ts";
 import { sumsName } from "../../agent/store/data/snapshot.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { addsRow, crashEntry } from "./crash-log.ts";
+import { runQuery } from "./query.ts";
 import { listObjects } from "./read-objects.ts";
 import { ENDLESS, ENDLESS_WRITE, entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
@@ -32,7 +32,7 @@ t.test("query deadlines", async (t) => {
       const applied = [1, 2, 3].map((a) =>
         node.store.apply([entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
       );
-      const cut = t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 500 }), {
+      const cut = t.rejects(runQuery(node.store, [ENDLESS], { timeoutMs: 500 }), {
         code: "query-timeout",
         message: /timed out after 500 ms\./,
       });
@@ -54,7 +54,7 @@ t.test("query deadlines", async (t) => {
 
   t.test("an abandoned query() blocks no other work", async (t) => {
     const caller = new AbortController();
-    const query = node.store.query(planQuery([ENDLESS]), { timeoutMs: 60_000, signal: caller.signal });
+    const query = runQuery(node.store, [ENDLESS], { timeoutMs: 60_000, signal: caller.signal });
     const cut = t.rejects(query, { code: "query-timeout" });
     caller.abort();
     t.same(await node.rows(COUNT), [[6]]);
@@ -65,7 +65,7 @@ t.test("query deadlines", async (t) => {
     const slow = node.execute([
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 400000) SELECT x FROM c",
     ]);
-    await t.rejects(node.store.query(planQuery([statement(COUNT)]), { timeoutMs: 0.0625 }), {
+    await t.rejects(runQuery(node.store, [statement(COUNT)], { timeoutMs: 0.0625 }), {
       code: "query-timeout",
       message: /after 0 ms in the queue/,
     });
@@ -76,22 +76,20 @@ t.test("query deadlines", async (t) => {
   t.test("query() rejects with store-busy when too many wait", async (t) => {
     const statements = [statement("SELECT 1")];
     const waiting = Array.from({ length: QUERIES_MAX }, () =>
-      node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }),
+      runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }),
     );
-    await t.rejects(node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }), {
+    await t.rejects(runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }), {
       code: "store-busy",
       message: /queries \(limit: 1024/,
     });
     t.equal((await Promise.all(waiting)).length, QUERIES_MAX);
-    t.match(await node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }), [
-      { values: [[1]] },
-    ]);
+    t.match(await runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }), [{ values: [[1]] }]);
   });
 
   t.test("query() cancelled ten times in a row loses nothing", async (t) => {
     for (let nth = 0; nth < 10; nth += 1) {
       const applied = node.execute([`INSERT INTO t VALUES ('cut ${nth}')`]);
-      await t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 + nth }), {
+      await t.rejects(runQuery(node.store, [ENDLESS], { timeoutMs: 1 + nth }), {
         code: "query-timeout",
       });
       t.match(await applied, [{ rowsAffected: 1 }]);
@@ -179,10 +177,9 @@ t.test("a failing disk", async (t) => {
           entry(store.applied.index + 1 + nth, ["INSERT INTO t VALUES (2)"]),
         );
         await store.apply(again);
-        t.match(
-          await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: LONG_TIMEOUT_MS }),
-          [{ values: [[1], [2]] }],
-        );
+        t.match(await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: LONG_TIMEOUT_MS }), [
+          { values: [[1], [2]] },
+        ]);
         await store.close();
       },
     );
@@ -205,7 +202,7 @@ t.test("a failing disk", async (t) => {
     t.match(await node.execute(["INSERT INTO t VALUES (1)"]), [{ kind: "changed" }]);
     const durable = node.store.checkpoint();
     // Wait longer than one retry takes. A query in the meantime times out and does no harm.
-    await t.rejects(node.store.query(planQuery([statement(COUNT)]), { timeoutMs: 1_500 }), {
+    await t.rejects(runQuery(node.store, [statement(COUNT)], { timeoutMs: 1_500 }), {
       code: "query-timeout",
     });
     t.equal(messages.filter((message) => message.includes("Disk full")).length, 1, "logged once");
@@ -361,7 +358,7 @@ t.test("after a kill at any point, every entry is applied exactly once", async (
   const last = store.applied.index;
   const rows = "SELECT * FROM log ORDER BY rowid";
   const objects = { kind: "crash", limit: 10, timeoutMs: LONG_TIMEOUT_MS };
-  const after = await store.query(planQuery([statement(rows)]), { timeoutMs: LONG_TIMEOUT_MS });
+  const after = await runQuery(store, [statement(rows)], { timeoutMs: LONG_TIMEOUT_MS });
   const { digest, configuration } = store;
   const objectsAfter = await listObjects(store, objects);
   await store.close();

@@ -5,10 +5,10 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { PINNED_WAL_FRAMES_MIN } from "../../agent/store/data/limits.ts";
 import { contradicts, type SnapshotManifest } from "../../agent/store/data/snapshot.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { copySnapshot, sha256, transfer } from "./copy-snapshot.ts";
+import { runQuery } from "./query.ts";
 import { configurationEntry, ENDLESS, entry, StoreNode } from "./store-node.ts";
 
 const BIG = "INSERT INTO t SELECT hex(randomblob(400)) FROM (VALUES (1), (2), (3), (4), (5), (6), (7), (8))";
@@ -93,7 +93,7 @@ t.test("openSnapshot()", async (t) => {
   t.test("is unchanged when the worker is replaced", async (t) => {
     const snapshot = await node.store.openSnapshot();
     await node.execute([BIG]);
-    await t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 }), { code: "query-timeout" });
+    await t.rejects(runQuery(node.store, [ENDLESS], { timeoutMs: 1 }), { code: "query-timeout" });
     await node.execute([BIG]);
     t.same(await node.store.checkpoint(), snapshot.position);
     t.same(await hashes(node), snapshot.files);

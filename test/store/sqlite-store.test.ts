@@ -9,8 +9,8 @@ import {
   QUERY_RESULT_LIMITS,
   VALUE_BYTES_MAX,
 } from "../../agent/store/data/limits.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
+import { runQuery } from "./query.ts";
 import { entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
 
 t.test("values", async (t) => {
@@ -258,9 +258,11 @@ t.test("queries", async (t) => {
 
   t.test("query() returns one result per statement, in order", async (t) => {
     const sql = ["SELECT 1", "DELETE FROM t", "SELECT 2", "ATTACH 'x' AS y", "SELECT nope", "SELECT 3"];
-    const results = await node.store.query(planQuery(sql.map((each) => statement(each))), {
-      timeoutMs: LONG_TIMEOUT_MS,
-    });
+    const results = await runQuery(
+      node.store,
+      sql.map((each) => statement(each)),
+      { timeoutMs: LONG_TIMEOUT_MS },
+    );
     t.match(results, [
       { values: [[1]] },
       { code: "read-only" },
@@ -356,7 +358,7 @@ t.test("positions", async (t) => {
     const { store } = node;
     await Promise.all([store.close(), store.close()]);
     await t.rejects(store.apply([]), { code: "store-closed" });
-    await t.rejects(store.query(planQuery([statement("SELECT 1")]), { timeoutMs: 1 }), {
+    await t.rejects(runQuery(store, [statement("SELECT 1")], { timeoutMs: 1 }), {
       code: "store-closed",
     });
     await t.rejects(store.checkpoint(), { code: "store-closed" });

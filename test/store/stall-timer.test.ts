@@ -4,11 +4,11 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { StallTimer } from "../../agent/store/worker/stall-timer.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { runQuery } from "./query.ts";
 import { ENDLESS, entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
 
 const faultyWorker = new URL("./faulty-worker.js", import.meta.url);
@@ -45,8 +45,7 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   const faults = join(node.directory, "faults");
   await writeFile(faults, "hang");
   const hanging = Promise.all([store.apply([entry(3, ["INSERT INTO t VALUES (2)"])]), store.checkpoint()]);
-  const query = (): Promise<unknown> =>
-    store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: 50 });
+  const query = (): Promise<unknown> => runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: 50 });
   const isSilentFor = (ms: number): Promise<true> =>
     until(`silent for ${ms} ms`, LONG_TIMEOUT_MS, async () => (store.silentMs > ms ? true : null));
   await isSilentFor(100);
@@ -57,7 +56,7 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   await rm(faults);
   await writeFile(pipe, "");
   await hanging;
-  await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: LONG_TIMEOUT_MS });
+  await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: LONG_TIMEOUT_MS });
   await until("everything is answered", LONG_TIMEOUT_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
@@ -86,7 +85,7 @@ t.test("a store does not count as silent during a slow query", async (t) => {
   const { store } = node;
   let silentMsMax = 0;
   let isOver = false;
-  const endless = t.rejects(store.query(planQuery([ENDLESS]), { timeoutMs: 2_000 }), {
+  const endless = t.rejects(runQuery(store, [ENDLESS], { timeoutMs: 2_000 }), {
     code: "query-timeout",
   });
   const watched = until("the end of the query", LONG_TIMEOUT_MS, async () => {

@@ -16,10 +16,10 @@ import type {
   StatementResult,
   StoreEntry,
 } from "../../agent/store/data/types.ts";
-import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { quoteName } from "../../agent/store/sql/sql-tokens.ts";
 import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
+import { runQuery } from "./query.ts";
 import "./keep-sqlite.ts";
 
 /** A timeout that is long enough for a loaded machine. No test waits for it to expire. */
@@ -185,9 +185,7 @@ export class StoreNode {
   }
 
   async queryOne(sql: string, parameters: SqlStatement["parameters"] = []): Promise<StatementResult> {
-    return only(
-      await this.store.query(planQuery([statement(sql, parameters)]), { timeoutMs: LONG_TIMEOUT_MS }),
-    );
+    return only(await runQuery(this.store, [statement(sql, parameters)], { timeoutMs: LONG_TIMEOUT_MS }));
   }
 
   /** Returns the rows of one SELECT, or throws its error. */

@@ -3,8 +3,8 @@ import { writeJson } from "../../platform/json/write-json.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
-import type { SqlStatement } from "../../store/data/types.ts";
-import { encodeResults } from "../../store/sql/encode-results.ts";
+import { PLAIN_FORMAT } from "../../store/data/types.ts";
+import { encodeResults, wrapResults } from "../../store/sql/encode-results.ts";
 import { parseStatements } from "../../store/sql/parse-statements.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
@@ -30,24 +30,27 @@ export function run(
     parseTimeoutMs(parameters, limits, route === "query" ? "queryTimeoutMs" : "requestTimeoutMs"),
     parseDbTimeoutMs(parameters),
   );
-  const associative = parameters.flag("associative");
-  const blobArray = parameters.flag("blob_array");
-  const pretty = parameters.flag("pretty");
+  const format = {
+    associative: parameters.flag("associative"),
+    blobArray: parameters.flag("blob_array"),
+    pretty: parameters.flag("pretty"),
+  };
   const timings = parameters.flag("timings");
   return budget.run(async (claim) => {
     // Check before reading the body too, so that a rejected request uses no memory.
     if (route === "query") unsent.assertCapacityForRead();
-    const statements =
+    const json =
       incoming.method === "POST"
-        ? parseStatements(await readBody(incoming, limits.bodyBytesMax, claim))
-        : [statementInUrl(parameters)];
-    const results = await (route === "query" || (route === "request" && areReads(statements))
-      ? runRead(api, () =>
-          sql.query(statements, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }),
-        )
-      : sql.execute(statements, { transaction, session, timeoutMs }));
-    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
-    const text = await encodeResults(results, { associative, blobArray, pretty, seconds }, clock);
+        ? decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim))
+        : queryInUrl(parameters);
+    const statements = route === "query" ? null : parseStatements(json);
+    const results =
+      statements === null || (route === "request" && areReads(statements))
+        ? await runRead(api, () =>
+            sql.query({ json, format }, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }),
+          )
+        : encodeResults(await sql.execute(statements, { transaction, session, timeoutMs }), format);
+    const text = wrapResults(results, format, timings ? (clock.nowMs() - startMs) / 1000 : undefined);
     unsent.assertCapacityForResult(text.bytes);
     return jsonText(text);
   });
@@ -62,9 +65,19 @@ export function openSession(
   return budget.run(async () => json({ session: await sql.openSession({ timeoutMs }) }));
 }
 
-function statementInUrl(parameters: QueryString): SqlStatement {
+const UTF8 = new TextDecoder("utf-8", { fatal: true });
+
+function decodeUtf8(body: Uint8Array): string {
+  try {
+    return UTF8.decode(body);
+  } catch (cause) {
+    throw new TrivetError("malformed-json", "The request body is not valid UTF-8.", { cause });
+  }
+}
+
+function queryInUrl(parameters: QueryString): string {
   const sql = parameters.text("q");
-  if (sql) return { sql, parameters: [] };
+  if (sql) return JSON.stringify([sql]);
   throw new TrivetError(
     "bad-parameter",
     "A GET query requires the SQL in the q parameter, for example ?q=SELECT+1",
@@ -74,8 +87,8 @@ function statementInUrl(parameters: QueryString): SqlStatement {
 /** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
 export function catchUp(api: RouteContext, parameters: QueryString): Promise<string | null> {
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
-  const statements = [{ sql: "SELECT 1", parameters: [] }];
-  return runRead(api, () => api.sql.query(statements, { level: "linearizable", timeoutMs })).then(
+  const query = { json: '["SELECT 1"]', format: PLAIN_FORMAT };
+  return runRead(api, () => api.sql.query(query, { level: "linearizable", timeoutMs })).then(
     () => null,
     messageOf,
   );
@@ -101,7 +114,7 @@ function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString)
   const transaction = isTransaction(parameters);
   return api.budget.run(async (claim) => {
     const body = await readBody(incoming, api.limits.bodyBytesMax, claim);
-    const statements = parseStatements(body, mustWait ? 0 : 1);
+    const statements = parseStatements(decodeUtf8(body), mustWait ? 0 : 1);
     if (statements.some(({ expect }) => expect !== undefined)) {
       const message =
         'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';

@@ -2,7 +2,6 @@ import type { Context } from "../../platform/async/context.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { Space } from "../../store/data/kv.ts";
 import type { CommandResult, LogPosition, ResponseTo } from "../../store/data/types.ts";
-import { planQuery } from "../../store/sql/request-check.ts";
 import type { Store } from "../../store/store.ts";
 import type {
   Datastore,
@@ -47,7 +46,6 @@ interface LocalDatastoreOptions extends Pick<Context, "scope" | "clock"> {
 export class LocalDatastore implements Datastore {
   readonly #options: LocalDatastoreOptions;
   readonly #leader: LeaderClient;
-  /** Shared by local queries and by writes forwarded from other nodes. */
   readonly #parseQueue: ParseQueue;
   readonly #rounds: ReadRounds;
   readonly #feeds: Readonly<Record<Space, ChangeFeed>>;
@@ -95,16 +93,11 @@ export class LocalDatastore implements Datastore {
   ): Promise<DatastoreResponse> {
     const { store, replica } = this.#options;
     const { kind } = request;
-    if (kind === "query") {
-      await this.#parseQueue.wait(request.statements);
-      const plan = planQuery(request.statements);
-      await this.#catchUp(level, deadline);
-      replica.state.assertServing();
-      return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, signal }) };
-    }
     await this.#catchUp(level, deadline);
     replica.state.assertServing();
     switch (kind) {
+      case "query":
+        return { kind, results: await store.query(request, { timeoutMs: deadline.remainingMs, signal }) };
       case "revision":
         return { kind, revision: store[request.space].revision };
       case "tables":

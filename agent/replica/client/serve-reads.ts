@@ -1,6 +1,7 @@
 import { Budget } from "../../platform/budget.ts";
 import type { Clock } from "../../platform/clock.ts";
 import {
+  bool,
   bytes,
   type Codec,
   checked,
@@ -14,7 +15,7 @@ import {
   union,
 } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { OBJECT_KEY, STATEMENTS } from "../../store/data/codecs.ts";
+import { OBJECT_KEY } from "../../store/data/codecs.ts";
 import { changeBytes, SPACES } from "../../store/data/kv.ts";
 import type { Datastore, DatastoreRequest, DatastoreResponse, WatchFilter } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
@@ -42,7 +43,7 @@ const space = oneOf(SPACES);
 export const READ_REQUEST = struct<ReadRequest>({
   level: oneOf(READ_LEVELS),
   request: union<SentRequest>({
-    query: { statements: STATEMENTS },
+    query: { json: text, format: struct({ associative: bool, blobArray: bool, pretty: bool }) },
     tables: {},
     revision: { space },
     watch: { space, range: struct({ key: bytes, rangeEnd: bytes }), from: uint, waitMs: uint },

@@ -69,9 +69,9 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
         actsOnDelete: () => hadMore,
       }).complete(result);
     },
-    async query(statements, { level, timeoutMs, signal }) {
+    async query({ json, format }, { level, timeoutMs, signal }) {
       const deadline = new Deadline(clock, timeoutMs);
-      return (await datastore.read({ kind: "query", statements }, { level, deadline, signal })).results;
+      return (await datastore.read({ kind: "query", json, format }, { level, deadline, signal })).results;
     },
   };
 }

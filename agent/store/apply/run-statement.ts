@@ -1,10 +1,16 @@
 import { invariant } from "../../platform/invariant.ts";
+import type { TextParts } from "../../platform/json/write-json.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
 import { QUERY_RESULT_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
-import { StatementError, toErrorResult } from "../data/statement-error.ts";
-import type { CommandResult, SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
+import { errorResult, StatementError, toErrorResult } from "../data/statement-error.ts";
+import type { Query, SqlParameters, SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
 import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
+import { encodeResults } from "../sql/encode-results.ts";
+import { parseStatements } from "../sql/parse-statements.ts";
+import { checkRequest } from "../sql/request-check.ts";
+import type { SqlCheck } from "../sql/sql-check.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 export interface RanStatement {
@@ -35,20 +41,47 @@ export function runStatement(
   });
 }
 
-/** Runs statements that are known to be read-only. Returns errors as results, but throws if the results are too large. */
-export function runQuery(file: DatabaseFile, statements: readonly SqlStatement[]): CommandResult {
+/**
+ * Parses and runs a query, and encodes its results. The error of a statement is its result. Throws a `StatementError` if the whole request
+ * is malformed, or if the request or its results are too large.
+ */
+export function runQuery(file: DatabaseFile, { json, format }: Query): TextParts {
   const { inTransaction } = file.connection;
   const budget = new ResultBudget(QUERY_RESULT_LIMITS);
-  const results = statements.map((statement) => {
-    try {
-      return runStatement(file, statement, budget).result;
-    } catch (error) {
-      if (budget.isExceeded) throw error;
-      return toErrorResult(error);
-    }
-  });
-  invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
-  return results;
+  try {
+    const statements = parseStatements(json);
+    const results = checkRequest(statements).map((check, nth) =>
+      runRead(file, check, statements[nth]?.parameters ?? [], budget),
+    );
+    invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
+    return encodeResults(results, format);
+  } catch (error) {
+    throw isTrivetError(error) ? new StatementError(error.code, error.message) : error;
+  }
+}
+
+/** Refuses a statement that might write. The text decides that, because toggling SQLite's `query_only` would recompile every statement. */
+function runRead(
+  file: DatabaseFile,
+  check: SqlCheck,
+  parameters: SqlParameters,
+  budget: ResultBudget,
+): StatementResult {
+  if (!check.ok) return errorResult(check.code, check.message);
+  if (check.result !== null) return check.result;
+  if (!check.isReadOnly && !check.isUnrecognized)
+    return errorResult(
+      "read-only",
+      "The statement is not a plain SELECT and might write. Send it to /db/execute.",
+    );
+  // Prefix an unrecognized statement with EXPLAIN. SQLite then reports its syntax error, but does not run it if it turns out to be valid.
+  const sql = check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql;
+  try {
+    return runStatement(file, { sql, parameters }, budget).result;
+  } catch (error) {
+    if (budget.isExceeded) throw error;
+    return toErrorResult(error);
+  }
 }
 
 function requireExpected({ expect }: SqlStatement, changes: number): void {

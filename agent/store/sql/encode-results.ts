@@ -1,62 +1,50 @@
-import type { Clock } from "../../platform/clock.ts";
-import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../../platform/json/write-json.ts";
+import {
+  type JsonValue,
+  mapEach,
+  type TextParts,
+  TextPieces,
+  writeJsonTo,
+} from "../../platform/json/write-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { CommandResult, SqlValue, StatementResult } from "../data/types.ts";
+import type { CommandResult, ResultFormat, SqlValue, StatementResult } from "../data/types.ts";
 
-/** The response format that the client requested. */
-interface ResultFormat {
-  /** Rows as objects by column name instead of arrays. */
-  readonly associative: boolean;
-  /** BLOBs as arrays of bytes instead of base64 text. */
-  readonly blobArray: boolean;
-  readonly pretty: boolean;
-  /** How long the request took; undefined unless the client asked. */
-  readonly seconds: number | undefined;
-}
-
-/** Rows are nested this deep in the response (`results` > result > `values` or `rows` > row). Encoding can pause after each row. */
-const ROWS_DEPTH = 4;
 /** The limit on BLOB bytes in a response with `blob_array`. That format takes up to 4 characters per byte, or a line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
-/** A response of up to about this many characters is encoded in one step. The length estimate adds `CELL_CHARACTERS` per value. */
-const PLAIN_CHARACTERS_MAX = 16 * 1024;
-const CELL_CHARACTERS = 8;
+/** The limit on the JSON of a response. The limits on results do not bound it, because `associative` repeats the column names in each row. */
+const CHARACTERS_MAX = 64 * 1024 * 1024;
 
 /**
- * Encodes rqlite's response, `{"results": [...]}`, with one object per statement. As in rqlite, zero and empty fields are omitted and a
- * failed statement is `{"error": ...}`. Trivet adds a stable `code` to errors. Rejects with `answer-too-large`.
+ * Encodes results as rqlite does: a JSON array with one object per statement. Zero and empty fields are omitted, and a failed statement is
+ * `{"error": ...}`. Trivet adds a stable `code` to errors. Throws `answer-too-large`.
  */
-export async function encodeResults(
-  results: CommandResult,
-  format: ResultFormat,
-  clock: Pick<Clock, "nowMs" | "defer">,
-): Promise<TextPieces> {
+export function encodeResults(results: CommandResult, format: ResultFormat): TextParts {
   if (format.blobArray) assertFewBytes(results);
-  const map: MapList = isPlain(results) ? mapAll : mapEach;
-  const body = { results: map(results, (result) => encodeResult(result, format, map)), time: format.seconds };
-  const [text, indent] = [new TextPieces(), format.pretty ? 4 : 0];
-  if (map === mapAll) text.add(JSON.stringify(body, null, indent));
-  else await writeJsonInTurns(text, body, { indent, depth: ROWS_DEPTH, clock });
+  const text = new TextPieces();
+  let characters = 0;
+  const add = (part: string): void => {
+    characters += part.length;
+    if (characters > CHARACTERS_MAX) throw tooLong();
+    text.add(part);
+  };
+  const encoded = results.map((result) => encodeResult(result, format));
+  writeJsonTo({ add }, encoded, format.pretty ? 4 : 0, 1);
+  return text.parts;
+}
+
+/** Wraps encoded results in rqlite's response, `{"results": [...]}`. `seconds` is how long the request took, if the client asked for it. */
+export function wrapResults(results: TextParts, { pretty }: ResultFormat, seconds?: number): TextPieces {
+  const [line, space] = pretty ? ["\n    ", " "] : ["", ""];
+  const text = new TextPieces();
+  text.add(`{${line}"results":${space}`);
+  for (const part of results) text.add(part);
+  if (seconds !== undefined) text.add(`,${line}"time":${space}${seconds}`);
+  text.add(pretty ? "\n}" : "}");
   return text;
 }
 
-type MapList = typeof mapEach;
-
-const mapAll: MapList = (items, map) => items.map(map);
-
-/** True if `JSON.stringify` can encode the results: they are small and contain no BigInt or infinity. */
-function isPlain(results: CommandResult): boolean {
-  let budget = PLAIN_CHARACTERS_MAX;
-  const fits = (value: SqlValue): boolean => {
-    budget -= CELL_CHARACTERS + (typeof value === "string" || value instanceof Uint8Array ? value.length : 0);
-    return budget > 0 && typeof value !== "bigint" && (typeof value !== "number" || Number.isFinite(value));
-  };
-  return results.every((result) => {
-    if (result.kind === "changed") return fits(result.lastInsertId);
-    return (
-      result.kind === "rows" && result.values.every((row) => result.columns.every(fits) && row.every(fits))
-    );
-  });
+function tooLong(): TrivetError {
+  const message = `The response exceeds the limit of ${CHARACTERS_MAX} characters. The request was executed. Omit associative, or select less data.`;
+  return new TrivetError("answer-too-large", message);
 }
 
 function assertFewBytes(results: CommandResult): void {
@@ -71,7 +59,7 @@ function assertFewBytes(results: CommandResult): void {
   );
 }
 
-function encodeResult(result: StatementResult, format: ResultFormat, map: MapList): JsonValue {
+function encodeResult(result: StatementResult, format: ResultFormat): JsonValue {
   switch (result.kind) {
     case "error":
       return { error: result.message, code: result.code };
@@ -89,14 +77,14 @@ function encodeResult(result: StatementResult, format: ResultFormat, map: MapLis
         return {
           columns: result.columns,
           types: result.types,
-          values: result.values.length > 0 ? map(result.values, encodeRow) : undefined,
+          values: result.values.length > 0 ? mapEach(result.values, encodeRow) : undefined,
         };
       }
       const byColumn = (cells: readonly JsonValue[]): JsonValue =>
         Object.fromEntries(result.columns.map((column, index) => [column, cells[index] ?? null]));
       return {
         types: byColumn(result.types),
-        rows: map(result.values, (row) => byColumn(encodeRow(row))),
+        rows: mapEach(result.values, (row) => byColumn(encodeRow(row))),
       };
     }
     case "session":

@@ -12,7 +12,6 @@ const NAMES_MAX = 50_000;
 /** The highest character code that is whitespace in JSON. */
 const SPACE = 0x20;
 const OBJECT_FORM = '{"sql": "...", "parameters": [...], "expect": 1}';
-const UTF8 = new TextDecoder("utf-8", { fatal: true });
 
 /**
  * Parses a request body in rqlite's format: an array whose items are an SQL string, or an array of an SQL string and its parameters, such
@@ -22,8 +21,7 @@ const UTF8 = new TextDecoder("utf-8", { fatal: true });
  * A boolean becomes 0 or 1, and an array of bytes becomes a BLOB. `countMin` is the minimum number of statements. Throws `malformed-json`,
  * `wrong-shape` or `too-large`.
  */
-export function parseStatements(body: Uint8Array, countMin = 1): readonly SqlStatement[] {
-  const text = decodeUtf8(body);
+export function parseStatements(text: string, countMin = 1): readonly SqlStatement[] {
   assertFewNames(text);
   const value = parseJson(text, true);
   if (!Array.isArray(value) || value.length < countMin) {
@@ -140,14 +138,6 @@ function isByte(value: unknown): value is number {
 
 function isNamed(value: unknown): value is Readonly<Record<string, unknown>> {
   return isJsonObject(value) && !(value instanceof JsonReal);
-}
-
-function decodeUtf8(body: Uint8Array): string {
-  try {
-    return UTF8.decode(body);
-  } catch (cause) {
-    throw new TrivetError("malformed-json", "The request body is not valid UTF-8.", { cause });
-  }
 }
 
 function wrongShape(where: string, expected: string): TrivetError {

@@ -1,6 +1,7 @@
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { READ_LEVELS } from "../../../agent/replica/sql-service.ts";
 import type { CommandResult } from "../../../agent/store/data/types.ts";
+import { runQuery } from "../../store/query.ts";
 import { type KvOperation, statementOf } from "../model/kv-sql.ts";
 import type { SimNode } from "../model/sim-node.ts";
 import type { SimRandom } from "../model/sim-random.ts";
@@ -93,7 +94,7 @@ export class ClosingRequests {
         if (process?.sql == null) return false;
         const statement = statementOf({ kind: "get", key: KEY });
         const answer = await process
-          .whileAlive(process.sql.query([statement], { level, timeoutMs: TIMEOUT_MS }))
+          .whileAlive(runQuery(process.sql, [statement], { level, timeoutMs: TIMEOUT_MS }))
           .catch(endOfRead);
         if (typeof answer === "string") return false;
         const [rows] = answer;

@@ -2,6 +2,7 @@ import { READ_LEVELS } from "../../../agent/replica/sql-service.ts";
 import type { CommandResult, SessionGuard } from "../../../agent/store/data/types.ts";
 import type { Operation } from "../../linearizability/history.ts";
 import type { RegisterInput, RegisterOutput, Value } from "../../linearizability/register.ts";
+import { runQuery } from "../../store/query.ts";
 import type { ClusterWatch } from "../checks/cluster-watch.ts";
 import { ReadFloor } from "../checks/read-floor.ts";
 import type { ReplicaWatch } from "../checks/replica-watch.ts";
@@ -120,7 +121,9 @@ export class Client {
     const floor = new ReadFloor({ nodes, watch, replicas }).at(process, level);
     const outcome = await this.#outcome(operation, `${level} read`, () =>
       process.whileAlive(
-        process.sql?.query([statementOf(operation)], options) ?? Promise.reject(new ProcessDied()),
+        process.sql
+          ? runQuery(process.sql, [statementOf(operation)], options)
+          : Promise.reject(new ProcessDied()),
       ),
     );
     if (outcome.kind !== "answered") return false;

@@ -1,4 +1,5 @@
 import { FORMAT } from "../../../agent/platform/format.ts";
+import type { TextParts } from "../../../agent/platform/json/write-json.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import {
   ChangePage,
@@ -19,6 +20,7 @@ import { MESSAGE_BODY } from "../../../agent/store/data/stream.ts";
 import type {
   CommandResult,
   LogPosition,
+  Query,
   ResponseTo,
   ResultDigest,
   SessionGuard,
@@ -28,7 +30,8 @@ import type {
   StoredConfiguration,
   StoreEntry,
 } from "../../../agent/store/data/types.ts";
-import type { QueryPlan } from "../../../agent/store/sql/request-check.ts";
+import { encodeResults } from "../../../agent/store/sql/encode-results.ts";
+import { parseStatements } from "../../../agent/store/sql/parse-statements.ts";
 import type {
   ChangeListener,
   DryRunOptions,
@@ -143,12 +146,13 @@ export class ModelStore implements Store {
     return true;
   }
 
-  query(
-    { statements, complete }: QueryPlan,
-    { timeoutMs }: { readonly timeoutMs: number },
-  ): Promise<CommandResult> {
+  query({ json, format }: Query, { timeoutMs }: StoreQueryOptions): Promise<TextParts> {
+    const keys = parseStatements(json).map((statement) => operationOf(statement).key);
     const read = () =>
-      complete(statements.map((statement) => rowsOf(this.#files.app.read(operationOf(statement).key))));
+      encodeResults(
+        keys.map((key) => rowsOf(this.#files.app.read(key))),
+        format,
+      );
     return this.#work.do("read", read, timeoutMs);
   }
 

@@ -101,7 +101,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "a read is never settled",
     stops: true,
     file: "replica/client/local-datastore.ts",
-    find: "store.query(plan, { timeoutMs: deadline.remainingMs, signal })",
+    find: "store.query(request, { timeoutMs: deadline.remainingMs, signal })",
     replace: "new Promise(() => undefined)",
     seeds: 10,
   },
