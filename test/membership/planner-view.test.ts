@@ -20,7 +20,7 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
     self: { name: "a", note: NO_NOTE, upMs: 1_000 },
     history: new PresenceHistory(),
     peers: new Map([[B, gone]]),
-    heardMs: new Map([[B, 5_000]]),
+    lostSinceMs: new Map([[B, 5_000]]),
     nowMs: 5_000,
   };
   const [leader, other] = plannedNodes(input);

@@ -33,8 +33,8 @@ const SETTLED_MS = 3_600_000;
 /** Collects the leader's view of the cluster's nodes, and decides which of them should be voters, standbys and the leader. */
 export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
-  /** When each node was last known to be alive. */
-  readonly #heardMs = new Map<string, number>();
+  /** When this leader first found each lost node to be down or forked. */
+  readonly #lostSinceMs = new Map<string, number>();
   /** Tracks which nodes are online. Followers do this too, because any node may become the leader. */
   readonly #history = new PresenceHistory();
   #memory: PlannerMemory | null = null;
@@ -69,7 +69,7 @@ export class ClusterPlanner {
 
   /** Drops the planning state. Call this when this node is not the leader, because the state would be stale by the time it leads again. */
   forget(): void {
-    this.#heardMs.clear();
+    this.#lostSinceMs.clear();
     this.#leadsSinceMs = null;
     this.#memory = null;
     this.#decision = [];
@@ -187,8 +187,8 @@ export class ClusterPlanner {
     const seen = { nodes, clusterId, replica: status, reports: reports(), peers: bus.peers(), nowMs };
     for (const { nodeId } of nodes) {
       // Start the grace period now for a node that was already down at the election, because it may not have found the new leader yet.
-      const counts = isAlive(nodeId, seen) && !isForked(nodeId, status);
-      if (counts || !this.#heardMs.has(nodeId)) this.#heardMs.set(nodeId, nowMs);
+      if (isAlive(nodeId, seen) && !isForked(nodeId, status)) this.#lostSinceMs.delete(nodeId);
+      else if (!this.#lostSinceMs.has(nodeId)) this.#lostSinceMs.set(nodeId, nowMs);
     }
     const { step, memory, decision } = plan({
       nowMs,
@@ -199,7 +199,7 @@ export class ClusterPlanner {
         self: self(),
         format: this.#options.store.format,
         history: this.#history,
-        heardMs: this.#heardMs,
+        lostSinceMs: this.#lostSinceMs,
       }),
       configuration: { ...status, isChanging: status.outgoing.length > 0 },
       leader: status.memberId,

@@ -6,6 +6,7 @@ import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { KeyRotation } from "../../security/keys/key-rotation.ts";
+import { changeFilter } from "../change-filter.ts";
 import { handleAsLeader, type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import { allMembers, type PresentMembers } from "../member-sets.ts";
 import { announcedFormat } from "../view/presence.ts";
@@ -30,6 +31,8 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
   readonly reports: () => LeaderView["reports"];
   /** See `ClusterPlannerOptions`. */
   readonly objectsVersion: () => number;
+  /** See `Member.version`. */
+  readonly version: () => string;
   /** Null with manual placement. */
   readonly planner: ClusterPlanner | null;
   /** Null without a cluster key. */
@@ -44,8 +47,10 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
 export function controlMembership(options: ControllerOptions): void {
   const { replica, objectsVersion, scope, logger } = options;
   handleRequests(options);
+  const hasWork = changeFilter(options.clock);
   let lastVersion = 0;
   const tick = async (): Promise<number> => {
+    if (!hasWork(options.version())) return TICK_MS;
     // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
     const version = replica.raft.configurationIndex + objectsVersion();

@@ -21,8 +21,8 @@ export interface PlannerViewInput {
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
   readonly history: Pick<PresenceHistory, "of">;
   readonly peers: ReadonlyMap<string, Peer>;
-  /** For each node ID, when that node was last known to be alive and not forked. Uses the same clock as `nowMs`. */
-  readonly heardMs: ReadonlyMap<string, number>;
+  /** For each lost node, when it was first found to be down or forked. Uses the same clock as `nowMs`. */
+  readonly lostSinceMs: ReadonlyMap<string, number>;
   readonly nowMs: number;
   /** See `Store.format`. */
   readonly format: number;
@@ -48,7 +48,7 @@ export function isForked(nodeId: string, { peers }: Pick<ReplicaStatus, "peers">
 
 /** Builds the planner's view of the nodes. Pure. */
 export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
-  const { nodes, replica, reports, self, history, peers, heardMs, nowMs } = input;
+  const { nodes, replica, reports, self, history, peers, lostSinceMs, nowMs } = input;
   const leader = nodeIdOf(replica.memberId);
   return nodes.map(({ nodeId, name, isLeaving }) => {
     const peer = peers.get(nodeId);
@@ -73,7 +73,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       memberId,
       formerMemberId: ours.find((member) => member !== memberId) ?? null,
       // Report at least 1 ms for a lost node, even if this leader has only just started counting, because 0 means reachable.
-      lostMs: isLost ? Math.max(1, nowMs - (heardMs.get(nodeId) ?? nowMs)) : 0,
+      lostMs: isLost ? Math.max(1, nowMs - (lostSinceMs.get(nodeId) ?? nowMs)) : 0,
       isForked: hasOtherHistory,
       isCaughtUp: memberId !== null && hasCaughtUp(memberId, { ...replica, reports }),
       mayLead: memberId !== null && !input.isAvoided(memberId),

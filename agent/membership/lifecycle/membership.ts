@@ -13,6 +13,7 @@ import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { StreamService } from "../../replica/stream-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
+import { changeFilter } from "../change-filter.ts";
 import { isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
@@ -30,7 +31,7 @@ import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
 
-/** The interval at which this node announces its state. The bus sends only changes. */
+/** The interval at which this node checks its state for changes. Conditions such as a stuck database arise without any event. */
 const TICK_MS = 1_000;
 
 /** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
@@ -74,6 +75,7 @@ export class Membership {
   names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<void> | null = null;
   #isCheckingSuccessor = false;
+  #hasLeader = false;
 
   constructor(options: MembershipOptions) {
     this.#options = options;
@@ -112,7 +114,8 @@ export class Membership {
     await this.#followHost();
     const begun = this.#lifecycle.begin();
     // Start ticking only after calling `begin`, because a tick may cancel the attempt that `begin` starts.
-    this.#options.scope.every(TICK_MS, () => this.#tick(), "now");
+    const hasWork = changeFilter(this.#options.clock);
+    this.#options.scope.every(TICK_MS, () => this.#tick(hasWork), "now");
     await begun;
   }
 
@@ -296,11 +299,13 @@ export class Membership {
     return servers;
   }
 
-  /** Announces this node's state, and acts on the state of the others. */
-  #tick(): void {
+  /** Announces this node's state, and acts on the state of the others. Builds no status while there is a leader and nothing changes. */
+  #tick(hasWork: (inputs: string) => boolean): void {
     const { bus, data, scope, logger } = this.#options;
-    const { raft } = this.#announce();
-    this.keys?.tick(raft.leader !== null);
+    const own = this.#ownState();
+    if (!hasWork(JSON.stringify([this.#present?.version, own])) && this.#hasLeader) return;
+    this.#announce(own);
+    this.keys?.tick(this.#hasLeader);
     warnOfOtherClusters(this.#options, bus.peers(), data.clusterId, this.#otherClustersMs);
     this.#recordMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.
@@ -323,22 +328,26 @@ export class Membership {
     if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.pruneQuarantine();
   }
 
-  /** Announces this node's presence, and returns the status that it was built from. */
-  #announce(): AgentStatus {
-    const { bus, scoreCard, data, keys, services } = this.#options;
-    const announced = {
+  /** Builds the status, passes it to the services, and announces this node's presence. */
+  #announce({ conditions, ...announced } = this.#ownState()): void {
+    const { bus, services } = this.#options;
+    const status = this.status(conditions);
+    this.#hasLeader = status.raft.leader !== null;
+    services.onStatus(status, conditions);
+    bus.announce(buildPresence(status, conditions, announced));
+  }
+
+  #ownState() {
+    const { scoreCard, data, keys, services } = this.#options;
+    return {
       placement: scoreCard.note,
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
       keys: keys?.report ?? null,
       founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
+      conditions: this.#conditions(),
     };
-    const conditions = this.#conditions();
-    const status = this.status(conditions);
-    services.onStatus(status, conditions);
-    bus.announce(buildPresence(status, conditions, announced));
-    return status;
   }
 
   #conditions(): readonly Condition[] {

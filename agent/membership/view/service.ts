@@ -20,7 +20,7 @@ export interface Service {
   conditions?(): readonly Condition[];
   /** Problems anywhere in the site, one sentence each. They are reported to the fleet's operator. */
   problems?(): readonly string[];
-  /** Receives this node's status and conditions each second, and at once when the node enters or leaves a cluster. */
+  /** Receives this node's status and conditions within a second of a change in the cluster, and otherwise every 5 seconds. */
   onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
   /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
