@@ -12,6 +12,7 @@ import type { Contender } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { measureCleanStop, measureFailover } from "./failover.ts";
 import { measureFence } from "./fence.ts";
+import { startLimit } from "./limit-contender.ts";
 import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 import { measureStartUp } from "./start-up.ts";
@@ -26,7 +27,10 @@ const LOAD = { rounds: 3, seconds: 2 };
 const WARM_UP_SECONDS = 8;
 const COLD_WRITES = 800;
 const CORES = availableParallelism();
-const KILLS = Number(parseArgs({ options: { kills: { type: "string", default: "5" } } }).values.kills);
+const FLAGS = parseArgs({
+  options: { kills: { type: "string", default: "5" }, limit: { type: "string" } },
+}).values;
+const KILLS = Number(FLAGS.kills);
 const IDLE_SECONDS = 20;
 /** The last write reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
@@ -59,6 +63,7 @@ try {
       atFollower: true,
       remark: "at a follower",
     });
+  if (FLAGS.limit !== undefined) await compareToLimit(FLAGS.limit);
   await compareCrowded();
   await compareOnOwnCore();
   await warmUp(contenders, "put an object", WARM_UP_SECONDS);
@@ -110,6 +115,17 @@ function compareCold(): Promise<void> {
     remark,
     prepare,
   });
+}
+
+async function compareToLimit(program: string): Promise<void> {
+  const limit = await startLimit(program);
+  try {
+    await warmUp([trivet, limit], "write", WARM_UP_SECONDS);
+    const remark = "against the limit instead of etcd";
+    await compareLoad([trivet, limit], { operation: "write", clients: 1, ...LOAD, remark });
+  } finally {
+    await limit.end();
+  }
 }
 
 async function compareCrowded(): Promise<void> {

@@ -1,10 +1,10 @@
-import type { Contender, Operation } from "./contender.ts";
+import type { LoadTarget, Operation } from "./contender.ts";
 import { type Load, type LoadFigures, measureLoad } from "./load.ts";
 
 export const CLIENTS = [1, 64];
 export const KIB = 1_024;
 
-interface Comparison extends Load {
+interface Comparison<Target> extends Load {
   readonly operation: Operation;
   /** Extra text for the title. */
   readonly remark?: string;
@@ -12,12 +12,12 @@ interface Comparison extends Load {
   /** Sends the requests to a follower instead of the leader. */
   readonly atFollower?: boolean;
   /** Runs before each round of each contender. */
-  readonly prepare?: (contender: Contender) => Promise<unknown>;
+  readonly prepare?: (contender: Target) => Promise<unknown>;
 }
 
 /** Warms up Node's JIT compiler, because these programs run for years in production. */
 export async function warmUp(
-  contenders: readonly Contender[],
+  contenders: readonly LoadTarget[],
   operation: Operation,
   seconds: number,
 ): Promise<void> {
@@ -32,7 +32,10 @@ export async function warmUp(
 }
 
 /** Loads the leader of each contender in turn. Every figure is the median of its rounds. */
-export async function compareLoad(contenders: readonly Contender[], comparison: Comparison): Promise<void> {
+export async function compareLoad<Target extends LoadTarget>(
+  contenders: readonly Target[],
+  comparison: Comparison<Target>,
+): Promise<void> {
   const { operation, remark = "", clients, rounds, prepare, atFollower = false } = comparison;
   const measured = contenders.map((): LoadFigures[] => []);
   for (let round = 0; round < rounds; round++) {

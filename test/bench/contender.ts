@@ -30,14 +30,18 @@ export interface Member {
   start(): void;
 }
 
-/** A cluster of three on loopback, with its data in the system's temporary directory. */
-export interface Contender {
-  readonly name: string;
-  readonly members: readonly Member[];
+/** A cluster that can be loaded with requests. */
+export interface LoadTarget<Each = Pick<Member, "pid" | "requestOf">> {
+  readonly members: readonly Each[];
   /** The ports on which the members listen for each other. */
   readonly peerPorts: readonly number[];
   /** Resolves with the leader once all members follow it. */
-  untilLed(): Promise<Member>;
+  untilLed(): Promise<Each>;
+}
+
+/** A cluster of three on loopback, with its data in the system's temporary directory. */
+export interface Contender extends LoadTarget<Member> {
+  readonly name: string;
   /** Ends every process and removes the data. */
   end(): Promise<void>;
 }

@@ -2,7 +2,7 @@ import { execFile } from "node:child_process";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import type { Contender, LightRequest, Member } from "./contender.ts";
+import type { LightRequest, LoadTarget } from "./contender.ts";
 import { cpuMsOf } from "./process-memory.ts";
 
 const run = promisify(execFile);
@@ -32,8 +32,8 @@ export interface LoadFigures {
 
 /** Uses a client written in C, because one in Node would use more CPU than the servers. Rejects with the first failure. */
 export async function measureLoad(
-  contender: Contender,
-  asked: Member,
+  contender: LoadTarget,
+  asked: { readonly pid: number },
   [port, ...request]: LightRequest,
   { clients, seconds, count: countMax = COUNT_MAX }: Load,
 ): Promise<LoadFigures> {
@@ -62,7 +62,7 @@ interface Usage {
 }
 
 /** The total usage of all members, since an earlier reading or since they started. */
-export function usageOf(contender: Contender, since: Usage = { cpuMs: 0, diskBytes: 0 }): Usage {
+export function usageOf(contender: LoadTarget, since: Usage = { cpuMs: 0, diskBytes: 0 }): Usage {
   const cpuMs = contender.members.reduce((sum, { pid }) => sum + cpuMsOf(pid), 0);
   return { cpuMs: cpuMs - since.cpuMs, diskBytes: diskBytesOf(contender) - since.diskBytes };
 }
@@ -76,7 +76,7 @@ export function diskBytesOf({ members }: { readonly members: readonly { readonly
 }
 
 /** The total bytes sent over the open connections between members. Null if `ss` is not installed. */
-export async function wireBytesOf({ peerPorts }: Contender): Promise<number | null> {
+export async function wireBytesOf({ peerPorts }: LoadTarget): Promise<number | null> {
   const filter = peerPorts
     .flatMap((port) => ["or", "sport", "=", `:${port}`, "or", "dport", "=", `:${port}`])
     .slice(1);

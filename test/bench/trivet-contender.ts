@@ -17,7 +17,8 @@ import { GrpcClient } from "./grpc-client.ts";
 
 const VALUE = "x".repeat(VALUE_BYTES);
 const INSERT = ["INSERT INTO row (content) VALUES (?)", VALUE];
-const WRITE = JSON.stringify([INSERT]);
+export const CREATE_TABLE = "CREATE TABLE row (id INTEGER PRIMARY KEY, content TEXT)";
+export const WRITE = JSON.stringify([INSERT]);
 const READ = JSON.stringify([["SELECT content FROM row WHERE id = ?", 1]]);
 
 /** Three agents with the etcd API and, like every real cluster, a cluster key. */
@@ -42,7 +43,7 @@ export class TrivetContender implements Contender {
       },
     );
     const [first] = cluster.agents;
-    await first?.execute(["CREATE TABLE row (id INTEGER PRIMARY KEY, content TEXT)"]);
+    await first?.execute([CREATE_TABLE]);
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
     const contender = new TrivetContender(cluster, statuses);
     const leader = await contender.untilLed();
