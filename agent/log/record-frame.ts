@@ -60,7 +60,7 @@ export function frameBytes(payloadLength: number): number {
 /** Writes the frame at `offset` and returns its end offset. `target` must be large enough. */
 export function writeFrame(target: Buffer, offset: number, content: FrameContent, place: FramePlace): number {
   const { payload } = content;
-  invariant(payload.length <= PAYLOAD_BYTES_MAX, `A log record of ${payload.length} bytes is too long`);
+  invariant(payload.length <= PAYLOAD_BYTES_MAX, "A log record is too long");
   invariant(place.position < UINT32_END, "A batch of the log has too many records");
   // The segment number seeds a 32-bit checksum.
   invariant(place.segment < UINT32_END, "The segment numbers of the log are used up");
@@ -120,7 +120,7 @@ function headerCrc(bytes: Buffer, offset: number, segment: number): number {
 
 /** Writes an integer from 0 to 2^53 - 1 as a u64. */
 export function writeUint53(target: Buffer, offset: number, value: number): void {
-  invariant(Number.isSafeInteger(value) && value >= 0, `${value} is not a whole number below 2^53`);
+  invariant(Number.isSafeInteger(value) && value >= 0, "A log record has a number that is not a u53");
   target.writeUInt32LE(value % UINT32_END, offset);
   target.writeUInt32LE(Math.floor(value / UINT32_END), offset + 4);
 }

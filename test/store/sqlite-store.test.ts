@@ -37,10 +37,10 @@ t.test("values", async (t) => {
   });
 
   t.test("apply() binds integer-valued numbers as INTEGER and NaN as NULL", async (t) => {
-    t.same(
-      await node.rows("SELECT typeof(?), typeof(?), typeof(?), typeof(?)", [1.0, -0, 2 ** 53, Number.NaN]),
-      [["integer", "integer", "real", "null"]],
-    );
+    const sql = "SELECT typeof(?), typeof(?), typeof(?), typeof(?)";
+    t.match(await node.executeOne(sql, [1.0, -0, 2 ** 53, Number.NaN]), {
+      values: [["integer", "integer", "real", "null"]],
+    });
   });
 
   t.test("query() returns columns by position, whatever their names", async (t) => {
