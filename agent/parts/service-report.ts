@@ -1,56 +1,44 @@
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 
 /** The number of keep-alives per watchdog period. Several are sent, so that losing one is harmless. */
 const FEEDS = 3;
 
 /**
- * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. Keep-alives stop if the agent produces no new status
- * or its database is stuck. A failing disk or network does not stop them by itself, because it is no reason for a restart.
+ * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. Keep-alives stop if the event loop or the database
+ * is stuck. A failing disk or network does not stop them by itself, because it is no reason for a restart.
  */
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;
-  readonly #clock: Clock;
-  /** Owns the timer that sends keep-alives to systemd's watchdog until the agent produces its first status. */
-  readonly #starting: Scope;
+  readonly #scope: Scope;
   #lastText = "";
-  #fedMs = Number.NEGATIVE_INFINITY;
+  #isStuck = false;
 
   constructor(manager: ServiceManager, scope: Scope) {
     this.#manager = manager;
-    this.#clock = scope.clock;
-    this.#starting = scope.child();
+    this.#scope = scope;
   }
 
   /** Reports readiness early, so that systemd does not block while the agent waits for disk space or for a response to its join token. */
   started(): void {
     const { watchdogMs } = this.#manager;
     this.#manager.notify({ READY: 1, STATUS: "starting", WATCHDOG: 1 });
-    if (watchdogMs !== null)
-      this.#starting.every(watchdogMs / FEEDS, () => this.#manager.notify({ WATCHDOG: 1 }));
+    if (watchdogMs === null) return;
+    this.#scope.every(watchdogMs / FEEDS, () => {
+      if (!this.#isStuck) this.#manager.notify({ WATCHDOG: 1 });
+    });
   }
 
   onStatus(status: AgentStatus): void {
-    void this.#starting.close();
     const text = summaryOf(status);
-    const { watchdogMs } = this.#manager;
-    const nowMs = this.#clock.nowMs();
-    const isDue = watchdogMs !== null && nowMs - this.#fedMs >= watchdogMs / FEEDS;
-    const feeds = isDue && !status.raft.isStuck;
-    if (feeds) this.#fedMs = nowMs;
-    if (text !== this.#lastText || feeds)
-      this.#manager.notify({
-        ...(text !== this.#lastText && { STATUS: text }),
-        ...(feeds && { WATCHDOG: 1 }),
-      });
+    if (text !== this.#lastText) this.#manager.notify({ STATUS: text });
     this.#lastText = text;
+    this.#isStuck = status.raft.isStuck;
   }
 
   stopping(): void {
-    void this.#starting.close();
     this.#manager.notify({ STOPPING: 1, STATUS: "stopping" });
   }
 }
