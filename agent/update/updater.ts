@@ -56,7 +56,7 @@ const BACKUP = { format: "database", level: "linearizable", timeoutMs: 30_000 } 
 const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
 /**
- * Brings this box to the software that the site's documents and its channel ask for. `planUpdates` decides once a second. `Staging` fetches
+ * Brings this box to the software that the site's documents and its channel ask for. `planUpdates` decides on each status. `Staging` fetches
  * and verifies each artifact. Then `Turns` has the installer install it, or `Workloads` applies it to Kubernetes.
  */
 export class Updater {

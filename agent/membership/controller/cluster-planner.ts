@@ -34,7 +34,7 @@ const SETTLED_MS = 3_600_000;
 export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
   /** When this leader first found each lost node to be down or forked. */
-  readonly #lostSinceMs = new Map<string, number>();
+  #lostSinceMs = new Map<string, number>();
   /** Tracks which nodes are online. Followers do this too, because any node may become the leader. */
   readonly #history = new PresenceHistory();
   #memory: PlannerMemory | null = null;
@@ -50,6 +50,10 @@ export class ClusterPlanner {
   /** Explains the current placement and any pending change. Empty unless this node is the leader. */
   get decision(): readonly string[] {
     return this.#decision;
+  }
+
+  get hasLostNodes(): boolean {
+    return this.#lostSinceMs.size > 0;
   }
 
   /** The number of nodes in the cluster, according to the last list that this node read. */
@@ -138,7 +142,7 @@ export class ClusterPlanner {
     return false;
   }
 
-  /** Lists the cluster's nodes. The result is cached until an object changes, or the leader would run a query every second. */
+  /** Lists the cluster's nodes. The result is cached until an object changes, or the leader would run a query on each tick. */
   async #list(): Promise<readonly ClusterNode[]> {
     const version = this.#options.objectsVersion();
     if (this.#listed?.version !== version)
@@ -185,11 +189,9 @@ export class ClusterPlanner {
     const status = replica.status();
     const nowMs = clock.nowMs();
     const seen = { nodes, clusterId, replica: status, reports: reports(), peers: bus.peers(), nowMs };
-    for (const { nodeId } of nodes) {
-      // Start the grace period now for a node that was already down at the election, because it may not have found the new leader yet.
-      if (isAlive(nodeId, seen) && !isForked(nodeId, status)) this.#lostSinceMs.delete(nodeId);
-      else if (!this.#lostSinceMs.has(nodeId)) this.#lostSinceMs.set(nodeId, nowMs);
-    }
+    const lost = nodes.filter(({ nodeId }) => !isAlive(nodeId, seen) || isForked(nodeId, status));
+    // The grace period of a node that was already down at the election starts now, because it may not have found the new leader yet.
+    this.#lostSinceMs = new Map(lost.map(({ nodeId }) => [nodeId, this.#lostSinceMs.get(nodeId) ?? nowMs]));
     const { step, memory, decision } = plan({
       nowMs,
       nodes: plannedNodes({

@@ -50,7 +50,8 @@ export function controlMembership(options: ControllerOptions): void {
   const hasWork = changeFilter(options.clock);
   let lastVersion = 0;
   const tick = async (): Promise<number> => {
-    if (!hasWork(options.version())) return TICK_MS;
+    // The grace period of a lost node ends without any event.
+    if (!hasWork(options.version()) && !options.planner?.hasLostNodes) return TICK_MS;
     // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
     const version = replica.raft.configurationIndex + objectsVersion();

@@ -28,7 +28,7 @@ import {
  *     3. surplus       drop replicas that are not needed                 after a delay
  *     4. improvements  replace nodes with better ones                    after a delay, and rarely
  *
- * This is a pure function. The leader calls it about once a second and executes the step.
+ * This is a pure function. The leader calls it every 1 to 5 seconds and executes the step.
  */
 export function plan(input: PlannerInput): Plan {
   const { nowMs, policy, leader } = input;

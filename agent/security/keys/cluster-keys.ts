@@ -283,7 +283,7 @@ export class ClusterKeys {
   }
 }
 
-/** The leader compares key IDs every second, and deriving one is expensive. */
+/** The leader compares key IDs on each tick, and deriving one is expensive. */
 const hexKeyIds = new WeakMap<Uint8Array, string>();
 
 /** Returns the hex id under which the key record lists this key. */
