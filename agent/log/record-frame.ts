@@ -120,7 +120,7 @@ function headerCrc(bytes: Buffer, offset: number, segment: number): number {
 
 /** Writes an integer from 0 to 2^53 - 1 as a u64. */
 export function writeUint53(target: Buffer, offset: number, value: number): void {
-  invariant(Number.isSafeInteger(value) && value >= 0, "A log record has a number that is not a u53");
+  invariant(Number.isSafeInteger(value) && value >= 0, "A log record has an invalid number");
   target.writeUInt32LE(value % UINT32_END, offset);
   target.writeUInt32LE(Math.floor(value / UINT32_END), offset + 4);
 }

@@ -2,16 +2,13 @@ import { execFile } from "node:child_process";
 import { text as readText } from "node:stream/consumers";
 import type { Bus } from "../bus/bus.ts";
 import { formatStatus } from "../cli/format-status.ts";
-import { formatResult, type SqlResult } from "../cli/sql/sql-mode.ts";
+import { formatResult } from "../cli/sql/sql-mode.ts";
 import { drawTable, printable } from "../cli/text-table.ts";
 import type { Inspection, InspectionResult } from "../fleet/private-message.ts";
 import type { KubeClient } from "../kubernetes/node/kube-client.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
-import { parseJson } from "../platform/json/parse-json.ts";
-import { joinText } from "../platform/json/write-json.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
-import { PLAIN_FORMAT } from "../store/data/types.ts";
 import type { AgentContext } from "./agent-context.ts";
 
 const TEXT_BYTES_MAX = 64 * 1024;
@@ -75,12 +72,17 @@ async function run(here: InspectedNode, [command, argument]: readonly string[]):
 }
 
 async function query({ membership }: InspectedNode, sql: string): Promise<readonly string[]> {
-  const request = { json: JSON.stringify([sql]), format: PLAIN_FORMAT };
-  const parts = await membership.sql.query(request, { level: "linearizable", timeoutMs: QUERY_MS });
-  const [result = {}] = parseJson(joinText(parts)) as SqlResult[];
-  if (result.columns !== undefined) return formatResult(result, "table");
-  const reason = result.code === "read-only" ? undefined : result.error;
-  throw new TrivetError("sql-error", reason ?? "Only queries are allowed.");
+  const request = { json: JSON.stringify([sql]), format: null };
+  const results = await membership.sql.query(request, { level: "linearizable", timeoutMs: QUERY_MS });
+  const result = typeof results === "string" ? undefined : results[0];
+  if (result?.kind !== "rows")
+    throw new TrivetError(
+      "sql-error",
+      result?.kind === "error" && result.code !== "read-only" ? result.message : "Only queries are allowed.",
+    );
+  const show = (value: unknown) =>
+    value instanceof Uint8Array ? `x'${Buffer.from(value).toString("hex")}'` : value;
+  return formatResult({ ...result, values: result.values.map((row) => row.map(show)) }, "table");
 }
 
 /** The child gets this agent's own flags and environment, so it finds the same settings. */

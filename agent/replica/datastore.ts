@@ -1,9 +1,8 @@
-import type { TextParts } from "../platform/json/write-json.ts";
 import type { KvReadRequest, Space } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ObjectReadRequest } from "../store/data/objects.ts";
 import type { StreamReadRequest } from "../store/data/stream.ts";
-import type { CommandResult, Query, ResponseTo, StateResponse } from "../store/data/types.ts";
+import type { CommandResult, Query, QueryResponse, ResponseTo, StateResponse } from "../store/data/types.ts";
 import type { Store } from "../store/store.ts";
 import type { Deadline } from "./deadline.ts";
 import type { KvChanges } from "./kv-service.ts";
@@ -49,7 +48,7 @@ export type StoreFiles = Pick<Store, "backUp" | "openCurrentSnapshot" | "vacuum"
 
 export type DatastoreResponse =
   | StateResponse
-  | { readonly kind: "query"; readonly results: TextParts }
+  | { readonly kind: "query"; readonly results: QueryResponse }
   | { readonly kind: "revision"; readonly revision: number }
   /** The schema details that are needed to plan a write. See `WriteContext`. */
   | {

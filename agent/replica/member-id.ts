@@ -1,4 +1,3 @@
-import { dropOldest } from "../platform/lru-cache.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import type { MemberId } from "../raft/types.ts";
 
@@ -9,22 +8,14 @@ import type { MemberId } from "../raft/types.ts";
 const MEMBER_ID = /^[0-9a-f]{32}\.[0-9a-f]{8}$/;
 const NODE_ID_LENGTH = 32;
 
-/** The latest ID of each node. Every Raft message has two IDs, and a new string would have to be validated and hashed again. */
-const latest = new Map<string, MemberId>();
-const LATEST_MAX = 64;
-
 /** Throws `malformed-message`. */
 export function memberIdOf(nodeId: string, incarnation: string): MemberId {
-  const known = latest.get(nodeId);
-  if (known !== undefined && incarnationOf(known) === incarnation) return known;
   const member = `${nodeId}.${incarnation}`;
-  if (!MEMBER_ID.test(member))
-    throw new TrivetError(
-      "malformed-message",
-      `Invalid member ID "${member}": expected <32 hex digits>.<8 hex digits>.`,
-    );
-  dropOldest(latest.set(nodeId, member), LATEST_MAX);
-  return member;
+  if (MEMBER_ID.test(member)) return member;
+  throw new TrivetError(
+    "malformed-message",
+    `Invalid member ID "${member}": expected <32 hex digits>.<8 hex digits>.`,
+  );
 }
 
 export function isMemberId(value: unknown): value is MemberId {

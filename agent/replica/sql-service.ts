@@ -1,6 +1,5 @@
-import type { TextParts } from "../platform/json/write-json.ts";
 import type { StoreSnapshot } from "../store/data/snapshot.ts";
-import type { CommandResult, Query, SessionGuard, SqlStatement } from "../store/data/types.ts";
+import type { CommandResult, Query, QueryResponse, SessionGuard, SqlStatement } from "../store/data/types.ts";
 import type { BackupOptions, BackupPart } from "../store/store.ts";
 
 export interface SqlOptions {
@@ -35,10 +34,8 @@ export interface SqlService {
    * `session-expired` or `session-stale`: it changed nothing, and the outcome of earlier attempts is unknown.
    */
   execute(statements: readonly SqlStatement[], options: ExecuteOptions): Promise<CommandResult>;
-  /**
-   * Never changes data. Resolves like `Store.query`. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or like `Store.query`.
-   */
-  query(query: Query, options: QueryOptions): Promise<TextParts>;
+  /** Never changes data. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or like `Store.query`. */
+  query(query: Query, options: QueryOptions): Promise<QueryResponse>;
   /** Resolves with the ID of a new session, which is valid on all nodes. Rejects like `query` at level `strong`. */
   openSession(options: SqlOptions): Promise<number>;
 }

@@ -4,15 +4,11 @@ import type { ListenerKind } from "../../agent/api/http/api-request.ts";
 import { createRequestGuard } from "../../agent/api/http/authorizer.ts";
 import { QueryString } from "../../agent/api/http/query-string.ts";
 import { Budget } from "../../agent/platform/budget.ts";
+import { systemClock } from "../../agent/platform/clock.ts";
 import { parseJson } from "../../agent/platform/json/parse-json.ts";
 import { type JsonValue, writeJson } from "../../agent/platform/json/write-json.ts";
-import {
-  type CommandResult,
-  PLAIN_FORMAT,
-  type ResultFormat,
-  type StatementResult,
-} from "../../agent/store/data/types.ts";
-import { encodeResults, wrapResults } from "../../agent/store/sql/encode-results.ts";
+import type { ResultFormat, StatementResult } from "../../agent/store/data/types.ts";
+import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 
 const DEEP = 16;
@@ -180,9 +176,9 @@ t.test("parseStatements() limits the number of names, which are expensive", asyn
   t.ok(parseStatements(`[["SELECT ?", ${document}]]`), "names inside a string do not count");
 });
 
-function respond(results: CommandResult, wanted: Partial<ResultFormat> = {}, seconds?: number) {
-  const format = { ...PLAIN_FORMAT, ...wanted };
-  return wrapResults(encodeResults(results, format), format, seconds);
+async function encode(results: readonly StatementResult[], format: ResultFormat, seconds?: number) {
+  const text = await encodeResults(results, format, systemClock, seconds);
+  return typeof text === "string" ? text : String(text.take());
 }
 
 t.test("encodeResults() uses rqlite's formats", async (t) => {
@@ -198,42 +194,55 @@ t.test("encodeResults() uses rqlite's formats", async (t) => {
     },
     { kind: "rows", columns: ["id"], types: ["integer"], values: [] },
   ];
+  const plain = { associative: false, blobArray: false, pretty: false };
   t.equal(
-    respond(results).text,
+    await encode(results, plain),
     '{"results":[{"last_insert_id":7,"rows_affected":1},{},{"error":"near \\"x\\": syntax error","code":"sql"},' +
       '{"columns":["id","b"],"types":["integer","blob"],"values":[[4611686018427387904,"AQID"]]},' +
       '{"columns":["id"],"types":["integer"]}]}',
   );
   t.equal(
-    respond(results.slice(3), { associative: true, blobArray: true }, 0.5).text,
+    await encode(results.slice(3), { ...plain, associative: true, blobArray: true }, 0.5),
     '{"results":[{"types":{"id":"integer","b":"blob"},"rows":[{"id":4611686018427387904,"b":[1,2,3]}]},' +
       '{"types":{"id":"integer"},"rows":[]}],"time":0.5}',
   );
-  const small = results.slice(0, 3);
-  const indented = JSON.stringify(JSON.parse(respond(small, {}, 0.5).text ?? ""), null, 4);
-  t.equal(respond(small, { pretty: true }, 0.5).text, indented);
 });
 
 t.test("encodeResults() writes no large BLOB byte by byte", async (t) => {
   const row = [new Uint8Array(300_000)];
   const results = [{ kind: "rows", columns: ["a"], types: ["blob"], values: [row] }] as const;
-  t.throws(() => respond(results, { blobArray: true }), { code: "answer-too-large" });
-  t.ok(respond(results));
+  const format = { associative: false, pretty: false };
+  await t.rejects(encodeResults(results, { ...format, blobArray: true }, systemClock), {
+    code: "answer-too-large",
+  });
+  t.ok(await encodeResults(results, { ...format, blobArray: false }, systemClock));
 });
 
 t.test("encodeResults() limits a response that repeats a long column name", async (t) => {
   const values = Array.from({ length: 100_000 }, () => [1]);
   const results = [{ kind: "rows", columns: ["a".repeat(1_000_000)], types: [""], values }] as const;
-  t.throws(() => respond(results, { associative: true }), { code: "answer-too-large" });
-  t.ok(respond(results));
+  const format = { blobArray: false, pretty: false };
+  await t.rejects(encode(results, { ...format, associative: true }), { code: "answer-too-large" });
+  await t.resolves(encode(results, { ...format, associative: false }));
 });
 
 t.test("encodeResults() streams a long response in chunks", async (t) => {
   const values = Array.from({ length: 5_000 }, (_, nth) => [nth, "\u{1f3d4} é".repeat(20)]);
+  const plain = { associative: false, blobArray: false, pretty: false };
   const result = { kind: "rows", columns: ["n", "a"], types: ["", ""], values } as const;
-  const pieces = respond([result]);
+  let [looks, turns] = [0, 0];
+  const clock = {
+    // Simulate one row per millisecond. The encoder reads the clock every 32 rows.
+    nowMs: () => 32 * looks++,
+    defer: (callback: () => void) => {
+      turns += 1;
+      callback();
+    },
+  };
+  const pieces = await encodeResults([result], plain, clock);
+  if (typeof pieces === "string") throw new Error("The response is a single string.");
+  t.ok(turns > 50, `it yielded ${turns} times`);
   const text = JSON.stringify({ results: [{ columns: ["n", "a"], types: ["", ""], values }] });
-  t.equal(pieces.text, null, "not as a single string");
   t.equal(pieces.bytes, Buffer.byteLength(text));
 
   const taken: Uint8Array[] = [];

@@ -3,11 +3,9 @@ import { connect, Socket } from "node:net";
 import t from "tap";
 import { ConnectionLimiter } from "../../agent/api/http/connections.ts";
 import { type Clock, systemClock, type Timer } from "../../agent/platform/clock.ts";
-import type { TextParts } from "../../agent/platform/json/write-json.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type { CommandResult, Query } from "../../agent/store/data/types.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 import { until } from "../cluster/until.ts";
 import { post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
@@ -42,8 +40,8 @@ class HeldSql implements SqlService {
     return sql === "large" ? LARGE : [];
   }
 
-  async query({ json, format }: Query): Promise<TextParts> {
-    return encodeResults(await this.execute(parseStatements(json)), format);
+  async query({ json }: Query): Promise<CommandResult> {
+    return await this.execute(parseStatements(json));
   }
 
   async openSession(): Promise<number> {
@@ -152,7 +150,7 @@ t.test("a client that disconnects before its response is ready leaves no timer b
     openSession: sql.openSession,
     query: async (request) => {
       await sql.query(request);
-      return encodeResults(LARGE, request.format);
+      return LARGE;
     },
   };
   const { port, url } = await start(t, { sql: large, clock });

@@ -4,7 +4,6 @@ import { connect, type Socket } from "node:net";
 import t from "tap";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import { readUntil, start, statusOf } from "./api-fixture.ts";
@@ -20,7 +19,7 @@ const echo = (asked: unknown): CommandResult => [
 ];
 const sql: SqlService = {
   execute: async (statements) => echo(statements),
-  query: async ({ json, format }) => encodeResults(echo(json), format),
+  query: async ({ json }) => echo(json),
   openSession: async () => 1,
 };
 

@@ -1,5 +1,4 @@
 import sqlite from "node-sqlite3-wasm";
-import type { TextParts } from "../../agent/platform/json/write-json.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type {
   CommandResult,
@@ -9,7 +8,6 @@ import type {
   SqlValue,
   StatementResult,
 } from "../../agent/store/data/types.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 
 /** A single-node SQL service on an in-memory database. */
@@ -40,12 +38,9 @@ export class MemorySqlService implements SqlService {
     return results;
   }
 
-  async query({ json, format }: Query, options: { readonly timeoutMs: number }): Promise<TextParts> {
+  async query({ json }: Query, options: { readonly timeoutMs: number }): Promise<CommandResult> {
     this.lastOptions = options;
-    return encodeResults(
-      parseStatements(json).map((statement) => this.#run(statement, "rows")),
-      format,
-    );
+    return parseStatements(json).map((statement) => this.#run(statement, "rows"));
   }
 
   async openSession(options: { readonly timeoutMs: number }): Promise<number> {

@@ -7,7 +7,6 @@ import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
 import { until } from "../cluster/until.ts";
 import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
@@ -221,7 +220,7 @@ function respondingWith(values: readonly (readonly string[])[]): SqlService {
   const results = [{ kind: "rows", columns: ["a"], types: [""], values }] as const;
   return {
     execute: async () => results,
-    query: async ({ format }) => encodeResults(results, format),
+    query: async () => results,
     openSession: async () => 1,
   };
 }

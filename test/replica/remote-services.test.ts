@@ -109,6 +109,17 @@ t.test("concurrent reads are spread across the nodes", async (t) => {
   t.equal(responsive.size, 3);
 });
 
+t.test(
+  "a small result arrives as text, and a large one as rows, since its text might exceed a bus message",
+  async (t) => {
+    const format = { associative: true, blobArray: false, pretty: false };
+    const read = (text: string) => sql.query({ json: JSON.stringify([text]), format }, READ);
+    t.equal(await read("SELECT 1 AS a"), '{"results":[{"types":{"a":"integer"},"rows":[{"a":1}]}]}');
+    t.match(await read("SELECT printf('%.*c', 3000000, char(1)) AS a"), [{ kind: "rows", columns: ["a"] }]);
+    await t.rejects(sql.query({ json: "{", format }, READ), { code: "malformed-json" });
+  },
+);
+
 t.test("an invalid request fails immediately", async (t) => {
   const before = asked(READ_METHOD);
   await t.rejects(runQuery(sql, sqlOf("SELECT zeroblob(9000000)"), READ), { code: "result-too-large" });

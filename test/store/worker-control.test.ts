@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { Worker } from "node:worker_threads";
 import t from "tap";
 import type { StoredObject } from "../../agent/store/data/objects.ts";
-import { responseBytes, textBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
+import { responseBytes, resultBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
 
 const CONTROL_URL = new URL("../../agent/store/worker/worker-control.js", import.meta.url);
 
@@ -36,8 +36,20 @@ t.test("a waiting worker can be terminated", async (t) => {
   t.equal(await worker.terminate(), 1);
 });
 
-t.test("textBytes() and responseBytes() measure texts and bodies", async (t) => {
-  t.equal(textBytes([Uint8Array.of(1, 2, 3), "ab"]), 5);
+t.test("resultBytes() and responseBytes() measure values and bodies", async (t) => {
+  const rows = { kind: "rows", columns: ["a", "b"], types: ["", ""] } as const;
+  const values = [
+    [1, "é"],
+    [null, Uint8Array.of(1, 2, 3)],
+  ];
+  t.equal(
+    resultBytes([
+      { ...rows, values },
+      { ...rows, values },
+    ]),
+    42,
+  );
+  t.equal(resultBytes([{ kind: "error", code: "sql", message: "no" }]), 0);
 
   const key = { kind: "a", namespace: "b", name: "c", uid: "d", revision: 2, createdRevision: 1 };
   const object: StoredObject = { ...key, body: new Uint8Array(100) };

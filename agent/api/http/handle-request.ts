@@ -84,12 +84,11 @@ function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): 
   // If the client has already disconnected, no "close" event would clean up what the code below sets up.
   if (outgoing.destroyed) return;
   const { status, headers, body } = response;
-  const whole = body instanceof TextPieces ? (body.text ?? body) : body;
-  if (typeof whole !== "string" && !(whole instanceof Uint8Array))
-    return sendPieces(outgoing, response, whole, parts);
-  const bytes = Buffer.byteLength(whole);
+  if (typeof body !== "string" && !(body instanceof Uint8Array))
+    return sendPieces(outgoing, response, body, parts);
+  const bytes = Buffer.byteLength(body);
   outgoing.writeHead(status, { "content-length": bytes, ...headers });
-  outgoing.end(whole);
+  outgoing.end(body);
   if (outgoing.writableLength === 0) return;
   parts.unsent.hold(outgoing, null);
   limitReading(outgoing, bytes, parts);

@@ -4,8 +4,8 @@ import { createGunzip } from "node:zlib";
 import { invariant } from "../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
-import { type CommandResult, PLAIN_FORMAT } from "../../store/data/types.ts";
-import { encodeResults, wrapResults } from "../../store/sql/encode-results.ts";
+import type { CommandResult } from "../../store/data/types.ts";
+import { encodeResults } from "../../store/sql/encode-results.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
@@ -33,7 +33,7 @@ export class LoadHandler {
   /** `only=sql` or `only=etcd` loads one part of a backup. The response includes `loaded` if keys were loaded or etcd already has data. */
   async load(request: ApiRequest, kind: LoadKind): Promise<ApiResponse> {
     const { incoming, parameters } = request;
-    const { database, scratch, limits, status } = this.#api;
+    const { database, scratch, limits, clock, status } = this.#api;
     const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMsMax");
     const pretty = parameters.flag("pretty");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
@@ -52,16 +52,15 @@ export class LoadHandler {
       const { bodyBytesMax } = limits;
       if (!isDatabase && (kind !== "any" || part === "etcd" || size > bodyBytesMax))
         throw notLoadable(bodyBytesMax);
-      const format = { ...PLAIN_FORMAT, pretty };
-      const encode = (results: CommandResult) =>
-        jsonText(wrapResults(encodeResults(results, format), format));
-      if (!isDatabase) return encode(await this.#runScript(path, size, timeoutMs));
+      const format = { associative: false, blobArray: false, pretty };
+      const encode = async (results: CommandResult) => jsonText(await encodeResults(results, format, clock));
+      if (!isDatabase) return await encode(await this.#runScript(path, size, timeoutMs));
       const only = part === "all" ? undefined : part;
       const admitKeys = (): void => admitToKeySpace(this.#api, request);
       const loaded = await database.load(path, { isAdded: kind === "addition", only, admitKeys });
       const rowsAffected = loaded.rows ?? 0;
       if (loaded.keys === null && status().etcd.bytes === 0)
-        return encode([{ kind: "changed", lastInsertId: 0, rowsAffected }]);
+        return await encode([{ kind: "changed", lastInsertId: 0, rowsAffected }]);
       return json({ results: [{ rows_affected: rowsAffected }], loaded }, pretty ? 4 : 0);
     } finally {
       this.#isLoading = false;

@@ -3,8 +3,7 @@ import { writeJson } from "../../platform/json/write-json.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
-import { PLAIN_FORMAT } from "../../store/data/types.ts";
-import { encodeResults, wrapResults } from "../../store/sql/encode-results.ts";
+import { encodeResults } from "../../store/sql/encode-results.ts";
 import { parseStatements } from "../../store/sql/parse-statements.ts";
 import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
@@ -44,14 +43,14 @@ export function run(
         ? decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim))
         : queryInUrl(parameters);
     const statements = route === "query" ? null : parseStatements(json);
-    const results =
-      statements === null || (route === "request" && areReads(statements))
-        ? await runRead(api, () =>
-            sql.query({ json, format }, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }),
-          )
-        : encodeResults(await sql.execute(statements, { transaction, session, timeoutMs }), format);
-    const text = wrapResults(results, format, timings ? (clock.nowMs() - startMs) / 1000 : undefined);
-    unsent.assertCapacityForResult(text.bytes);
+    // The store cannot know how long the whole request took, so a response with timings is encoded here.
+    const query = { json, format: timings ? null : format };
+    const results = await (statements === null || (route === "request" && areReads(statements))
+      ? runRead(api, () => sql.query(query, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }))
+      : sql.execute(statements, { transaction, session, timeoutMs }));
+    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
+    const text = typeof results === "string" ? results : await encodeResults(results, format, clock, seconds);
+    if (typeof text !== "string") unsent.assertCapacityForResult(text.bytes);
     return jsonText(text);
   });
 }
@@ -87,7 +86,7 @@ function queryInUrl(parameters: QueryString): string {
 /** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
 export function catchUp(api: RouteContext, parameters: QueryString): Promise<string | null> {
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
-  const query = { json: '["SELECT 1"]', format: PLAIN_FORMAT };
+  const query = { json: '["SELECT 1"]', format: null };
   return runRead(api, () => api.sql.query(query, { level: "linearizable", timeoutMs })).then(
     () => null,
     messageOf,

@@ -1,3 +1,5 @@
+import { type Clock, nextTurn } from "../clock.ts";
+
 /** A JSON value or a BigInt. Any iterable except a string is written as an array, so that items can be generated lazily. */
 export type JsonValue =
   | null
@@ -7,6 +9,10 @@ export type JsonValue =
   | string
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
+
+/** The longest that serializing may block the event loop. The clock is checked every `STEPS_PER_CHECK` steps. */
+const TURN_MS = 10;
+const STEPS_PER_CHECK = 32;
 
 interface TextSink {
   add(part: string): void;
@@ -25,25 +31,59 @@ export function writeJson(value: JsonValue, indent = 0): string {
   return text;
 }
 
-/** Like `writeJson`, but writes the text to `sink` in parts. `level` is the nesting depth of `value`, for its indentation. */
+/** Like `writeJson`, but writes the text to `sink` in parts. */
 export function writeJsonTo(sink: TextSink, value: JsonValue, indent = 0, level = 0): void {
-  if (value === null || typeof value !== "object") {
-    sink.add(writeScalar(value));
-    return;
+  if (value === null || typeof value !== "object") sink.add(writeScalar(value));
+  else for (const _ of writeSteps(sink, value, { indent, level, depth: 0 }));
+}
+
+/** Like `writeJsonTo`, but yields to the event loop every few milliseconds. It pauses only between items of the outer `depth` levels. */
+export async function writeJsonInTurns(
+  sink: TextSink,
+  value: JsonValue,
+  options: {
+    readonly indent: number;
+    readonly depth: number;
+    readonly clock: Pick<Clock, "nowMs" | "defer">;
+  },
+): Promise<void> {
+  const { indent, depth, clock } = options;
+  if (value === null || typeof value !== "object") return writeJsonTo(sink, value);
+  let [steps, sinceMs] = [0, clock.nowMs()];
+  for (const _ of writeSteps(sink, value, { indent, level: 0, depth })) {
+    steps += 1;
+    if (steps % STEPS_PER_CHECK !== 0 || clock.nowMs() - sinceMs < TURN_MS) continue;
+    await nextTurn(clock);
+    sinceMs = clock.nowMs();
   }
+}
+
+/** Writes `value`, yielding after each item of the outer `depth` levels. */
+function* writeSteps(
+  sink: TextSink,
+  value: Exclude<JsonValue, null | boolean | number | bigint | string>,
+  at: { readonly indent: number; readonly level: number; readonly depth: number },
+): Generator<void> {
+  const { indent, level, depth } = at;
+  const inner = indent === 0 ? "" : `\n${" ".repeat(indent * (level + 1))}`;
   const outer = indent === 0 ? "" : `\n${" ".repeat(indent * level)}`;
-  const inner = outer + " ".repeat(indent);
-  const brackets = isIterable(value) ? "[]" : "{}";
+  const below = { indent, level: level + 1, depth: depth - 1 };
+  const [open, close] = isIterable(value) ? ["[", "]"] : ["{", "}"];
   let count = 0;
-  const add = (name: string, member: JsonValue | undefined): void => {
-    if (member === undefined) return;
-    sink.add(`${count++ === 0 ? brackets[0] : ","}${inner}${name}`);
-    writeJsonTo(sink, member, indent, level + 1);
-  };
-  if (isIterable(value)) for (const item of value) add("", item);
-  else
-    for (const key of Object.keys(value)) add(JSON.stringify(key) + (indent === 0 ? ":" : ": "), value[key]);
-  sink.add(count === 0 ? brackets : outer + brackets[1]);
+  for (const [key, member] of isIterable(value) ? unnamed(value) : Object.entries(value)) {
+    if (member === undefined) continue;
+    const name = key === null ? "" : `${JSON.stringify(key)}${indent === 0 ? ":" : ": "}`;
+    sink.add(`${count++ === 0 ? open : ","}${inner}${name}`);
+    if (depth === 0 || member === null || typeof member !== "object")
+      writeJsonTo(sink, member, indent, level + 1);
+    else yield* writeSteps(sink, member, below);
+    if (depth > 0) yield;
+  }
+  sink.add(count === 0 ? `${open}${close}` : `${outer}${close}`);
+}
+
+function* unnamed(items: Iterable<JsonValue>): Generator<readonly [null, JsonValue]> {
+  for (const item of items) yield [null, item];
 }
 
 function writeScalar(value: null | boolean | number | bigint | string): string {
@@ -60,13 +100,6 @@ function isIterable(value: object): value is Iterable<JsonValue> {
 /** How many characters are collected before they are encoded as one chunk. */
 const PIECE_CHARACTERS = 64 * 1024;
 
-/** A text in a form that can be sent to another thread or node: strings and chunks of UTF-8, in order. */
-export type TextParts = readonly (string | Uint8Array)[];
-
-export function joinText(parts: TextParts): string {
-  return parts.map((part) => (typeof part === "string" ? part : Buffer.from(part).toString())).join("");
-}
-
 /** A queue of chunks that holds a long text. Finished chunks are stored as UTF-8 outside the JavaScript heap, and freed once taken. */
 export class TextPieces {
   readonly #pieces: Uint8Array[] = [];
@@ -78,22 +111,8 @@ export class TextPieces {
     return this.#bytes + Buffer.byteLength(this.#unfinished);
   }
 
-  /** The whole text as one string, which is faster to send than chunks. Null if the text has already filled a chunk. */
-  get text(): string | null {
-    return this.#pieces.length === 0 ? this.#unfinished : null;
-  }
-
-  get parts(): TextParts {
-    return [...this.#pieces, this.#unfinished];
-  }
-
-  add(part: string | Uint8Array): void {
-    if (typeof part !== "string") {
-      this.#finish();
-      this.#push(part);
-      return;
-    }
-    this.#unfinished += part;
+  add(text: string): void {
+    this.#unfinished += text;
     if (this.#unfinished.length >= PIECE_CHARACTERS) this.#finish();
   }
 
@@ -106,11 +125,9 @@ export class TextPieces {
   }
 
   #finish(): void {
-    if (this.#unfinished !== "") this.#push(Buffer.from(this.#unfinished));
+    if (this.#unfinished === "") return;
+    const piece = Buffer.from(this.#unfinished);
     this.#unfinished = "";
-  }
-
-  #push(piece: Uint8Array): void {
     this.#bytes += piece.length;
     this.#pieces.push(piece);
   }

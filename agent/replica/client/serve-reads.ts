@@ -43,7 +43,7 @@ const space = oneOf(SPACES);
 export const READ_REQUEST = struct<ReadRequest>({
   level: oneOf(READ_LEVELS),
   request: union<SentRequest>({
-    query: { json: text, format: struct({ associative: bool, blobArray: bool, pretty: bool }) },
+    query: { json: text, format: nullable(struct({ associative: bool, blobArray: bool, pretty: bool })) },
     tables: {},
     revision: { space },
     watch: { space, range: struct({ key: bytes, rangeEnd: bytes }), from: uint, waitMs: uint },

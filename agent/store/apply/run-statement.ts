@@ -1,13 +1,19 @@
 import { invariant } from "../../platform/invariant.ts";
-import type { TextParts } from "../../platform/json/write-json.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { QUERY_RESULT_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
 import { errorResult, StatementError, toErrorResult } from "../data/statement-error.ts";
-import type { Query, SqlParameters, SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
+import type {
+  Query,
+  QueryResponse,
+  SqlParameters,
+  SqlStatement,
+  SqlValue,
+  StatementResult,
+} from "../data/types.ts";
 import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
-import { encodeResults } from "../sql/encode-results.ts";
+import { encodeIfSmall } from "../sql/encode-results.ts";
 import { parseStatements } from "../sql/parse-statements.ts";
 import { checkRequest } from "../sql/request-check.ts";
 import type { SqlCheck } from "../sql/sql-check.ts";
@@ -41,11 +47,8 @@ export function runStatement(
   });
 }
 
-/**
- * Parses and runs a query, and encodes its results. The error of a statement is its result. Throws a `StatementError` if the whole request
- * is malformed, or if the request or its results are too large.
- */
-export function runQuery(file: DatabaseFile, { json, format }: Query): TextParts {
+/** Runs a query. The error of a statement is its result. Throws a `StatementError` for a malformed or large request, or a large result. */
+export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResponse {
   const { inTransaction } = file.connection;
   const budget = new ResultBudget(QUERY_RESULT_LIMITS);
   try {
@@ -54,7 +57,7 @@ export function runQuery(file: DatabaseFile, { json, format }: Query): TextParts
       runRead(file, check, statements[nth]?.parameters ?? [], budget),
     );
     invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
-    return encodeResults(results, format);
+    return (format && encodeIfSmall(results, format)) ?? results;
   } catch (error) {
     throw isTrivetError(error) ? new StatementError(error.code, error.message) : error;
   }

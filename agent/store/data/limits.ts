@@ -8,7 +8,7 @@ export const STATEMENTS_MAX = 4096;
 export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 
 /**
- * The most SQL tokens in one request, enough for a VALUES list of about 750 KB. Checking a request of this size blocks the main thread for
+ * The most SQL tokens in one request, enough for a VALUES list of about 750 KB. Checking a write of this size blocks the main thread for
  * 10 to 30 ms on a PC (`npm run bench -- check`), which delays heartbeats.
  */
 export const TOKENS_MAX = 256 * 1024;
@@ -120,9 +120,6 @@ export const DAMAGE_LOG_MS = 60_000;
 /** After a snapshot hits corruption, further snapshot requests are rejected for this long without rereading the databases. */
 export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 
-/** The limits on one message to the worker: the number of entries, and the total size of their commands. */
-export const SLICE_ENTRIES_MAX = 256;
-export const SLICE_BYTES_MAX = 1024 * 1024;
 /** The limit on unfinished calls that the worker has at once. The reads of one round should fit into one message. */
 export const CALLS_IN_FLIGHT_MAX = 128;
 
@@ -131,9 +128,6 @@ export const UNREAD_BYTES_MAX = 1024 * 1024;
 
 /** The limit on queries that are queued or running. Further queries are rejected with `store-busy`. */
 export const QUERIES_MAX = 1024;
-/** The limits on the queue of entries that wait to be applied. When it is full, new entries are rejected with `store-busy`. */
-export const APPLY_ENTRIES_MAX = 65_536;
-export const APPLY_BYTES_MAX = 64 * 1024 * 1024;
 
 /** The store fails if its worker crashes more often than this within `WORKER_RESTARTS_WINDOW_MS`. */
 export const WORKER_RESTARTS_MAX = 3;

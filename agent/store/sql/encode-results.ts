@@ -1,65 +1,82 @@
-import {
-  type JsonValue,
-  mapEach,
-  type TextParts,
-  TextPieces,
-  writeJsonTo,
-} from "../../platform/json/write-json.ts";
+import type { Clock } from "../../platform/clock.ts";
+import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../../platform/json/write-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { CommandResult, ResultFormat, SqlValue, StatementResult } from "../data/types.ts";
 
+/** Rows are nested this deep in the response (`results` > result > `values` or `rows` > row). Encoding can pause after each row. */
+const ROWS_DEPTH = 4;
 /** The limit on BLOB bytes in a response with `blob_array`. That format takes up to 4 characters per byte, or a line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
-/** The limit on the JSON of a response. The limits on results do not bound it, because `associative` repeats the column names in each row. */
-const CHARACTERS_MAX = 64 * 1024 * 1024;
+/** The limit on the column names in a response with `associative`. Each row repeats them, so the limits on results do not bound them. */
+const NAME_BYTES_MAX = 64 * 1024 * 1024;
+/** A response of up to about this many characters is encoded in one step. The length estimate adds `CELL_CHARACTERS` per value. */
+const PLAIN_CHARACTERS_MAX = 16 * 1024;
+const CELL_CHARACTERS = 8;
 
 /**
- * Encodes results as rqlite does: a JSON array with one object per statement. Zero and empty fields are omitted, and a failed statement is
- * `{"error": ...}`. Trivet adds a stable `code` to errors. Throws `answer-too-large`.
+ * Encodes rqlite's response, `{"results": [...]}`, with one object per statement. As in rqlite, zero and empty fields are omitted and a
+ * failed statement is `{"error": ...}`. Trivet adds a stable `code` to errors. `seconds` is how long the request took, if the client asked.
+ * Rejects with `answer-too-large`.
  */
-export function encodeResults(results: CommandResult, format: ResultFormat): TextParts {
-  if (format.blobArray) assertFewBytes(results);
-  const text = new TextPieces();
-  let characters = 0;
-  const add = (part: string): void => {
-    characters += part.length;
-    if (characters > CHARACTERS_MAX) throw tooLong();
-    text.add(part);
+export async function encodeResults(
+  results: CommandResult,
+  format: ResultFormat,
+  clock: Pick<Clock, "nowMs" | "defer">,
+  seconds?: number,
+): Promise<string | TextPieces> {
+  const small = encodeIfSmall(results, format, seconds);
+  if (small !== null) return small;
+  assertFormatFits(results, format);
+  const body = {
+    results: mapEach(results, (result) => encodeResult(result, format, mapEach)),
+    time: seconds,
   };
-  const encoded = results.map((result) => encodeResult(result, format));
-  writeJsonTo({ add }, encoded, format.pretty ? 4 : 0, 1);
-  return text.parts;
-}
-
-/** Wraps encoded results in rqlite's response, `{"results": [...]}`. `seconds` is how long the request took, if the client asked for it. */
-export function wrapResults(results: TextParts, { pretty }: ResultFormat, seconds?: number): TextPieces {
-  const [line, space] = pretty ? ["\n    ", " "] : ["", ""];
   const text = new TextPieces();
-  text.add(`{${line}"results":${space}`);
-  for (const part of results) text.add(part);
-  if (seconds !== undefined) text.add(`,${line}"time":${space}${seconds}`);
-  text.add(pretty ? "\n}" : "}");
+  await writeJsonInTurns(text, body, { indent: format.pretty ? 4 : 0, depth: ROWS_DEPTH, clock });
   return text;
 }
 
-function tooLong(): TrivetError {
-  const message = `The response exceeds the limit of ${CHARACTERS_MAX} characters. The request was executed. Omit associative, or select less data.`;
-  return new TrivetError("answer-too-large", message);
+/** Like `encodeResults`, in one short step. Returns null for results that are too large for that, or that `JSON.stringify` cannot write. */
+export function encodeIfSmall(results: CommandResult, format: ResultFormat, seconds?: number): string | null {
+  if (!isPlain(results)) return null;
+  const body = { results: results.map((result) => encodeResult(result, format, mapAll)), time: seconds };
+  return JSON.stringify(body, null, format.pretty ? 4 : 0);
 }
 
-function assertFewBytes(results: CommandResult): void {
-  let bytes = 0;
-  for (const result of results)
-    for (const row of result.kind === "rows" ? result.values : [])
-      for (const value of row) bytes += value instanceof Uint8Array ? value.byteLength : 0;
-  if (bytes <= BLOB_ARRAY_BYTES_MAX) return;
-  throw new TrivetError(
-    "answer-too-large",
-    `The response has ${bytes} bytes of BLOBs, over the blob_array limit of ${BLOB_ARRAY_BYTES_MAX}. The request was executed. Omit blob_array to get base64.`,
-  );
+type MapList = typeof mapEach;
+
+const mapAll: MapList = (items, map) => items.map(map);
+
+/** True if `JSON.stringify` can encode the results: they are small and contain no BigInt or infinity. */
+function isPlain(results: CommandResult): boolean {
+  let budget = PLAIN_CHARACTERS_MAX;
+  const fits = (value: SqlValue): boolean => {
+    budget -= CELL_CHARACTERS + (typeof value === "string" || value instanceof Uint8Array ? value.length : 0);
+    return budget > 0 && typeof value !== "bigint" && (typeof value !== "number" || Number.isFinite(value));
+  };
+  return results.every((result) => {
+    if (result.kind !== "rows") return result.kind === "changed" && fits(result.lastInsertId);
+    const { columns, values } = result;
+    return columns.every(fits) && values.every((row) => columns.every(fits) && row.every(fits));
+  });
 }
 
-function encodeResult(result: StatementResult, format: ResultFormat): JsonValue {
+function assertFormatFits(results: CommandResult, { associative, blobArray }: ResultFormat): void {
+  let [blobBytes, nameBytes] = [0, 0];
+  for (const { columns, values } of results.filter((result) => result.kind === "rows")) {
+    if (associative) nameBytes += values.length * Buffer.byteLength(columns.join(""));
+    for (const row of blobArray ? values : [])
+      for (const value of row) blobBytes += value instanceof Uint8Array ? value.byteLength : 0;
+  }
+  if (blobBytes <= BLOB_ARRAY_BYTES_MAX && nameBytes <= NAME_BYTES_MAX) return;
+  const message =
+    nameBytes > NAME_BYTES_MAX
+      ? `The response has ${nameBytes} bytes of column names, over the limit of ${NAME_BYTES_MAX}. The request was executed. Omit associative.`
+      : `The response has ${blobBytes} bytes of BLOBs, over the blob_array limit of ${BLOB_ARRAY_BYTES_MAX}. The request was executed. Omit blob_array to get base64.`;
+  throw new TrivetError("answer-too-large", message);
+}
+
+function encodeResult(result: StatementResult, format: ResultFormat, map: MapList): JsonValue {
   switch (result.kind) {
     case "error":
       return { error: result.message, code: result.code };
@@ -77,14 +94,14 @@ function encodeResult(result: StatementResult, format: ResultFormat): JsonValue 
         return {
           columns: result.columns,
           types: result.types,
-          values: result.values.length > 0 ? mapEach(result.values, encodeRow) : undefined,
+          values: result.values.length > 0 ? map(result.values, encodeRow) : undefined,
         };
       }
       const byColumn = (cells: readonly JsonValue[]): JsonValue =>
         Object.fromEntries(result.columns.map((column, index) => [column, cells[index] ?? null]));
       return {
         types: byColumn(result.types),
-        rows: mapEach(result.values, (row) => byColumn(encodeRow(row))),
+        rows: map(result.values, (row) => byColumn(encodeRow(row))),
       };
     }
     case "session":

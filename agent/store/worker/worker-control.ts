@@ -1,9 +1,9 @@
 import { existsSync, readFileSync, readlinkSync } from "node:fs";
 import { basename } from "node:path";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import type { TextParts } from "../../platform/json/write-json.ts";
 import { CALLS_IN_FLIGHT_MAX } from "../data/limits.ts";
-import type { StateResponse } from "../data/types.ts";
+import { valueBytes } from "../data/result-budget.ts";
+import type { QueryResponse, StateResponse } from "../data/types.ts";
 
 const RUNNING_CALL = 0;
 const RUNNING_SINCE = 1;
@@ -106,9 +106,12 @@ function uptimeMs(): number {
   return (seconds * 1_000 + Math.floor(nanoseconds / 1_000_000)) | 0;
 }
 
-/** The approximate size of a query's response. */
-export function textBytes(text: TextParts): number {
-  return sum(text, ({ length }) => length);
+/** The length of a text, or the bytes of the values in a result, as the result limits count them. */
+export function resultBytes(results: QueryResponse): number {
+  if (typeof results === "string") return results.length;
+  return sum(results, (result) =>
+    result.kind === "rows" ? sum(result.values, (row) => sum(row, valueBytes)) : 0,
+  );
 }
 
 /** The bytes of the bodies, keys and events in a response. */

@@ -1,5 +1,4 @@
 import { FORMAT } from "../../../agent/platform/format.ts";
-import type { TextParts } from "../../../agent/platform/json/write-json.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import {
   ChangePage,
@@ -30,7 +29,6 @@ import type {
   StoredConfiguration,
   StoreEntry,
 } from "../../../agent/store/data/types.ts";
-import { encodeResults } from "../../../agent/store/sql/encode-results.ts";
 import { parseStatements } from "../../../agent/store/sql/parse-statements.ts";
 import type {
   ChangeListener,
@@ -146,13 +144,9 @@ export class ModelStore implements Store {
     return true;
   }
 
-  query({ json, format }: Query, { timeoutMs }: StoreQueryOptions): Promise<TextParts> {
+  query({ json }: Query, { timeoutMs }: StoreQueryOptions): Promise<CommandResult> {
     const keys = parseStatements(json).map((statement) => operationOf(statement).key);
-    const read = () =>
-      encodeResults(
-        keys.map((key) => rowsOf(this.#files.app.read(key))),
-        format,
-      );
+    const read = () => keys.map((key) => rowsOf(this.#files.app.read(key)));
     return this.#work.do("read", read, timeoutMs);
   }
 
