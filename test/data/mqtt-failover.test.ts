@@ -124,6 +124,11 @@ t.test("MQTT on three boxes", { timeout: 1_800_000 }, async (t) => {
       RawClient.connect(at(0)),
       RawClient.connect(at(0)),
     ]);
+    // A box that has just restarted gets QoS 0 messages only after the others have heard that it serves devices.
+    const [probed] = await RawClient.connect(at(1));
+    await probed.subscribe("probe");
+    const probing = setInterval(() => sender.send(publishOf("probe", "", { qos: 0 })), 100);
+    await probed.receive().finally(() => clearInterval(probing));
     await Promise.all([far.subscribe("live"), near.subscribe("live")]);
     sender.send(publishOf("live", "1", { qos: 0 }));
     t.strictSame(await far.receive(), ["live=1"], "it reaches another box");

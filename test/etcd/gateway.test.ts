@@ -180,6 +180,16 @@ t.test("the JSON gateway", async (t) => {
     t.equal(text.match(/200 OK/g)?.length, 2);
   });
 
+  await t.test("a response with too many fields is refused, and can be read in pages", async (t) => {
+    await repeat(60, 1, (batch) => {
+      const put = (nth: number) => ({ request_put: { key: base64(`many/${batch}/${nth}`), value: a } });
+      return post("kv/txn", { success: Array.from({ length: 100 }, (_, nth) => put(nth)) });
+    });
+    const range = { key: base64("many/"), range_end: base64("many0") };
+    t.match(await post("kv/range", range), { status: 429, error: "response is too large" });
+    t.match(await post("kv/range", { ...range, limit: 1_000 }), { status: 200, count: "6000", more: true });
+  });
+
   await t.test("clients that do not read are disconnected, and others are served", async (t) => {
     const client = grpc(t, agent);
     await repeat(6, 1, (nth) => client.put(`large/${nth}`, "x".repeat(1_000_000)));
