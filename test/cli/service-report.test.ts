@@ -15,7 +15,8 @@ t.test("ServiceReport feeds the watchdog only while the agent makes progress", a
   const clock = new ManualClock();
   const reported: ServiceState[] = [];
   const manager = { watchdogMs: 60_000, notify: (state: ServiceState) => void reported.push(state) };
-  const report = new ServiceReport(manager, testScope(clock));
+  const scope = testScope(clock);
+  const report = new ServiceReport(manager, scope);
   const news = (): readonly ServiceState[] => reported.splice(0);
 
   report.started();
@@ -37,4 +38,6 @@ t.test("ServiceReport feeds the watchdog only while the agent makes progress", a
   t.strictSame(news(), [{ WATCHDOG: 1 }]);
   report.stopping();
   t.match(news(), [{ STOPPING: 1 }]);
+  await scope.close();
+  t.equal(clock.timers, 0);
 });

@@ -136,12 +136,12 @@ t.test("a request that the leader keeps refusing immediately is retried until it
     refusals += 1;
     throw new TrivetError("not-leader", "not now");
   });
-  t.match(
+  t.strictSame(
     await runQuery(follower.sql, [{ sql: "SELECT 1", parameters: [] }], {
       level: "linearizable",
       timeoutMs: DEADLINE_MS,
     }),
-    [{ values: [[1]] }],
+    [{ kind: "rows", columns: ["1"], types: ["integer"], values: [[1]] }],
   );
   t.equal(refusals, 60);
 });

@@ -38,9 +38,8 @@ t.test("values", async (t) => {
 
   t.test("apply() binds integer-valued numbers as INTEGER and NaN as NULL", async (t) => {
     const sql = "SELECT typeof(?), typeof(?), typeof(?), typeof(?)";
-    t.match(await node.executeOne(sql, [1.0, -0, 2 ** 53, Number.NaN]), {
-      values: [["integer", "integer", "real", "null"]],
-    });
+    const result = await node.executeOne(sql, [1.0, -0, 2 ** 53, Number.NaN]);
+    t.same(result.kind === "rows" && result.values, [["integer", "integer", "real", "null"]]);
   });
 
   t.test("query() returns columns by position, whatever their names", async (t) => {
