@@ -22,8 +22,8 @@ async function openParts(agent: AgentContext) {
 }
 
 /**
- * Runs one agent. Resolves after a clean stop, which `signal` asks for. Rejects if the agent cannot start, or if the disk, the database or
- * an invariant failed. The process must then end, since its memory may no longer match the disk.
+ * Runs one agent until `signal` aborts or the node leaves its cluster, and resolves after a clean stop. Rejects if the agent cannot start,
+ * or if the disk, the database or an invariant fails. The process must then exit, since its memory may no longer match the disk.
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, manager, logger, signal } = options;
@@ -82,8 +82,8 @@ export async function runAgent(options: AgentOptions): Promise<void> {
 }
 
 /**
- * Wraps a run-time error so that it cannot be mistaken for a configuration error. The service manager does not restart the agent after a
- * configuration error, but here it should: the next start either repairs the fault or reports it.
+ * Wraps a run-time error so that it cannot be mistaken for a configuration error, after which the service manager would not restart the
+ * agent. A run-time error needs a restart, because the next start either repairs the fault or reports it.
  */
 function failedRunning(error: unknown): TrivetError {
   return new TrivetError("agent-failed", messageOf(error), { cause: error });

@@ -58,7 +58,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const read = { GET: "reader" } as const;
   const query = orLeader((request) => sql.run(api, request, "query"));
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
-  // The reader role is enough: a reader can already query all the data in its backup.
+  // The reader role is enough, because a reader can already query all the data that a reader's backup contains.
   router.route("/db/backup", read, orLeader(download));
 
   const write = { POST: "writer" } as const;
@@ -84,7 +84,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const response = await getObject(api, request);
     const decrypted = services.decrypt(kind, response.body);
     if (decrypted === null) return response;
-    // Decrypted secrets need a higher role. They are stored encrypted, so no other route can reveal them.
+    // Require a higher role to return a decrypted secret. No other route needs this check, because secrets are stored encrypted.
     admit("local");
     return { ...response, body: decrypted };
   };
@@ -127,7 +127,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   });
   router.route("/livez", health, ({ parameters }) => {
     const response = text(200, "[+]node ok\n");
-    // A page from another origin may read the response only if the request has this node's cluster id, which cannot be guessed.
+    // Let a page from another origin read the response only if the request contains this node's cluster id, which cannot be guessed.
     const isOwn = parameters.text("cluster") === status().cluster.id;
     return isOwn
       ? { ...response, headers: { ...response.headers, "access-control-allow-origin": "*" } }

@@ -41,7 +41,7 @@ export class Observer {
     writes: { latency: new DurationHistogram(), failures: 0 },
     reads: { latency: new DurationHistogram(), failures: 0 },
   };
-  /** The counts of finished requests, by route and status. The number of series is bounded, whatever paths clients request. */
+  /** The counts of finished requests, by route and status. Unknown paths share one label, so clients cannot grow the map without bound. */
   readonly #requests = new Map<string, Map<number, number>>();
   readonly #history: WriteHistory;
 
@@ -76,7 +76,7 @@ export class Observer {
     }
   }
 
-  /** Adds `/metrics`, `/overview` and the dashboard to the router. Returns a function to call for each request, which counts it. */
+  /** Adds `/metrics`, `/overview` and the dashboard to the router. Returns a function that counts a request; call it for every request. */
   observe(
     router: Router,
     held: Pick<RouteContext, "budget" | "unsent">,
@@ -159,7 +159,7 @@ function routeLabel(url: string, routes: ReadonlySet<string>): string {
 const PAGE_HEADERS = {
   ...JSON_HEADERS,
   "content-type": "text/html; charset=utf-8",
-  // The rest of the policy is in the page itself, but `frame-ancestors` works only in a header.
+  // The page itself declares the rest of its content security policy, but `frame-ancestors` works only in a header.
   "content-security-policy": "frame-ancestors 'none'",
   "referrer-policy": "no-referrer",
   vary: "accept-encoding",
@@ -172,7 +172,7 @@ function dashboardPage({ incoming }: ApiRequest, gzipped: Uint8Array): ApiRespon
   return { status: 200, headers: { ...PAGE_HEADERS, "content-encoding": "gzip" }, body: gzipped };
 }
 
-/** The response of `/overview`. Each service adds its own status to it. It contains everything that the dashboard shows, and no secrets. */
+/** The response of `/overview`, to which each service adds its status. It has everything that the dashboard shows, and no secrets. */
 export interface Overview {
   readonly status: AgentStatus;
   /** The API URLs of the members that run on this machine. */
@@ -189,9 +189,9 @@ const SAMPLE_MS = 5_000;
 /** Enough samples for ten minutes of history. */
 const SAMPLES_MAX = 120;
 
-/** A null field could not be measured in that interval. */
+/** The write rate and latency during one sampling interval. A field is null if it could not be measured in that interval. */
 export interface HistorySample {
-  /** Wall clock, milliseconds. */
+  /** The wall-clock time of the sample. */
   readonly atMs: number;
   /** The rate of committed log entries in the whole cluster. */
   readonly writesPerSecond: number | null;

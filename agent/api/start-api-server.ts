@@ -44,7 +44,7 @@ const CLOSE_DEADLINE_MS = 3_000;
 /** Connection timeouts in milliseconds. They close idle connections and defend against slow senders (slowloris). */
 export interface ApiTimeouts {
   readonly headersTimeout: number;
-  /** For the whole request, body included. */
+  /** The time limit for receiving the whole request, including its body. */
   readonly requestTimeout: number;
   readonly keepAliveTimeout: number;
   /** How often `headersTimeout` and `requestTimeout` are checked. */
@@ -57,7 +57,7 @@ const TIMEOUTS: ApiTimeouts = {
   keepAliveTimeout: 15_000,
   connectionsCheckingInterval: 1_000,
 };
-/** A connection that is inactive for the longest request timeout plus this margin is closed, since its client has stopped reading. */
+/** A connection is closed if it is inactive for the longest request timeout plus this margin, because its client has stopped reading. */
 const SILENCE_MS = 30_000;
 
 interface ApiServerOptions extends Omit<RouteContext, "queue" | "budget" | "unsent" | "pace">, RouterOptions {
@@ -73,9 +73,9 @@ interface ApiServerOptions extends Omit<RouteContext, "queue" | "budget" | "unse
   readonly loopbackRole?: Role;
   /** The origins of web pages that may use the API; by default none. */
   readonly origins?: readonly string[];
-  /** The node's private key: see `operatorToken`. */
+  /** The node's private key. It verifies the tokens of local administrators (see `operatorToken`). */
   readonly identity?: KeyObject;
-  /** Adds its own routes, and counts requests. */
+  /** Adds the monitoring routes, and counts requests. */
   readonly observer?: Observer;
   /** When the scope closes, the server stops accepting connections and gives running requests 3 s to finish. */
   readonly scope: Scope;
@@ -87,7 +87,7 @@ interface ApiServerOptions extends Omit<RouteContext, "queue" | "budget" | "unse
 
 /**
  * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with `port-in-use`, `address-unavailable`,
- * `port-not-permitted` or `listen-failed`, and as `listenOnPath` does.
+ * `port-not-permitted`, `listen-failed`, or an error from `listenOnPath`.
  */
 export async function startApiServer(options: ApiServerOptions): Promise<ApiServer> {
   const { listen, status, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;

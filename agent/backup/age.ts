@@ -9,14 +9,14 @@ import {
 import { agree, agreementKeyOf, newAgreementKey } from "../bus/encryption/keys.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 
-/** The age file format (c2sp.org/age), for X25519 recipients only. The `age-encryption` package would add 141 KB to the bundle. */
+/** Implements the age file format (c2sp.org/age) for X25519 recipients. The `age-encryption` package would add 141 KB to the bundle. */
 
 export const AGE_VERSION = "age-encryption.org/v1";
 const [CHUNK_BYTES, TAG_BYTES, SALT_BYTES, FILE_KEY_BYTES] = [64 * 1024, 16, 16, 16];
 const CIPHER = ["chacha20-poly1305", { authTagLength: TAG_BYTES }] as const;
 const WRAP_NONCE = Buffer.alloc(12);
 
-/** Encrypts for a recipient such as `age1...`. Throws `signing-key-unusable` if that is invalid. */
+/** Encrypts for `recipient`, a public key such as `age1...`. Throws `signing-key-unusable` if the key is invalid. */
 export async function* encryptAge(recipient: string, plain: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
   const [to, once] = [decodeBech32("age", recipient), newAgreementKey()];
   const secret = to && agree(once, to);
@@ -34,8 +34,8 @@ export async function* encryptAge(recipient: string, plain: AsyncIterable<Buffer
 }
 
 /**
- * Decrypts with any of the keys in `identities`, the text of a file from `age-keygen`. Throws `not-loadable` if none fits, or if the file is
- * corrupt or truncated. The output is complete only if the generator has ended without an error.
+ * Decrypts with any of the keys in `identities`, which is the text of a key file from `age-keygen`. Throws `not-loadable` if no key
+ * matches, or if the encrypted data is corrupt or truncated. The output is complete only if the generator ends without an error.
  */
 export async function* decryptAge(
   identities: string,
@@ -85,7 +85,7 @@ function unwrapFileKey(header: string, identities: string): Buffer {
   );
 }
 
-/** A chunk's nonce is its number and a flag for the last chunk, so chunks cannot be reordered or cut off. */
+/** Splits `source` into chunks. Each nonce holds the chunk's number and a last-chunk flag, so reordering and truncation are detected. */
 async function* inChunks(source: AsyncIterable<Buffer>, size: number) {
   let [rest, count]: [Buffer, bigint] = [Buffer.alloc(0), 0n];
   const next = (isLast: boolean) => {
@@ -105,7 +105,7 @@ function seal(key: Buffer, nonce: Buffer, plain: Buffer): Buffer {
   return Buffer.concat([cipher.update(plain), cipher.final(), cipher.getAuthTag()]);
 }
 
-/** Returns null if the tag is wrong. */
+/** Decrypts the output of `seal`. Returns null if the authentication tag is wrong. */
 function open(key: Buffer, nonce: Buffer, sealed: Buffer): Buffer | null {
   try {
     const decipher = createDecipheriv(CIPHER[0], key, nonce, CIPHER[1]).setAuthTag(
@@ -142,7 +142,7 @@ function corrupt(): TrivetError {
 const BECH32 = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
 const GENERATOR = [0x3b6a57b2, 0x26508e6d, 0x1ea119fa, 0x3d4233dd, 0x2a1462b3];
 
-/** Returns the 32-byte key in a Bech32 text (BIP 173), or null. The checksum matters: nobody could decrypt a backup for a mistyped key. */
+/** Decodes a 32-byte key from Bech32 (BIP 173), or returns null. Verifies the checksum, since a mistyped key makes backups unreadable. */
 function decodeBech32(prefix: string, text: string): Buffer | null {
   if (!new RegExp(`^${prefix}1[${BECH32}]{58}$`).test(text)) return null;
   const [codes, words] = [[...Buffer.from(prefix)], [...text.slice(-58)].map((each) => BECH32.indexOf(each))];
@@ -154,7 +154,7 @@ function decodeBech32(prefix: string, text: string): Buffer | null {
       ),
     1,
   );
-  // 52 words have 260 bits, of which the last 4 are padding.
+  // The key takes 52 words of 5 bits. The last 4 of those 260 bits are padding.
   const key = words.slice(0, 52).reduce((bits, word) => (bits << 5n) | BigInt(word), 0n) >> 4n;
   return checksum === 1 ? Buffer.from(key.toString(16).padStart(64, "0"), "hex") : null;
 }

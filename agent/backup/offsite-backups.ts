@@ -21,16 +21,16 @@ import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService } from "../replica/sql-service.ts";
 import { encryptAge } from "./age.ts";
 
-/** Records the last upload, so that the schedule survives a change of leader. `to` identifies the bucket and the age key. */
+/** This object records the last upload, so that the schedule survives a leader change. Its `to` field names the bucket and the age key. */
 const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;
 const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, url: text }));
 const POLL_MS = 10_000;
-/** Each attempt may send the whole database over a metered link, so the retries slow down. */
+/** Retries back off, because each attempt may send the whole database over a metered link. */
 const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
 const TIMEOUT = { timeoutMs: 60_000 };
 /** An upload fails if no byte has moved for this long. */
 const STALL_MS = 120_000;
-/** A proxy may ignore `Expect`, so the upload starts without "100 Continue" after this long (RFC 9110, section 10.1.1). */
+/** How long to wait for "100 Continue" before sending the body anyway. A proxy may ignore `Expect` (RFC 9110, section 10.1.1). */
 const CONTINUE_MS = 10_000;
 const ERROR_LENGTH_MAX = 4_096;
 
@@ -44,15 +44,16 @@ interface OffsiteBackupsOptions extends Context {
 }
 
 /**
- * The leader uploads a compressed and encrypted backup to an S3 bucket, with a single PUT under a new name. The site never lists, reads or
- * deletes, so its credentials need no other right, and a stolen box cannot decrypt or remove backups.
+ * On the leader, periodically uploads a compressed and encrypted backup to an S3 bucket. Each backup is a single PUT under a new name, so
+ * the credentials need no permission to list, read or delete. A stolen box therefore cannot remove backups. It cannot decrypt them either,
+ * because it has only the public key.
  */
 export class OffsiteBackups implements Service {
   /** The time of the last upload in milliseconds since 1970, or 0. */
   newestMs = 0;
   readonly #options: OffsiteBackupsOptions;
   readonly #backoff: Backoff;
-  /** The last attempt, if it has failed. New settings are tried at once. */
+  /** Set if the last attempt failed. The retry waits until `retryMs`, unless the settings have changed since that attempt. */
   #failure: { readonly settings: string; readonly reason: string; readonly retryMs: number } | null = null;
 
   constructor(options: OffsiteBackupsOptions) {
@@ -82,9 +83,9 @@ export class OffsiteBackups implements Service {
     const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
     this.newestMs = last?.atMs ?? 0;
     const attempt = `${backupTo} ${backupRecipient}`;
-    // Any reader may see the record, so it has no login.
+    // Remove the credentials from the URL, because any client with the reader role can see the record.
     const to = attempt.replace(/\/\/.*@/, "//");
-    // An upload that is dated in the future was made with a wrong clock.
+    // Use the absolute difference, because a wrong clock may have dated the last upload far in the future.
     const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
     if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
       this.#failure = null;
@@ -109,11 +110,11 @@ export class OffsiteBackups implements Service {
     }
   }
 
-  /** Resolves with the URL of the new file, without the login. */
+  /** Creates, encrypts and uploads one backup. Resolves with the URL of the new file, without the credentials. */
   async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
     const { database, scratch, settings, status, scope } = this.#options;
     const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
-    // The cluster's id keeps sites apart that share a prefix, and a rebuilt site apart from its predecessor.
+    // The name includes the cluster id, to distinguish sites that share a bucket prefix, and a rebuilt site from its predecessor.
     const name = `${settings.cluster}-${formatTimeStamp(atMs)}-${status().cluster.id?.slice(0, 8)}.db.gz.age`;
     const url = `${bucket.origin}${bucket.pathname.replace(/\/?$/, "/")}${name}`;
     try {
@@ -154,7 +155,7 @@ async function put(
     secretAccessKey: decodeURIComponent(login.password),
     ...(region !== null && { region }),
   }).sign();
-  // A server that rejects a request in the middle of its body resets the connection, and its reason is lost.
+  // Let the server reject the request before the body is sent. A later rejection resets the connection, so its error message is lost.
   const expect = "100-continue";
   const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes, expect };
   const request = (login.protocol === "https:" ? requestOverTls : requestPlainly)(url, {
@@ -172,7 +173,7 @@ async function put(
   once(request, "continue", deadline).then(sendBody, sendBody);
   const [response] = (await once(request, "response")) as [IncomingMessage];
   try {
-    // A captive portal may respond with 200 too, but only S3 adds an ETag to a PUT.
+    // Require an ETag, because a captive portal may also respond with 200, but only S3 responds to a PUT with an ETag.
     if (response.statusCode === 200 && response.headers.etag) return;
     let body = "";
     for await (const piece of response) {

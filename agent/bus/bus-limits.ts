@@ -1,15 +1,15 @@
 const KIB = 1024;
 const MIB = 1024 * KIB;
 
-/** All limits of the bus. Each name ends with its unit. Tests and small boxes override the defaults. */
+/** All limits of the bus. The name of a size or a duration includes its unit. Tests and small boxes override the defaults. */
 export const DEFAULT_BUS_LIMITS = {
   /** The largest body of a datagram, request or response. A larger one fails with `too-large`. */
   bodyBytesMax: 16 * MIB,
   /** Larger bodies are split into parts of this size. */
   fragmentBytes: 64 * KIB,
-  /** Fragments pause while a link's socket has this backlog, so that heartbeats can pass between them. */
+  /** No fragments are sent while a link's socket has at least this backlog, so that heartbeats do not queue behind a large body. */
   fragmentBacklogBytes: 256 * KIB,
-  /** The total size of the bodies waiting to be sent in fragments. */
+  /** The maximum total size of the bodies that are waiting to be sent in fragments. */
   fragmentQueueBytesMax: 48 * MIB,
   /** Limits on the reassembly of fragmented bodies: the buffered bytes per sender and in total, and the wait for the next fragment. */
   assemblyBytesPerSenderMax: 32 * MIB,
@@ -26,13 +26,13 @@ export const DEFAULT_BUS_LIMITS = {
   linksMax: 32,
   connectTimeoutMs: 3_000,
   /**
-   * The MQTT keep-alive. A ping must be answered within half of it, including the time it waits behind the socket's backlog
-   * (`linkQueueBytesMax`, 1.7 s at 10 Mbit/s). With a shorter value, a busy link would be mistaken for a dead one.
+   * The MQTT keep-alive interval. A ping must be answered within half of it, but may first wait behind the socket's backlog. A full backlog
+   * (`linkQueueBytesMax`) takes 1.7 s at 10 Mbit/s, so with a shorter interval a busy link would be mistaken for a dead one.
    */
   keepaliveS: 4,
   ...limitsForElections(10_000),
   ...limitsForHeartbeats(150),
-  /** While the shortest route is silent, datagrams up to this size are copied to several routes. Larger ones use only one route. */
+  /** While the shortest route is unresponsive, datagrams up to this size are copied to several routes. Larger ones use only one route. */
   copyBytesMax: 4 * KIB,
   reconnectMinMs: 100,
   reconnectMaxMs: 3_000,
@@ -48,7 +48,7 @@ export const DEFAULT_BUS_LIMITS = {
   reconnectLateAfterMs: 60_000,
   /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   redundantRetryMs: 60_000,
-  /** How often, at most, this node takes a newer epoch to win its identity back from a duplicate agent that is still running. */
+  /** The minimum interval at which this node takes a newer epoch to reclaim its identity from a duplicate agent that is still running. */
   retakeMs: 60_000,
   /** Replaces `retakeMs` once the duplicate agent has stopped. */
   retakeAfterEndMs: 1_000,
@@ -95,20 +95,23 @@ export const DEFAULT_BUS_LIMITS = {
 
 export type BusLimits = Readonly<typeof DEFAULT_BUS_LIMITS>;
 
-/** Derives path timeouts from Raft's heartbeat. Traffic must leave a dead path before followers time out (six heartbeats by default). */
+/**
+ * Derives the timeouts of `PathHealth` from Raft's heartbeat interval. They must move traffic off a dead path (a route through one broker)
+ * before followers time out, which takes six heartbeats by default.
+ */
 export function limitsForHeartbeats(heartbeatMs: number) {
   return {
-    /** A path without a confirmation for `silenceMs` is silent, and is avoided. On a slow path, this timeout grows up to `silenceMsMax`. */
+    /** A path becomes "silent" and is avoided after `silenceMs` without a confirmation. A slow path gets longer, up to `silenceMsMax`. */
     silenceMs: 3 * heartbeatMs,
     silenceMsMax: 20 * heartbeatMs,
     /** The interval at which a silent path is retried. */
     probeMs: 6 * heartbeatMs,
-    /** The longest wait before confirming a received datagram. It exceeds the heartbeat interval, so that other traffic can confirm it. */
+    /** The longest wait before confirming a datagram. It exceeds the heartbeat interval, so Raft traffic can carry the confirmation. */
     confirmDelayMs: 1.4 * heartbeatMs,
   };
 }
 
-/** Derives link timeouts from the election timeout. Raft tolerates a silence of twice its longest election timeout, so links must too. */
+/** Derives link timeouts from Raft's longest election timeout. Raft tolerates silence for twice that time, so links must do the same. */
 export function limitsForElections(electionMsMax: number) {
   const timeoutMs = Math.max(5_000, 2 * electionMsMax);
   return {
@@ -119,7 +122,7 @@ export function limitsForElections(electionMsMax: number) {
   };
 }
 
-/** Pings must not cost more than an idle cluster's heartbeats, so the keep-alive is four heartbeat intervals, but at least 4 s. */
+/** Returns the MQTT keep-alive: four idle heartbeat intervals, but at least 4 s, so that pings cost no more than idle heartbeats. */
 export function keepaliveSFor(idleHeartbeatMs: number): number {
   return Math.max(DEFAULT_BUS_LIMITS.keepaliveS, Math.round((4 * idleHeartbeatMs) / 1_000));
 }
@@ -129,14 +132,15 @@ export function tcpKeepaliveMs({ keepaliveS }: Pick<BusLimits, "keepaliveS">): n
   return 2_500 * keepaliveS;
 }
 
-/** If a timer takes this many times its delay to fire, this process itself is running slowly. */
+/** If a timer fires only after this multiple of its delay, then this process itself is running slowly. */
 const LATE_FACTOR = 1.25;
 
 /**
  * Returns the limits for a link's next connection after a failure. Timeouts start short, so that a dead box or a cut cable is noticed
- * quickly. A box that is starved of CPU would miss them every time and never connect, so they back off like TCP's (RFC 6298, 5.5).
+ * quickly. But a box that is starved of CPU would never connect in time, so the timeouts double on expiry, like TCP's (RFC 6298, 5.5).
  *
- * Even a slow box accepts TCP connections, because its kernel does that. So if TCP cannot connect, the box is down: reset the timeouts.
+ * Even a slow box accepts TCP connections, because its kernel does that. So if TCP cannot connect, the box is down and the timeouts are
+ * reset, unless a late timer shows that this process is the slow one.
  */
 export function limitsAfterFailure(
   configured: BusLimits,
@@ -148,7 +152,7 @@ export function limitsAfterFailure(
   return wasAccepted ? current : configured;
 }
 
-/** Raises the connect timeout to `wantedMs`, and the keep-alive to match. Returns `configured` itself if there is nothing to raise. */
+/** Returns limits with the connect timeout raised to `wantedMs` and a matching keep-alive, or `configured` itself if nothing is raised. */
 export function withLinkTimeout(configured: BusLimits, wantedMs: number): BusLimits {
   const connectTimeoutMs = Math.min(wantedMs, configured.linkTimeoutMsMax);
   if (connectTimeoutMs <= configured.connectTimeoutMs) return configured;

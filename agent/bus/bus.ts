@@ -30,7 +30,7 @@ import {
   unauthenticatedResponse,
 } from "./unauthenticated-request.ts";
 
-/** The number of possible `requester` IDs. */
+/** The number of possible `requester` IDs. Each process picks one at random to mark its requests. */
 const REQUESTERS = 2 ** 32;
 const ADVICE_INTERVAL_MS = 60_000;
 
@@ -42,7 +42,7 @@ const FAILURE_COUNTERS = {
   malformed: "droppedMalformed",
 } as const satisfies Readonly<Record<DecryptFailure, keyof BusCounters>>;
 
-/** Advice for the operator; null if no action is needed. */
+/** The advice that is logged for each kind of decryption failure; null if the operator need not act. */
 const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
   "sender-keyless":
     "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
@@ -63,7 +63,7 @@ export interface BusOptions extends Context {
   readonly nodeId: string;
   /** Must be newer at each start of this node; see `CurrentEpoch`. */
   readonly epoch: number;
-  /** Persists a new epoch. The bus switches to a new epoch when another process has announced a newer one under this node's identity. */
+  /** Persists a new epoch. The bus needs one when another process has announced a later epoch under this node's identity. */
   readonly keepEpoch: (epoch: number) => Promise<void>;
   /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
   readonly listen: ListenAddress | null;
@@ -108,9 +108,9 @@ export class Bus {
   readonly #server: RequestServer;
   readonly #counters = newBusCounters();
   readonly #listeners = new Set<(event: PeerEvent) => void>();
-  /** The number of the cluster key that last encrypted this node's presence. */
+  /** The number of the cluster key with which this node's presence was last encrypted. */
   #announcedKey: number;
-  /** When advice was last logged for each kind of failure. */
+  /** The time at which advice was last logged, for each kind of failure. */
   readonly #advisedMs = new Map<DecryptFailure, number>();
   #onUnauthenticatedRequest: ((request: Buffer) => void) | null = null;
 
@@ -219,8 +219,8 @@ export class Bus {
   }
 
   /**
-   * Replaces the list of discovered broker URLs, best first. The bus keeps trying to connect to each listed broker while it is below its
-   * limit of links. Part of that limit is reserved for discovered brokers.
+   * Replaces the list of discovered broker URLs, best first. The bus keeps trying to connect to as many of them as `linksMax` allows. Part
+   * of that limit is reserved for discovered brokers.
    */
   setFoundSeeds(urls: readonly string[]): void {
     if (!this.#options.scope.isClosed) this.#mesh.setFoundSeeds(urls);
@@ -244,8 +244,8 @@ export class Bus {
   }
 
   /**
-   * Sends a datagram, which is delivered at most once and in any order. True only means that it was queued on a route. Returns false if
-   * `to` is this node. `body` must not be modified afterwards. Throws `too-large`.
+   * Sends a datagram. Datagrams are delivered at most once, and in any order. Returns true if this one was queued, which does not guarantee
+   * delivery. Always returns false if `to` is this node. `body` must not be modified afterwards. Throws `too-large`.
    */
   send(to: string, kind: string, body: Uint8Array, options?: SendOptions): boolean {
     return !this.#options.scope.isClosed && this.#datagrams.send(to, kind, body, options) === "sent";
@@ -279,19 +279,19 @@ export class Bus {
     return this.#mesh.heard.mismatches.filter(({ nodeId }) => this.peers().get(nodeId)?.up !== true);
   }
 
-  /** Returns the nodes whose presence none of this node's keys can decrypt. Their key may be newer or older, or the message forged. */
+  /** Returns the nodes whose presence none of this node's keys can decrypt. They use a newer or older key, or the presence is forged. */
   nodesWithOtherKey(): readonly string[] {
     return this.#mesh.heard.mismatches.flatMap(({ nodeId, fault }) =>
       fault === "wrong-key" ? [nodeId] : [],
     );
   }
 
-  /** The public key that a node has proved its identity with; null until its presence has arrived. */
+  /** Returns a node's verified public identity key, or null until the node's presence has arrived. */
   publicKeyOf(nodeId: string): Uint8Array | null {
     return this.#cipher.publicKeyOf(nodeId);
   }
 
-  /** Replaces the valid cluster keys. Revoked nodes go down immediately. `members` are the node IDs of the cluster. */
+  /** Replaces the valid cluster keys, and marks revoked nodes as down at once. `members` are the node IDs of the cluster. */
   setRing(ring: KeyRing, members: readonly string[]): void {
     this.#cipher.setRing(ring);
     this.#options.tls?.certificate?.useRing(ring);
@@ -312,7 +312,6 @@ export class Bus {
     };
   }
 
-  /** Responds to an unauthenticated request. */
   respondUnauthenticated(nodeId: string, response: Uint8Array): void {
     this.#mesh.sendEverywhere(nodeId, unauthenticatedResponse(response));
   }
@@ -332,13 +331,13 @@ export class Bus {
     logger.log("warn", advice, from === undefined ? {} : { from });
   }
 
-  /** Republishes this node's presence, because the retained one may use a key that the others no longer have. */
+  /** Republishes this node's presence, because the retained copy may be encrypted with a key that peers no longer have. */
   #republish(): void {
     this.#announcedKey = this.#cipher.inUse;
     this.#mesh.publishPresence();
   }
 
-  /** Handles a packet from the inbox. Returns false for a wrong key or an unauthenticated request, so the sender is rate-limited. */
+  /** Handles an inbox packet. Returns false for a wrong key or an unauthenticated request, so that the broker rate-limits the sender. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
     if (payload[0] !== UNAUTHENTICATED_REQUEST) return this.#datagrams.receive(payload, tlsPeer);
     this.#onUnauthenticatedRequest?.(payload.subarray(1));

@@ -12,7 +12,7 @@ export interface Envelope {
   readonly seq: number;
   /** The sender's number for the path (the broker) that carries this copy. Null if the receiver need not confirm that the path works. */
   readonly path: number | null;
-  /** Tells the receiver which of its paths work: the `path` numbers of the datagrams that arrived from it since the last confirmation. */
+  /** Confirms paths to the peer. Lists the `path` numbers of the peer's own datagrams that have arrived since the last confirmation. */
   readonly heard: readonly number[];
   readonly kind: string;
   readonly body: Uint8Array;

@@ -6,7 +6,7 @@ import type { Readable } from "node:stream";
 const PLAIN_PUBLISH = 0x30;
 const TOPIC_LENGTH_BYTES = 2;
 
-/** Encodes a plain PUBLISH into one buffer. `topic` must be ASCII. */
+/** Encodes a PUBLISH packet with QoS 0 and no retain flag into one buffer. `topic` must be ASCII. */
 export function encodePublish(topic: string, payload: Uint8Array): Buffer {
   const remainingLength = TOPIC_LENGTH_BYTES + topic.length + payload.length;
   const packet = Buffer.allocUnsafe(1 + LENGTH_BYTES_MAX + remainingLength);
@@ -18,7 +18,7 @@ export function encodePublish(topic: string, payload: Uint8Array): Buffer {
   return packet.subarray(0, at + payload.length);
 }
 
-/** Decodes a plain PUBLISH at the start of `bytes`. Returns null if the packet is of another type, incomplete, or over the limit. */
+/** Decodes a `PLAIN_PUBLISH` packet at the start of `bytes`. Returns null if the packet is of another type, incomplete, or too large. */
 export function decodePublish(
   bytes: Buffer,
   remainingLengthMax: number,
@@ -40,8 +40,8 @@ const EMPTY = Buffer.alloc(0);
 const LENGTH_BYTES_MAX = 4;
 
 /**
- * Removes oversized packets from an MQTT stream. Closing the connection is not an option: anyone can leave an oversized retained message on
- * a site broker, which would then close the connection again after every reconnect.
+ * Removes oversized packets from an MQTT stream. Closing the connection instead would not work: anyone can leave an oversized retained
+ * message on a site's broker, and the broker would deliver it again after every reconnect.
  */
 export class FrameFilter {
   readonly #remainingLengthMax: number;
@@ -94,7 +94,7 @@ export class FrameFilter {
 export function dropLargePackets(socket: Readable, remainingLengthMax: number, onDropped?: () => void): void {
   const filter = new FrameFilter(remainingLengthMax, onDropped);
   const push = socket.push.bind(socket);
-  // All incoming data passes through `push`, with or without TLS. A separate transform stream would add overhead to every message.
+  // Wrap `push`, which sees all incoming data, with or without TLS. A separate transform stream would add overhead to every message.
   socket.push = (chunk: Buffer | null, encoding) => {
     const rest = chunk && filter.pass(chunk);
     return rest?.length === 0 ? true : push(rest, encoding);
@@ -124,7 +124,7 @@ export class FrameGuard {
 
   /**
    * Consumes the next bytes of the stream, and stops once it has read `packetsMax` new packets. Returns the number of bytes consumed.
-   * Returns null if a packet is too large or has a malformed length, and the caller must then close the connection.
+   * Returns null if a packet is too large or has a malformed length. The caller must then close the connection.
    */
   take(chunk: Uint8Array, packetsMax: number): number | null {
     const carried = this.#head.length;

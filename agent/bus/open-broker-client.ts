@@ -15,7 +15,7 @@ const CLIENT_DIGITS = 16;
 const MESSAGES_AT_ONCE = 64;
 
 export interface BrokerLogin {
-  /** If empty, the node ID is used, so that a site broker's ACL can match this node's topics. */
+  /** The user name. If it is empty, the node ID is used, so that a broker's ACL can match the user name against this node's topics. */
   readonly user: string;
   readonly password: string;
 }
@@ -84,8 +84,8 @@ export function formatEndpoint(address: string | undefined, port: number | undef
 }
 
 /**
- * Returns an MQTT client ID that is unique per broker URL and epoch. A broker disconnects the previous client with the same ID, so two
- * agents with one identity must not share an ID. An attacker would have to guess `clientSecret` to take over the connection.
+ * Returns an MQTT client ID that is unique per process, broker URL and epoch. A broker disconnects a client when another connects with the
+ * same ID. So two agents with the same node ID need different client IDs, and `clientSecret` keeps an attacker from guessing the ID.
  */
 function linkClientId({ nodeId, url, epoch, clientSecret }: BrokerClientOptions): string {
   const digest = createHash("sha256").update(`${clientSecret} ${epoch.current} ${url}`).digest("hex");
@@ -114,7 +114,7 @@ export function parseBrokerUrl(url: string): BrokerAddress | null {
 /** A connection from this agent to a broker of the bus. */
 export interface LinkStatus {
   readonly url: string;
-  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
+  /** The node that runs the broker; null if no agent runs it, or if the node is not known yet. */
   readonly nodeId: string | null;
   readonly up: boolean;
   /** A human-readable reason why the link is down. Empty if it is up. */
@@ -131,7 +131,7 @@ export function disconnected(reason: string): LinkFault {
 
 export function toLinkFault(error: Error): LinkFault {
   const reason = error.message || String(error);
-  // The package `mqtt` gives its two timeouts no code.
+  // The two timeout errors of the `mqtt` package have no code, so match their messages.
   const isTimeout =
     reason === "connack timeout" || reason === "Keepalive timeout" || systemErrorCode(error) === "ETIMEDOUT";
   return { code: isTimeout ? "unresponsive" : "disconnected", reason };

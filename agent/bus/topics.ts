@@ -1,6 +1,6 @@
 /**
  * All topics are under `trivet/1`, so that an incompatible future version can share a broker with this one.
- * - `trivet/1/broker`: the ID of the node that runs the embedded broker; absent on a site broker
+ * - `trivet/1/broker`: the ID of the node that runs the embedded broker; absent on a broker that no agent runs
  * - `trivet/1/cluster/<cluster>/presence/<node>`: the node's retained `PresenceMessage`
  * - `trivet/1/cluster/<cluster>/inbox/<node>`: datagrams for the node
  */

@@ -6,17 +6,17 @@ import { type BrokerClientOptions, parseBrokerUrl, singleUseOptions } from "./op
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**
- * The first bytes of unauthenticated requests and responses, which a node without a valid cluster key uses to obtain one. No other packet
- * starts with these bytes. The bus does not protect the payloads, so the caller must authenticate and encrypt them itself.
+ * The first byte of an unauthenticated request or response. A node that has no valid cluster key sends such a request to obtain the key. No
+ * other packet starts with these bytes. The bus does not protect the payloads, so the caller must authenticate and encrypt them.
  */
 export const UNAUTHENTICATED_REQUEST = 4;
 export const UNAUTHENTICATED_RESPONSE = 5;
 
 /** The maximum number of nodes to ask per broker. */
 const RECEIVERS_MAX = 16;
-/** Lower than the limit of `Bus`, because no large packets are expected. */
+/** This is lower than the bus's `packetBytesMax`, because no large packets are expected. */
 const PACKET_BYTES_MAX = 64 * 1024;
-/** A broker may refuse clients that have no keep-alive. */
+/** A keep-alive is set because a broker may refuse clients that have none. */
 const KEEPALIVE_S = 10;
 
 export interface Requester extends Pick<BrokerClientOptions, "nodeId" | "login" | "tls" | "clock"> {
@@ -34,8 +34,8 @@ export interface UnauthenticatedRequest<Result> {
 }
 
 /**
- * Sends the request to the broker's own node, and to each node whose presence the broker delivers. A guest (see `BrokerAccess`) receives no
- * presence. Resolves with the first response, or with null on a timeout or if the broker is unreachable.
+ * Connects to the broker at `url`, and sends the request to the node that runs it and to each node whose presence it delivers. A broker
+ * delivers no presence to a guest (see `BrokerAccess`). Resolves with the first response, or with null on a timeout or a failed connection.
  */
 export function requestUnauthenticated<Result>(
   url: string,

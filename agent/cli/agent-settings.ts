@@ -26,10 +26,10 @@ interface AgentSettings {
   /** The key from the configured key file. Null if no key file is configured, or if the file is unusable (see `faults`). */
   readonly clusterKey: ReturnType<typeof readClusterKey> | null;
   readonly token: JoinToken | null;
-  /** Errors from reading the key file or token. They are tolerated only if the node has stored cluster keys, and so needs neither. */
+  /** Errors from reading the key file or token. A node with stored cluster keys needs neither, so the errors are listed, not thrown. */
   readonly faults: readonly ConfigError[];
   readonly sources: SettingsFound["sources"];
-  /** Reloads the settings with different values from the fleet. Throws a `ConfigError` if those are invalid. */
+  /** Reloads the settings with new values from the fleet. Throws a `ConfigError` if the values are invalid. */
   readonly withRemote: (remote: RemoteSettings) => SettingsFound;
 }
 
@@ -67,7 +67,7 @@ export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEn
     isNetworked: machine.runtimeDirectory !== undefined && isEncrypted,
   };
   const { settings: own } = load(known);
-  // Ignore the brokers of a token that is left over from another cluster.
+  // Use the token's brokers only if the token is for this cluster. It may be left over from another cluster.
   const all = token?.cluster === own.cluster ? { ...known, brokers: token.brokers } : known;
   const withRemote = (remote: RemoteSettings): SettingsFound => load(all, remote);
   const { settings, sources } = withStoredRemote(withRemote, await readRemoteSettings(own.data));
@@ -117,7 +117,7 @@ function otherCluster(token: JoinToken, { cluster }: Settings): ConfigError {
   return new ConfigError([{ setting: "cluster", source: "--cluster", found: cluster, allowed }]);
 }
 
-/** Returns the paths that systemd passes to this service: our LoadCredential= files and the first RuntimeDirectory= (systemd.exec(5)). */
+/** Returns the paths that systemd passes to the service: its `LoadCredential=` files and first `RuntimeDirectory=` (systemd.exec(5)). */
 function servicePaths(env: NodeJS.ProcessEnv) {
   const credential = (name: string): string | undefined => {
     const path = join(env["CREDENTIALS_DIRECTORY"] ?? "", name);

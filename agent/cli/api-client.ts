@@ -19,9 +19,8 @@ export interface ApiResponse {
 interface ApiRequest {
   /** Path and query. */
   readonly path: string;
-  /** If present, the request is a POST. */
+  /** With a body, the method defaults to POST. Without one, it defaults to GET. */
   readonly body?: string;
-  /** Overrides the default method. */
   readonly method?: "GET" | "DELETE";
   /** The timeout for each API that is tried. */
   readonly timeoutMs: number;
@@ -40,9 +39,9 @@ export type RetryPolicy =
   | "never";
 
 /**
- * Tries each API in turn and returns the first response. Moves on after a 503 (nothing was done), and for an idempotent request also
- * after a 504 (outcome unknown). Rejects with:
- * - `outcome-unknown` if a request that changes something was sent and its response was lost
+ * Tries each API in turn and returns the first response. After a 503 (nothing was done), it tries the next API. It does the same after a
+ * 504 (outcome unknown) if the request is idempotent. Rejects with:
+ * - `outcome-unknown` if the request may have changed something, but its response was lost
  * - `unreachable` if no API responded
  * - `interrupted` if `request.signal` was aborted
  */
@@ -64,7 +63,7 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
       unavailable = response;
     } catch (cause) {
       if (request.signal?.aborted === true) throw interrupted(request);
-      // Node reports a timeout with different errors, depending on how far the request got.
+      // Check the signal, because Node reports a timeout with different errors depending on how far the request got.
       const reason = signal.aborted ? "timed out" : messageOf(cause);
       if (request.retry !== "safe" && !isTrivetError(cause, "not-connected")) {
         lost = responseLost(api, reason, cause);
@@ -170,8 +169,8 @@ function notConnected(cause: Error, { authorities }: ApiAddress): TrivetError {
 const PROBE_MS = 1_000;
 
 /**
- * Reorders `apis` to start with the first API that responds now. A hung agent still accepts requests, so using it would cost a
- * full timeout and could leave the outcome unknown.
+ * Rotates `apis` to start with the first one that responds to a probe. A hung agent still accepts connections, so sending it the real
+ * request would cost a full timeout and could leave the outcome unknown.
  */
 export async function responsiveFirst(apis: readonly ApiAddress[]): Promise<readonly ApiAddress[]> {
   if (apis.length < 2) return apis;
@@ -220,8 +219,8 @@ export function errorForFailover(response: ApiResponse, retryStatuses = NOT_DONE
 }
 
 /**
- * Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. The body must have the `required`
- * fields, which is enough to tell an agent from another program. The body is not validated beyond that.
+ * Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. The only validation is that the body
+ * has the `required` fields. That is enough to distinguish an agent from another program.
  */
 export function parseResponse<T = Readonly<Record<string, unknown>>>(
   response: ApiResponse,

@@ -7,7 +7,7 @@ export const DEFAULT_API = "http://127.0.0.1:4001";
 /** The socket of an agent under systemd. Only root and the agent's user can access it. */
 const SYSTEM_SOCKET = "/run/trivet/api.sock";
 
-/** For every command that talks to an agent. */
+/** The `--api` flag, for every command that talks to an agent. */
 export const API_FLAG: FlagSpec = {
   name: "api",
   placeholder: "URL",
@@ -27,7 +27,7 @@ export const API_FLAG: FlagSpec = {
   ],
 };
 
-/** For commands that must run on one specific agent. */
+/** The variant of `--api` that takes a single URL, for commands that must run on one specific agent. */
 export const ONE_API_FLAG: FlagSpec = {
   ...API_FLAG,
   isList: false,
@@ -51,8 +51,8 @@ export function resolveApis(args: ParsedArguments, flag = "api"): readonly ApiAd
 }
 
 /**
- * Throws a `UsageError` if a secret would cross the network unencrypted. Agents serve the network only over TLS, so such a URL is
- * either a typo or not an agent.
+ * Throws a `UsageError` if the access token would cross the network unencrypted. An agent accepts remote clients only over TLS, so a remote
+ * `http:` URL is either a typo or not an agent's.
  */
 function assertConfidential(api: ApiAddress): void {
   const { url } = api;
@@ -101,7 +101,7 @@ export interface ApiAddress {
   readonly token: string | null;
   /** Creates a proof of authorization that is valid for one request. It is sent instead of `token`. */
   readonly prove?: (request: { readonly method: string; readonly path: string }) => string;
-  /** If set, an agent of another cluster refuses the request. */
+  /** The ID of the expected cluster. If it is set, an agent of another cluster refuses the request. */
   readonly clusterId?: string;
   /** The trusted CA certificates as PEM. Null selects Node's built-in Mozilla list. */
   readonly authorities: string | null;
@@ -128,7 +128,7 @@ export function isLoopbackApi(api: Pick<ApiAddress, "url">): boolean {
   return socketPathOf(api) === null && isLoopbackHost(hostOfUrl(api.url));
 }
 
-/** Returns null for a TCP address. */
+/** Returns the path of the API's Unix socket, or null for a TCP address. */
 export function socketPathOf({ url }: Pick<ApiAddress, "url">): string | null {
   return url.startsWith(UNIX) ? url.slice(UNIX.length) : null;
 }

@@ -7,19 +7,19 @@ import { printable } from "./text-table.ts";
 /** The APIs of the other `trivet dev` nodes, which use the ports that follow the default port. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
 const DEFAULT_TIMEOUT_MS = 1_000;
-/** The timeout for probing `NEXT_APIS`. It is longer than for the default API, because the command fails if none of them responds. */
+/** The timeout for probing `NEXT_APIS`. It is longer than `DEFAULT_TIMEOUT_MS`, because the command fails if none of them responds. */
 const NEXT_TIMEOUT_MS = 5_000;
 
 /**
  * Like `resolveApis`, but for commands that any node can serve. If the user named no API, the other local nodes of the same cluster are
- * added as fallbacks. Requests to them carry the cluster id, since another cluster may take over a port at any time.
+ * added as fallbacks. Requests then carry the cluster ID, because an agent of another cluster may take over a port at any time.
  *
- * If the default API does not respond, `NEXT_APIS` are probed for a node that is in the same cluster as the default API's node.
+ * If the default API does not respond, this probes `NEXT_APIS` for another node of the same cluster.
  */
 export async function resolveClusterApis(args: ParsedArguments): Promise<readonly ApiAddress[]> {
   const apis = resolveApis(args);
   const [usual] = apis;
-  // Never send an access token to a port that the user did not choose.
+  // Add fallbacks only for the default API, and only without an access token, which must never go to a port that the user did not choose.
   if (usual?.url !== DEFAULT_API || usual.token !== null || explicitUrls(args).length > 0) return apis;
   const status = await fetchStatus(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
@@ -40,8 +40,8 @@ async function findNeighbour(url: string): Promise<AgentStatus> {
 }
 
 /**
- * Guesses from a node's name and port whether it is in the same `trivet dev` cluster as node-1, which serves the default API. The guess is
- * needed if the node does not know node-1's API address, because node-1 was removed or has been down since the node started.
+ * Guesses from a node's name and port whether it is in the same `trivet dev` cluster as node-1, which serves the default API. Normally the
+ * node's status lists node-1's API. The guess is needed if node-1 was removed, or has been down ever since the node started.
  */
 function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);

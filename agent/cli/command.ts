@@ -15,12 +15,12 @@ export interface CommandGroup {
 export interface Command
   extends Omit<CommandGroup, "subcommands">,
     Partial<Pick<CommandGroup, "subcommands">> {
-  /** The operands as shown in the help, such as `FILE [TABLE]`. Those without brackets are required, and `FILE...` may be repeated. */
+  /** The operands as shown in the help, such as `FILE [TABLE]`. Brackets mark an optional operand, and `...` a repeatable one. */
   readonly operands?: string;
   /** True if all arguments, including flags, are passed on to another program. */
   readonly isPassThrough?: true;
   readonly flags?: readonly FlagSpec[];
-  /** Maps a command line to what it does. */
+  /** Examples for the help. Each key is a command line, and its value describes what the command does. */
   readonly examples?: Readonly<Record<string, string>>;
   /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
   run(args: ParsedArguments): Promise<number> | Promise<void>;
@@ -156,7 +156,7 @@ function toOption(spec: FlagSpec): { type: "string" | "boolean"; multiple: boole
   return { type, multiple: true, ...(spec === HELP ? { short: "h" } : {}) };
 }
 
-/** Returns "" for a boolean flag. */
+/** Returns the value given for a flag, or "" for a boolean flag. Throws a `UsageError` if a value is missing or unexpected. */
 function flagValue(
   spec: FlagSpec,
   token: {
@@ -170,7 +170,7 @@ function flagValue(
     return "";
   }
   if (token.value === undefined) throw new UsageError(`${token.rawName} needs a value: ${spec.placeholder}`);
-  // In `--data --http`, the value was probably forgotten. A value that starts with a dash must be written as `--data=--http`.
+  // Reject `--data --http`, where the value was probably forgotten. A value that starts with a dash needs `=`, as in `--data=--http`.
   if (!token.inlineValue && /^-./.test(token.value)) {
     throw new UsageError(
       `${token.rawName} needs a value, found ${token.value} (or write ${token.rawName}=${token.value})`,
@@ -197,7 +197,7 @@ export class UsageError extends Error {
   override readonly name = "UsageError";
 }
 
-/** Scripts and service managers rely on these. */
+/** The CLI's exit codes. Scripts and service managers rely on their values. */
 export const EXIT_CODE = {
   done: 0,
   failed: 1,
@@ -225,7 +225,7 @@ export function printResult(args: ParsedArguments, result: unknown, text: string
   printLines([args.has("json") ? JSON.stringify(result, null, 2) : text]);
 }
 
-/** Returns false if the caller should wait for stdout to drain. */
+/** Writes the lines to stdout. Returns false if the caller should wait for stdout to drain. */
 export function printLines(lines: readonly string[]): boolean {
   return process.stdout.write(lines.map((line) => `${line}\n`).join(""));
 }

@@ -6,7 +6,7 @@ export interface DurationFlag extends FlagSpec {
   readMs(args: ParsedArguments): number;
 }
 
-/** A flag that takes `60`, `60s`, `1m` and so on. */
+/** Defines a flag whose value is a duration, such as `60`, `60s` or `1m`. */
 export function durationFlag(spec: {
   readonly name: string;
   /** The help text. The default is appended to it. */

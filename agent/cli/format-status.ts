@@ -38,7 +38,7 @@ export function formatStatus(status: StatusResponse): string[] {
     ...snapshotLines(raft.snapshot),
     ...keyLines(status),
     ...titled("fleet", fleetLines(status.fleet ?? null)),
-    // The fleet's report includes the software.
+    // In a fleet, the lines above already list the software.
     ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
     ...titled("stream", status.stream ? streamLines(status.stream) : []),
     ...titled(
@@ -136,7 +136,7 @@ function describeAbsence({ awayMs }: MemberStatus): string {
   return awayMs === null ? "no" : `no, for ${describeTime(awayMs)}`;
 }
 
-/** Returns the member's API URL as reachable from the queried box. A local address is preferred to a network address. */
+/** Returns the URL at which the queried box can reach the member's API. A local address is preferred to a network address. */
 function apiSeenFrom(status: AgentStatus, member: MemberStatus): string {
   const [here, network] = [false, true].map((isNetwork) =>
     apiUrlFor(member, { isNetwork, host: "127.0.0.1" }, status),
@@ -173,7 +173,7 @@ function formatDuration(durationMs: number): string {
   return shown.map(([amount, unit]) => `${amount}${unit}`).join(" ");
 }
 
-/** Parses a `/status` response. Throws the error from `errorFromResponse` if it is not a status. */
+/** Parses a `/status` response. Throws the error from `errorFromResponse` if the response is anything but an agent's status. */
 export function parseStatus(response: ApiResponse): StatusResponse {
   return parseResponse<StatusResponse>(response, "node", "cluster", "raft", "members", "links");
 }

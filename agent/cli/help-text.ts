@@ -72,7 +72,7 @@ export function wrap(text: string, width: number): string[] {
   return lines;
 }
 
-/** `others` must list all other commands of `trivet`. */
+/** Returns the `trivet completion` command. `others` must list all other commands of `trivet`. */
 export function completionCommand(others: CommandGroup["subcommands"]): CommandGroup {
   const shell = (name: string, preamble: string): Command => ({
     name,

@@ -36,7 +36,7 @@ async function run(invocation: Invocation): Promise<number> {
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;
 }
 
-/** Exits once stdout is flushed. `process.exit` alone would drop output that is waiting for a full pipe. Write errors are handled below. */
+/** Exits once stdout is flushed, because `process.exit` drops output that is still buffered. The listener below handles write errors. */
 function exitWhenFlushed(code: number): void {
   if (process.stdout.writableLength === 0) process.exit(code);
   process.stdout.write("", (error) => error || process.exit(code));

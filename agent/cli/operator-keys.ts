@@ -12,7 +12,7 @@ import { operatorToken } from "../security/keys/operator-token.ts";
 import { type ApiAddress, isLoopbackApi, resolveApis } from "./api-flags.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
 
-/** For commands that require read access to the agent's data directory. */
+/** The `--data` flag of commands that need read access to the agent's data directory. */
 export const DATA_FLAG: FlagSpec = {
   name: "data",
   placeholder: "DIR",
@@ -39,9 +39,11 @@ export function readActiveKey(args: ParsedArguments): ClusterKey {
 }
 
 /**
- * Prepares `apis` for admin requests. Without an access token, a request to a loopback port carries an operator token, which proves that
- * this user can read the agent's identity key. If the key is unreadable, the request has no token at all: `trivet dev` needs none, and
- * any other agent responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
+ * Prepares `apis` for admin requests. A plain HTTP request to a loopback port gets an operator token if it has no access token. The
+ * operator token proves that this user can read the agent's identity key.
+ *
+ * If that key is unreadable, the request is sent without a token: `trivet dev` needs none, and other agents respond with instructions. But
+ * if the directory was given with `--data`, an unreadable key throws `no-keys`.
  */
 export function apisForAdmin(
   args: ParsedArguments,
@@ -88,7 +90,7 @@ function read(path: string): readonly Buffer[] {
   }
 }
 
-/** Reads a file safely as root. The agent's user could have replaced it with a symlink, or with a FIFO that blocks forever. */
+/** Reads a file safely as root. The agent's user could have replaced the file with a symlink, or with a FIFO that blocks forever. */
 function readWithoutFollowing(path: string): Buffer {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
   try {

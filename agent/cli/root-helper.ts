@@ -9,7 +9,7 @@ import { UsageError } from "./command.ts";
 
 /** The agent is unprivileged. Work that needs root is done by helpers, which systemd starts on the first connection to their socket. */
 
-/** Returns the helper's logger, and a signal that aborts when the helper is told to stop. */
+/** Returns the helper's logger, and a signal that aborts on SIGTERM or SIGINT. */
 export function startHelper(): { readonly logger: Logger; readonly signal: AbortSignal } {
   const stop = new AbortController();
   for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
@@ -22,12 +22,12 @@ interface HelperSocket {
   readonly server: Server;
   /** The `FileDescriptorName` in the socket unit. */
   readonly fdName: string;
-  /** If set, the helper listens here instead of on systemd's socket. It then keeps running when idle, since nothing would restart it. */
+  /** If set, the helper listens on this path instead of systemd's socket. It then stays up when idle, because nothing would restart it. */
   readonly path: string | undefined;
 }
 
 interface Helper {
-  /** At least one of them must have a path, or be passed by systemd. */
+  /** At least one socket must have a `path` or be passed in by systemd. */
   readonly sockets: readonly HelperSocket[];
   /** The flag that sets a socket's `path`, for the error message. */
   readonly flag: string;

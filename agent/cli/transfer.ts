@@ -36,9 +36,9 @@ export class Progress {
   }
 }
 
-/** The default stall timeout. It is long because no bytes flow while the agent, which has its own timeouts, processes a large database. */
+/** The default `stallMs`. It is long because no bytes flow while the agent processes a large database. The agent has its own timeouts. */
 const STALL_MS = 24 * 3_600_000;
-/** After this long without data, the agent is probed, by default. The probe has the same timeout. */
+/** The default for `quietMs`. After this long without data, a probe checks that the agent responds. The probe has the same timeout. */
 const QUIET_MS = 5_000;
 
 interface Timeouts {
@@ -47,8 +47,8 @@ interface Timeouts {
 }
 
 /**
- * Runs a transfer of unlimited duration with the agent at `api`. The transfer must pipe its data through `meter`. `signal` aborts
- * if no data flows for `stallMs`, or if the agent stops responding.
+ * Runs a transfer to or from the agent at `api`, with no limit on its total duration. `transfer` must pipe its data through `meter`.
+ * `signal` aborts if no data flows for `stallMs`, or if the agent stops responding.
  */
 export async function withStallTimeout<T>(
   api: ApiAddress,
@@ -81,11 +81,11 @@ interface Upload extends Timeouts {
   readonly target: string;
   readonly path: string;
   readonly size: number;
-  /** Shown while the response is awaited. */
+  /** The status message to show between the end of the upload and the response. */
   readonly whenSent?: string;
 }
 
-/** Posts a file and shows the progress. Rejects as `sendRequest` does, or with the reason why `withStallTimeout` has aborted it. */
+/** Posts a file and shows the progress. Rejects with the errors of `sendRequest`, or with the abort reason from `withStallTimeout`. */
 export async function uploadFile(
   api: ApiAddress,
   { target, path, size, whenSent, ...timeouts }: Upload,

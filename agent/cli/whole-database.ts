@@ -14,7 +14,7 @@ import { errorForFailover, firstApi, parseResponse, readResponse, sendRequest } 
 import type { ApiAddress } from "./api-flags.ts";
 import { Progress, uploadFile, withStallTimeout } from "./transfer.ts";
 
-/** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
+/** These HTTP statuses mean that an agent has no data or cannot serve it now, so the next agent is tried. */
 const UNAVAILABLE_STATUSES = [502, 503, 504];
 
 interface WantedBackup {
@@ -50,7 +50,7 @@ export function fetchBackup(
   });
 }
 
-/** Saves the response of `/db/backup?QUERY` as `to`. */
+/** Requests `/db/backup?QUERY` and saves the response to the file `to`, or to stdout if `to` is `-`. */
 function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: string): Promise<Downloaded> {
   const path = `/db/backup?${query}${isOwn ? "&noleader" : ""}`;
   // Hide the progress line if the backup itself is written to the terminal, where the two would be mixed.
@@ -60,14 +60,14 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
       const incoming = await sendRequest(api, { method: "GET", path, headers: {}, body: "", signal });
       if (incoming.statusCode !== 200)
         throw errorForFailover(await readResponse(api, incoming), UNAVAILABLE_STATUSES);
-      // An error destroys both streams and is thrown by `saveAs`.
+      // The callback can ignore errors, because an error destroys both streams and `saveAs` then throws it.
       const content = pipe(incoming, meter, () => undefined);
       await saveAs(to, content);
       return { bytes: progress.bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
     } catch (error) {
       const isBroken = signal.aborted || systemErrorCode(error) === "ECONNRESET";
       const reason = signal.aborted ? signal.reason : error;
-      // Bytes that were already written to stdout rule out a retry.
+      // Try the next agent after a broken transfer, but not if part of the backup has already been written to stdout.
       if (!isBroken || (to === "-" && progress.bytes > 0)) throw reason;
       throw new TrivetError("try-next-agent", messageOf(reason), { cause: error });
     }
@@ -79,7 +79,7 @@ async function saveAs(path: string, content: Readable): Promise<void> {
   const partial = `${path}.part`;
   const cancelRemoval = removeOnSignal(partial);
   try {
-    // Create the file exclusively, so that a planted symlink is not followed. This may run as root in a directory that the agent can write.
+    // Create the file exclusively, so that a planted symlink is not followed. Root may run this in a directory that the agent can write to.
     await rm(partial, { force: true });
     await pipeline(content, createWriteStream(partial, { flags: "wx", mode: 0o600, flush: true }));
     await rename(partial, path);
@@ -129,8 +129,8 @@ interface Downloaded {
 }
 
 /**
- * Builds a backup locally, for an agent that has no disk space to build it. Downloads the raw database and converts it in a
- * temporary directory, next to `path` if that is safe.
+ * Builds a backup locally, because the agent has no disk space to build it. Downloads the raw database and converts it in a temporary
+ * directory next to `path`. If other users could tamper with that location, the system's temporary directory is used instead.
  */
 async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: string): Promise<Downloaded> {
   const { isSql, hasKeys } = wanted;
@@ -156,7 +156,7 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
   }
 }
 
-/** False if another user, such as the agent's, could replace a file in this directory with a symlink, which SQLite would follow. */
+/** Whether `directory` is safe from other users, such as the agent's user. SQLite would follow a symlink that they planted there. */
 async function isPrivateDirectory(directory: string): Promise<boolean> {
   const { uid, mode } = await stat(directory);
   const isShared = (mode & 0o022) !== 0 && (mode & 0o1000) === 0;
@@ -185,11 +185,11 @@ export async function createTemporaryDirectory(
 /** The signals for Ctrl-C, `kill` and a closed terminal. */
 const EXIT_SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
-/** Deletes `path` recursively if a signal terminates the process. Returns a function that cancels this. */
+/** Arranges for `path` to be deleted recursively if a signal terminates the process. Returns a function that cancels the deletion. */
 function removeOnSignal(path: string): () => void {
   const onSignal = (signal: NodeJS.Signals): void => {
     rmSync(path, { recursive: true, force: true });
-    // Raise the signal again. The handler has been removed, so it now terminates the process.
+    // Raise the signal again. This handler has been removed, so the signal now terminates the process.
     process.kill(process.pid, signal);
   };
   for (const signal of EXIT_SIGNALS) process.once(signal, onSignal);

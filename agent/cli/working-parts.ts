@@ -4,7 +4,7 @@ import { parseStatus } from "./format-status.ts";
 
 const TIMEOUT_MS = 15_000;
 
-/** Returns one phrase for each part of this box that works now, or none if the agent does not respond. */
+/** Lists the parts of this box that currently work, such as "the agent". The list is empty if the agent does not respond. */
 export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly string[]> {
   const status = await getApi(apis, "/status", TIMEOUT_MS)
     .then(parseStatus)
@@ -20,7 +20,7 @@ export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly
   const parts = {
     "the agent": true,
     "access to the cluster": canQuery,
-    // A box that has lost its data rejoins as a new member.
+    // Include the member ID, so that the lists from before and after an update differ if the box lost its data and rejoined.
     [`the replica ${node.memberId}`]: hasReplica,
     "the Kubernetes node": kubernetes?.boxes.some(({ nodeId, isReady }) => nodeId === node.id && isReady),
     "the site's uplink": fleet?.isLinked,

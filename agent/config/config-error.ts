@@ -8,7 +8,7 @@ export interface ConfigProblem {
   readonly allowed: string;
 }
 
-/** An invalid configuration. The error lists all problems, so that a single run shows them all. */
+/** An invalid configuration. The error lists all problems, so that the operator can fix them in one pass. */
 export class ConfigError extends Error {
   override readonly name = "ConfigError";
   readonly problems: readonly ConfigProblem[];

@@ -13,8 +13,8 @@ const ALL_UNITS_MS: Readonly<Record<string, number>> = {
 const DURATION = /^\+?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:ns|us|\u00b5s|\u03bcs|ms|s|m|h|d))+$/;
 
 /**
- * Parses a duration into milliseconds. The syntax is that of Go's `time.ParseDuration` (`300ms`, `1.5h`, `1m30s`), plus days (`7d`).
- * A number without a unit is in `bareUnit`. If `bareUnit` is omitted, only 0 needs no unit. Returns undefined for invalid text.
+ * Parses a duration into milliseconds. The syntax is that of Go's `time.ParseDuration` (`300ms`, `1.5h`, `1m30s`), plus days (`7d`). A bare
+ * number is read in `bareUnit`. Without `bareUnit`, every number except 0 needs a unit. Returns undefined for invalid text.
  */
 export function parseDuration(text: string, bareUnit?: DurationUnit): number | undefined {
   if (text === "0") return 0;
@@ -29,7 +29,7 @@ export function parseDuration(text: string, bareUnit?: DurationUnit): number | u
   return Number.isFinite(sum) ? Number(sum.toPrecision(15)) : undefined;
 }
 
-/** Formats milliseconds in the largest unit that divides them: `90s`, `2h`. */
+/** Formats a duration in the largest unit that gives a whole number, such as `90s` or `2h`. */
 export function formatDuration(durationMs: number): string {
   if (durationMs === 0) return "0";
   const [unit, unitMs] = Object.entries(UNIT_MS).findLast(([, ms]) => durationMs % ms === 0) ?? ["ms", 1];

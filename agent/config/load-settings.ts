@@ -14,7 +14,7 @@ export interface SettingsInput {
   readonly remote?: RemoteSettings;
 }
 
-/** Uses the same keys as the YAML file. `origin` names the part of the fleet's documents that set the value. */
+/** Settings from the fleet, under the same keys as in the YAML file. `origin` names the part of the documents that set the value. */
 export type RemoteSettings = Readonly<Record<string, { readonly value: unknown; readonly origin: string }>>;
 
 export interface SettingsFound {
@@ -104,7 +104,7 @@ function findConflicts(
     report(key, `${settings[key]}`, `request-timeout-max-ms allows at most ${settings.requestTimeoutMsMax}`);
   }
 
-  // The local network is not trusted. Traffic that is neither encrypted nor authenticated must stay on this machine.
+  // The local network is not trusted, so traffic that is neither encrypted nor authenticated must stay on this machine.
   const needsKey =
     "only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. Create one with `trivet key` and pass it with --key, or use a join token";
   const needsLoopback =
@@ -137,7 +137,7 @@ function textFlag(flag: string | readonly string[] | undefined): string | undefi
 
 const QUOTE_LENGTH_MAX = 100;
 
-/** Quotes a value for messages and logs. Text before an @ is hidden, because it may be a password, and so is an age key. */
+/** Quotes a value for messages and logs. Hides any text before an @, which may be a password. Also hides secret keys from `age-keygen`. */
 function quote(found: unknown): string {
   const text = (JSON.stringify(found) ?? String(found))
     .replace(/[^"]*@/g, "...@")
@@ -170,7 +170,7 @@ function readSettingsFile(
 
   let documents: readonly unknown[];
   try {
-    // A flat mapping needs no aliases, and nested aliases can expand exponentially.
+    // Forbid aliases. The file does not need them, and nested aliases can expand exponentially.
     documents = loadAll(text, { maxAliases: 0, schema: FAILSAFE_SCHEMA });
   } catch (error) {
     return fail(describeError(error), "the config file must be valid YAML 1.2, without aliases");

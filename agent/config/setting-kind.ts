@@ -2,7 +2,7 @@ import { isIP, isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
 import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
-/** Defines how a setting is parsed. Input is a string, or a list or map from YAML. Environment variables give lists as strings. */
+/** Defines how a setting is parsed. The input is a string, or a YAML list or map. A list in an environment variable is comma-separated. */
 export interface SettingKind<T> {
   /** The placeholder for the value in the help, such as `HOST:PORT`. */
   readonly placeholder: string;
@@ -12,7 +12,7 @@ export interface SettingKind<T> {
   readonly isList?: true;
   /** Returns undefined if `found` is invalid. */
   parse(found: unknown): T | undefined;
-  /** How the help shows a default, if the bare value would be unclear. */
+  /** Formats a default for the help text. Needed only if the bare value would be unclear. */
   format?(value: T): string;
 }
 
@@ -35,7 +35,7 @@ export function integer(range: Range<string>): SettingKind<number> {
   };
 }
 
-/** A duration such as `60`, `60s` or `1m`. `range.unit` is the unit of the limits, of the result, and of a number that has no unit. */
+/** A duration such as `60`, `60s` or `1m`. The limits, the result and a bare number such as `60` are all in `range.unit`. */
 export function duration(range: Range<"seconds" | "milliseconds">): SettingKind<number> {
   const unit = range.unit === "seconds" ? "s" : "ms";
   const format = (value: number): string => formatDuration(value * UNIT_MS[unit]);
@@ -51,7 +51,6 @@ export function duration(range: Range<"seconds" | "milliseconds">): SettingKind<
   };
 }
 
-/** One word of a fixed set. */
 export function choice<const T extends string>(words: readonly T[]): SettingKind<T> {
   return {
     placeholder: words.join("|"),
@@ -60,7 +59,7 @@ export function choice<const T extends string>(words: readonly T[]): SettingKind
   };
 }
 
-/** A directory, made absolute from the working directory. */
+/** A directory path. A relative path is resolved against the working directory. */
 export const directory: SettingKind<string> = {
   placeholder: "DIR",
   allowed: "the value must be a directory path",
@@ -73,7 +72,7 @@ export const directory: SettingKind<string> = {
 
 export const optionalDirectory: SettingKind<string | null> = directory;
 
-/** A file path, made absolute from the working directory. */
+/** A file path. A relative path is resolved against the working directory. */
 export const file: SettingKind<string> = {
   placeholder: "FILE",
   allowed: "the value must be a file path",
@@ -82,7 +81,7 @@ export const file: SettingKind<string> = {
 
 export const optionalFile: SettingKind<string | null> = file;
 
-/** Accepts `false` too, because YAML 1.1 tools and many users treat it as a synonym of `off`. */
+/** True for `off`, and also for `false`, because YAML 1.1 tools and many users treat the two as synonyms. */
 function isOff(found: unknown): boolean {
   return typeof found === "string" && /^(?:off|false)$/i.test(found);
 }
@@ -94,7 +93,7 @@ export const optionalPath: SettingKind<string | null> = {
   parse: (found) => (isOff(found) ? null : directory.parse(found)),
 };
 
-/** A string that satisfies `isValid`, which `what` describes. Null if unset. */
+/** A string that satisfies `isValid`, or null if unset. `what` describes the valid values in the error message. */
 export function optionalText(
   placeholder: string,
   what: string,
@@ -243,7 +242,7 @@ function parseList(found: unknown, countMax: number): readonly unknown[] | undef
   return Array.isArray(list) && list.length <= countMax ? list : undefined;
 }
 
-/** URLs of servers, without a path, at most `countMax`. */
+/** At most `countMax` server URLs, each without a path. */
 export function httpUrls(countMax: number): SettingKind<readonly string[]> {
   const isUrl = (url: unknown): url is string =>
     typeof url === "string" && parseHostPort(/^https?:\/\/(.*)$/.exec(url)?.[1] ?? "") !== undefined;
@@ -260,7 +259,7 @@ export function httpUrls(countMax: number): SettingKind<readonly string[]> {
 
 const ITEMS_MAX = 32;
 
-/** A list of strings that each satisfy `isValid`, which `what` describes. `none` is the empty list. */
+/** A list of strings that each satisfy `isValid`. `what` describes a valid item in the error message. `none` yields the empty list. */
 export function stringList(
   placeholder: string,
   what: string,
@@ -351,7 +350,7 @@ export interface HostPort {
   readonly port: number;
 }
 
-/** Reads `127.0.0.1:4001`, `localhost:4001` or `[::1]:4001`; undefined if it is none of these. */
+/** Parses an address such as `127.0.0.1:4001`, `localhost:4001` or `[::1]:4001`. Returns undefined if the text is invalid. */
 export function parseHostPort(text: string): HostPort | undefined {
   const match = /^(?:\[(?<ipv6>[^\]]*)\]|(?<name>[A-Za-z0-9.-]+)):(?<port>\d{1,5})$/.exec(text);
   const { ipv6, name, port: digits } = match?.groups ?? {};
@@ -364,7 +363,7 @@ export function parseHostPort(text: string): HostPort | undefined {
   return { host: name.toLowerCase(), port };
 }
 
-/** The inverse of `parseHostPort`; also the authority of a URL (RFC 3986 3.2). */
+/** The inverse of `parseHostPort`. The result is also valid as the authority of a URL (RFC 3986 3.2). */
 export function formatHostPort({ host, port }: HostPort): string {
   return `${isIPv6(host) ? `[${host}]` : host}:${port}`;
 }

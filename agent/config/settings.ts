@@ -44,13 +44,13 @@ export interface Setting<T> {
   /** One line of help, without the range and the default. */
   readonly doc: string;
   /**
-   * If present, a fleet operator can change the setting remotely, with effect immediately or after a restart. Omit it for any
-   * setting that could disconnect the box or block the next fleet document.
+   * If present, a fleet operator can change the setting remotely. A `live` change applies at once, and a `restart` change at the next
+   * start. Omit this field for any setting that could disconnect the box or block the next fleet document.
    */
   readonly remote?: "live" | "restart";
 }
 
-/** Each ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 seconds. */
+/** Keepalive to the fleet's broker. A ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 s. */
 export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
 
 /** The facts about this machine that defaults may depend on. */
@@ -532,7 +532,7 @@ function nameFrom(hostname: string): string {
   return plain.slice(0, 63) || "node";
 }
 
-/** The parts of a fleet's documents that a setting can come from, as they are shown to people. */
+/** The display names for the parts of a fleet's documents that a setting can come from. */
 export const ORIGINS = ["fleet", "fleet rule", "site", "site rule"] as const;
 export type Origin = (typeof ORIGINS)[number];
 

@@ -72,7 +72,7 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
   );
 }
 
-/** Omits pods and Kubernetes programs, which the `Kubernetes` component lists. */
+/** Returns the entries of a box's "Runs" column. Pods and Kubernetes programs are omitted, because `Kubernetes` lists them. */
 function dutiesOf({ name, role, isUp }: NodeSummary, { failover }: Overview): readonly string[] {
   if (!isUp) return [];
   const duties = { API: true, datastore: role !== "spare", "site address": failover?.holder === name };

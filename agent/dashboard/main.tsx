@@ -113,7 +113,7 @@ function isProgress({ is }: FleetNote): boolean {
   return is === "updating" || is === "pending" || is === "rolled back";
 }
 
-/** Shows the write charts that have data. A rate below `LOAD_MIN` does not count, because even an idle cluster writes occasionally. */
+/** Shows the write charts that have data. Even an idle cluster writes occasionally, so rates below `LOAD_MIN` do not count as data. */
 function Load({ overview: { history, status } }: { readonly overview: Overview }): preact.JSX.Element {
   const hasLatency = history.some(({ writeMs }) => writeMs !== null);
   const hasWrites = hasLatency || history.some(({ writesPerSecond }) => (writesPerSecond ?? 0) >= LOAD_MIN);
@@ -164,7 +164,7 @@ function Attention({ overview }: { readonly overview: Overview }): preact.JSX.El
     ...(failover?.problems ?? []),
     ...(kubernetes?.problems ?? []),
     ...(kubernetes?.warnings ?? []),
-    // The fleet's notes include those about updates.
+    // Prefer the fleet report, because its notes already include the notes of the update report.
     ...((fleet ?? update)?.notes ?? [])
       .filter((note) => !isProgress(note))
       .map((note) => `${fleet ? "Fleet" : "Updates"}: ${describeNote(note)}`),

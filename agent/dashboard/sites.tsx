@@ -1,10 +1,10 @@
 import { useEffect, useState } from "preact/hooks";
 
 const POLL_MS = 5_000;
-/** A cluster that has no table `site` is asked this rarely. */
+/** The polling interval while the database has no `site` table. */
 const ABSENT_POLL_MS = 60_000;
 const ROWS_MAX = 100;
-/** The collector rewrites every row each ten minutes, so a row that is older than this says nothing about the present. */
+/** `trivet fleet collect` rewrites each row every ten minutes. A row older than this means that the collector has stopped. */
 const STALE_S = 1_800;
 
 const HEALTH = `iif(checked < unixepoch() - ${STALE_S}, 'no collector', health)`;
@@ -15,7 +15,7 @@ const LIST = `SELECT site, ${HEALTH}, state, report ->> 'nodes', report ->> 'age
 
 type Row = readonly (string | number | null)[];
 
-/** Shows the table `site` that `trivet fleet collect` keeps, worst first. The database sorts and searches, so the page stays small. */
+/** Lists the sites that `trivet fleet collect` has recorded, worst first. Sorting and searching run in SQL, so the page stays small. */
 export function Sites(): preact.JSX.Element | null {
   const [search, setSearch] = useState("");
   const [found, setFound] = useState<readonly (readonly Row[])[] | null>(null);
@@ -115,7 +115,7 @@ function ageOf(unixS: string | number): string {
       : `${Math.round(minutes / 1_440)} days`;
 }
 
-/** Resolves with the rows of each statement, or with null if the database has no such table, or the user may not read it. */
+/** Resolves with the rows of each statement. Resolves with null if the `site` table is missing or the user may not read it. */
 async function query(
   statements: readonly unknown[],
   signal: AbortSignal,

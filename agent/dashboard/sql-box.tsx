@@ -108,7 +108,7 @@ async function runSql(path: string, sql: string): Promise<readonly SqlResult[]> 
   }
 }
 
-/** A JSON reviver that keeps integers above 53 bits as their source text, if the browser provides it. SQLite's integers have 64 bits. */
+/** A JSON reviver that avoids rounding SQLite's 64-bit integers. Above 53 bits it returns the source text, if the browser provides it. */
 function exactly(_key: string, value: unknown, context?: { readonly source?: string }): unknown {
   const isRounded = typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value);
   return isRounded ? (context?.source ?? value) : value;

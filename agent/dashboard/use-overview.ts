@@ -8,7 +8,7 @@ import type { UpdateReport } from "../update/report.ts";
 const POLL_MS = 1_000;
 const TIMEOUT_MS = 5_000;
 
-/** The response of `/overview`. A service adds its field only while it runs. */
+/** The response of `/overview`. Each optional field is present only while the corresponding service is running. */
 export interface Overview extends CoreOverview {
   readonly fleet?: FleetReport | null;
   readonly update?: UpdateReport | null;

@@ -34,7 +34,7 @@ const NODE_ID = /^[0-9a-f]{32}$/;
 /** Asks all agents to announce themselves. */
 export const QUERY = encode({ type: "query", questions: [{ type: "PTR", name: SERVICE }] });
 
-/** `hostName` is an additional name for the address, such as `shop-2.local`. */
+/** Encodes an announcement as a DNS response. If `hostName` is given, such as `shop-2.local`, it gets an address record too. */
 export function encodeAnnouncement(announcement: Announcement, hostName: string | null = null): Buffer {
   const { nodeId, cluster, scheme, address, port, isGoodbye } = announcement;
   const instance = `${nodeId}.${SERVICE}`;
@@ -68,8 +68,8 @@ export function encodeAnnouncement(announcement: Announcement, hostName: string 
 }
 
 /**
- * Returns null for other services, malformed packets, and agents with another protocol version. A query for the address of `hostName`,
- * which must be lower case, also counts as a query.
+ * Decodes an mDNS packet. Returns null for other services, malformed packets, and agents with another protocol version. A query for the
+ * address of `hostName` is treated like a query for the Trivet service. `hostName` must be lower case.
  */
 export function decodeMessage(bytes: Buffer, hostName: string | null = null): Message | null {
   const hasMark = bytes.includes(MARK);

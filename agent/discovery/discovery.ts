@@ -36,14 +36,14 @@ interface DiscoveryOptions extends Context {
 }
 
 /**
- * Finds other agents without configuration, even after a long outage, from their last known addresses and through mDNS. The addresses of
- * cluster members are retried forever. Those of other nodes are tried only while this node has no peers.
+ * Finds other agents without configuration, even after a long outage. It uses mDNS and the agents' last known addresses. The last known
+ * address of a cluster member is retried forever. The address of a non-member is tried only while no peer is up.
  */
 export class Discovery {
   readonly #options: DiscoveryOptions;
   readonly #known: KnownBrokers;
   #mdns: Mdns | null = null;
-  /** The node IDs of this node's cluster. */
+  /** The node IDs of the cluster's members. */
   #members: ReadonlySet<string> = new Set();
   /** True if no peer is up. */
   #isAlone = true;
@@ -102,7 +102,7 @@ export class Discovery {
     this.#offer();
   }
 
-  /** Offers the bus the brokers of nodes that are not up: mDNS results first, then last known addresses. */
+  /** Updates the bus's list of brokers to try, for the nodes that are not up. URLs from mDNS come first, then the last known ones. */
   #offer(): void {
     const peers = this.#options.bus.peers();
     const isMissing = (nodeId: string): boolean => peers.get(nodeId)?.up !== true;

@@ -51,9 +51,9 @@ export class KnownBrokers {
   }
 
   /**
-   * Records the brokers of the nodes that are up. Call this every few seconds. A change is saved once two consecutive calls agree. Up to
-   * half of the entries are reserved for nodes that are down. Otherwise the last node to stop would forget all its peers, and each side of
-   * a partition would forget the other side.
+   * Records the brokers of the nodes that are up. Call this every few seconds. A change is saved once two consecutive calls give the same
+   * list. Nodes that are down stay in the list, and up to half of the entries are reserved for them. If they were dropped, the last node to
+   * stop would forget all its peers, and each side of a partition would forget the other side.
    */
   note(up: ReadonlyMap<string, string>): void {
     const gone = [...this.#brokers].filter(([nodeId]) => !up.has(nodeId));

@@ -9,7 +9,7 @@ const PORT = 5353;
 /** This TTL lets a receiver verify that a packet has not crossed a router (RFC 6762 11). */
 const TTL = 255;
 
-/** Keeps one multicast socket per network, because each network gets a different broker address. The next `use` reopens a failed socket. */
+/** Keeps one multicast socket per network, because the announced address differs between networks. `use` reopens failed sockets. */
 export class LinkSockets {
   readonly #logger: Logger;
   readonly #receive: (bytes: Buffer, link: ServedNetwork) => void;

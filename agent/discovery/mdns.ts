@@ -18,7 +18,7 @@ const ANSWER_INTERVAL_MS = 1_000;
 const QUERY_INTERVAL_MS_MIN = 1_000;
 const QUERY_INTERVAL_MS_MAX = 3_600_000;
 const GOODBYE_MS_MAX = 500;
-/** A discovered broker expires after this long without a new announcement, matching the record's TTL. */
+/** A discovered broker expires after this long without a new announcement. This matches the TTL of the PTR record. */
 const EXPIRY_MS = 4_500_000;
 const BROKERS_MAX = 16;
 
@@ -41,8 +41,8 @@ export interface MdnsOptions extends Context {
 }
 
 /**
- * Announces this node's broker with multicast DNS (RFC 6762) on the networks that it serves, and finds the cluster's other brokers there. A
- * broker on loopback is announced, and finds others, only on this machine.
+ * Uses multicast DNS (RFC 6762) to announce this node's broker and to find the cluster's other brokers, on every network that the broker
+ * serves. If the broker listens on loopback, discovery is limited to this machine.
  */
 export class Mdns {
   readonly #options: MdnsOptions;
@@ -65,7 +65,7 @@ export class Mdns {
     options.scope.defer(() => this.#sayGoodbye());
   }
 
-  /** Resolves once it is listening on every network where that is possible. */
+  /** Starts discovery. Resolves once every network's socket has either opened or failed. */
   async start(): Promise<void> {
     await this.#followLinks();
     this.#options.scope.every(HOUSEKEEPING_MS, () => this.#followLinks());
@@ -82,7 +82,7 @@ export class Mdns {
     this.#nextQuery.set(this.#jitterMs(), () => this.#query());
   }
 
-  /** Also answers for `NAME.local` from now on. The name must be lower case, and unique in the cluster. */
+  /** Starts answering queries for `NAME.local` as well. The name must be lower case, and unique in the cluster. */
   announceName(name: string): void {
     this.#hostName = `${name}.local`;
     this.#mustRepeat = true;
@@ -109,7 +109,7 @@ export class Mdns {
     try {
       return servedNetworks(host, interfaces());
     } catch (error) {
-      // A service without AF_NETLINK cannot list interfaces. That does not change while it runs, so warn only once.
+      // Listing interfaces fails if the agent may not use AF_NETLINK sockets. That restriction is permanent, so warn only once.
       if (!this.#hasWarned)
         logger.log("warn", "Failed to list this machine's network addresses.", { reason: error });
       this.#hasWarned = true;

@@ -30,7 +30,7 @@ export function servedNetworks(
   const links: ServedNetwork[] = [];
   for (const [name, addresses] of Object.entries(interfaces)) {
     const all = addresses?.filter(({ family }) => family === "IPv4");
-    // If the interface also has the site address, use its other address. The site address is a /32, and moves from box to box.
+    // Prefer an address that is not a /32, because a /32 may be the site address, which moves from box to box.
     const own = all?.find(({ cidr }) => !cidr?.endsWith("/32")) ?? all?.[0];
     if (addresses === undefined || own === undefined || name === POD_BRIDGE) continue;
     const has = rangeOf(addresses.map(({ cidr }) => cidr));

@@ -4,11 +4,11 @@ import { fitToMemory } from "../platform/memory-limit.ts";
 
 const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
 /**
- * The most that one backlog entry counts towards `BYTES_MAX`. It is the size of the largest read response. The watch events of one revision
- * may be larger, and the cap ensures that they can still be sent.
+ * An entry counts as at most this many bytes, which is the size of the largest read response. The watch events of one revision may be
+ * larger. Without this cap, they could exceed `BYTES_MAX` on their own and could never be sent.
  */
 const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** New large responses wait while the unsent data that was queued within the last `FRESH_MS` exceeds this size. */
+/** A large response is delayed while more than this many bytes were queued within the last `FRESH_MS` and are still unsent. */
 const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const FRESH_MS = 1_000;
 const WAIT_MS_MAX = 5 * 60_000;
@@ -36,7 +36,7 @@ export class Backlog {
     });
   }
 
-  /** Charges `bytes` to `holder` until `release`, in place of its earlier charge. The entry keeps its age. */
+  /** Records that `holder` uses `bytes` until `release`. A repeated call replaces the size, but does not reset the entry's age. */
   hold(holder: Holder, bytes: number): void {
     const { bytes: before = 0, sinceMs = this.#clock.nowMs() } = this.#entries.get(holder) ?? {};
     const counted = Math.min(bytes, ENTRY_BYTES_MAX);

@@ -7,9 +7,9 @@ import type { Http2Connection, StreamListener } from "./http2.ts";
 
 /** The estimated memory of a call, excluding its messages. */
 export const CALL_BYTES = HEADER_LIST_BYTES_MAX + 4 * 1024;
-/** Before each message: one byte that says whether it is compressed, and four for its length. */
+/** The size of the prefix of each message: a one-byte compression flag and a four-byte length. */
 const PREFIX_BYTES = 5;
-/** `send` does not wait while less than this is queued, so that small messages share a write. */
+/** `send` waits only once this many bytes are queued, so that small messages can share a socket write. */
 const QUEUED_BYTES = 16 * 1024;
 const STATUS_CHARACTERS_MAX = 1_000;
 const HEADERS = { ":status": "200", "content-type": "application/grpc" };
@@ -17,7 +17,7 @@ const HEADER_BLOCK = encodeHeaders(HEADERS);
 const OK_BLOCK = encodeHeaders({ "grpc-status": String(GRPC_STATUS.ok) });
 const NOTHING = Buffer.alloc(0);
 
-/** What the calls of one connection share. */
+/** The state shared by all calls on one connection. */
 export interface CallContext {
   readonly http2: Http2Connection;
   readonly origin: string;
@@ -25,8 +25,8 @@ export interface CallContext {
 }
 
 /**
- * One call on its HTTP/2 stream (grpc/doc/PROTOCOL-HTTP2.md). One `receive` and one `send` may run at a time. While either waits for the
- * client, its memory counts towards the `Backlog`.
+ * One gRPC call on its HTTP/2 stream (grpc/doc/PROTOCOL-HTTP2.md). At most one `receive` and one `send` may be in progress at a time. While
+ * either of them waits for the client, the memory that it holds counts towards the `Backlog`.
  */
 export class CallStream implements GrpcCall, StreamListener, Holder {
   readonly metadata: Headers;
@@ -62,12 +62,12 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
   readonly untilDrained = (): Promise<void> => this.#context.backlog.untilDrained();
 
   /**
-   * Resolves with the next message, or with null if the client has half-closed the stream or disconnected. `idleBytes` count towards the
-   * backlog until the message begins.
+   * Resolves with the next message, or with null if the client has half-closed the stream or disconnected. Until the message starts to
+   * arrive, the call is charged `idleBytes` in the backlog.
    */
   async receive(bytesMax: number, idleBytes: number): Promise<Uint8Array | null> {
     const { http2, backlog } = this.#context;
-    // One entry covers the whole message, so that a client cannot keep it young by sending a little at a time.
+    // Use one backlog entry for the whole message, so that a client cannot reset the entry's age by sending a little at a time.
     const holder = { evict: () => this.evict() };
     const awaitData = (bytes: number): Promise<void> => {
       if (bytes > 0) backlog.hold(holder, bytes);

@@ -6,23 +6,23 @@ import { REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import * as pb from "../store/data/kv-messages.ts";
 import { type GrpcCall, type MessageStream, TIMEOUT_MS } from "./grpc.ts";
 
-// etcd's Lock and Election services. Each contender puts the key `NAME/LEASE`, and the oldest key wins. etcd's Go client and etcdctl use
-// the same keys without these services, so both kinds of clients exclude each other.
+// etcd's Lock and Election services. Each contender puts the key `NAME/LEASE`, and the oldest key wins. etcd's Go client and etcdctl do not
+// call these services, but write the same keys directly. A lock therefore works across both kinds of clients.
 
-/** Lock, Leader and Observe send the first fields of this message. */
+/** This schema also decodes the requests of Lock, Leader and Observe, which have only its first one or two fields. */
 export const CAMPAIGN_REQUEST = message({ name: bytes(1), lease: int(2), value: bytes(3) });
 export const LOCK_RESPONSE = message({ key: bytes(2) });
 export const UNLOCK_REQUEST = message({ key: bytes(1) });
 const LEADER_KEY = message({ name: bytes(1), key: bytes(2), rev: int(3), lease: int(4) });
 export const CAMPAIGN_RESPONSE = message({ leader: nested(2, () => LEADER_KEY) });
-/** Resign sends this message without a value. */
+/** This schema also decodes the request of Resign, which has no `value`. */
 export const PROCLAIM_REQUEST = message({ leader: nested(1, () => LEADER_KEY), value: bytes(2) });
 export const LEADER_RESPONSE = message({ kv: nested(2, () => pb.KEY_VALUE) });
 
 const NOTHING = new Uint8Array(0);
 /** Enum values of `Compare.target`, `RangeRequest.sortTarget`, `RangeRequest.sortOrder` and `Event.type`. */
 const [CREATE, MOD, BY_CREATE, ASCEND, DESCEND, DELETE] = [1, 2, 2, 1, 2, 1];
-/** A contender without a lease gets a new one, as in etcd. */
+/** The request for the lease that a contender gets if it did not specify one, as in etcd. */
 const DEFAULT_LEASE = pb.LEASE_GRANT_REQUEST.encode({ ttl: 60 });
 const WAIT_MS = 60_000;
 
@@ -40,10 +40,11 @@ export async function acquire(api: Api, stream: MessageStream, call: GrpcCall, k
   const lease = given || pb.LEASE_GRANT_RESPONSE.decode(await api.grantLease(DEFAULT_LEASE, call)).id;
   const range = contendersFor(name);
   const key = Buffer.concat([range.key, Buffer.from(lease.toString(16))]);
-  // Put the key even if it exists. It keeps its place in the queue, and its new mod revision protects it from an earlier call's cleanup.
+  // Put the key even if an earlier call created it. The key keeps its create revision, and thus its place in the queue. But it gets a new
+  // mod revision, so the earlier call's cleanup (the `catch` below) can no longer delete it.
   const put = await txn(api, { success: [{ put: { key, value, lease, prevKv: true } }] }, call.timeoutMs);
   const rev = Number(put.responses[0]?.put?.prevKv?.createRevision ?? put.revision);
-  // A client that repeats its call may hold the lock already, and must not lose it if the repeated call fails.
+  // If the key already existed, the client may hold the lock from an earlier call. A failure of this call must then not delete the key.
   let mayHold = rev !== put.revision;
   try {
     for (const older = { ...range, maxCreateRevision: rev - 1, sortOrder: DESCEND, keysOnly: true }; ; ) {
@@ -61,7 +62,7 @@ export async function acquire(api: Api, stream: MessageStream, call: GrpcCall, k
     await stream.send(api.withHeader(revision, response));
   } catch (error) {
     const compare = [{ key, target: MOD, modRevision: put.revision }];
-    // If the cleanup fails too, the key ends with its lease.
+    // If this cleanup fails too, the key is deleted when its lease expires.
     if (!mayHold) await txn(api, { compare, success: [{ deleteRange: { key } }] }).catch(() => undefined);
     throw error;
   }
@@ -111,7 +112,7 @@ async function txn({ kv }: Api, request: Sparse<pb.TxnRequest>, timeoutMs = TIME
   return { revision: written.revision, ...pb.TXN_RESPONSE.decode(written.response) };
 }
 
-/** Reads the first key of a range in the order of creation. */
+/** Reads the oldest key in a range, or the newest if `sortOrder` is `DESCEND`. */
 async function first({ kv }: Api, range: Partial<pb.RangeRequest>, { timeoutMs }: GrpcCall) {
   const request = pb.RANGE_REQUEST.encode({ sortOrder: ASCEND, sortTarget: BY_CREATE, limit: 1, ...range });
   const page = await kv.read({ kind: "kv-range", request }, { level: "linearizable", timeoutMs });
@@ -119,7 +120,7 @@ async function first({ kv }: Api, range: Partial<pb.RangeRequest>, { timeoutMs }
   return { revision: page.revision, found: pb.RANGE_RESPONSE.decode(page.response).kvs[0] ?? null };
 }
 
-/** Ends if a compaction has removed events. Throws when the call is cancelled. */
+/** Yields the events in `range` after revision `after`. Ends if a compaction has removed some of them. Throws if the call is cancelled. */
 async function* eventsAfter({ kv }: Api, after: number, range: pb.KeyRange, { signal }: GrpcCall) {
   for (let revision = after + 1; ; ) {
     signal.throwIfAborted();
@@ -141,7 +142,7 @@ async function receive({ requests }: MessageStream) {
   return CAMPAIGN_REQUEST.decode(request, REQUEST_FIELDS_MAX);
 }
 
-/** Decodes a request of Proclaim or Resign. `compare` holds while the key is still the one that won the election. */
+/** Decodes a request of Proclaim or Resign. The returned `compare` checks that the key is still the one that won the election. */
 function parseLeader(request: Uint8Array) {
   const { leader, value } = PROCLAIM_REQUEST.decode(request, REQUEST_FIELDS_MAX);
   if (leader === null) throw new TrivetError("grpc-unknown", '"leader" field must be provided');

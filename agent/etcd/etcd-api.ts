@@ -88,7 +88,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     "etcdserverpb.Cluster/MemberList": (_, call) =>
       respond(MEMBER_LIST_RESPONSE, { members: describeMembers(status(), call.origin) }, call),
     "etcdserverpb.Auth/AuthStatus": (_, call) => respond(AUTH_STATUS_RESPONSE, { enabled: false }, call),
-    // Clients that are configured with a password recognize this text, and continue without a token.
+    // Keep this exact text: a client that is configured with a password recognizes it, and continues without a token.
     "etcdserverpb.Auth/Authenticate": () =>
       Promise.reject(new TrivetError("bad-parameter", "etcdserver: authentication is not enabled")),
     "v3lockpb.Lock/Unlock": async (...args) => (await locks()).unlock(api, ...args),
@@ -112,7 +112,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     ...maintenanceMethods({ ...options, withHeader, respond }),
     ["/etcdserverpb.Watch/Watch", { stream: watchMethod({ kv, header, progressMs, clock }) }],
     ["/etcdserverpb.Lease/LeaseKeepAlive", { stream: keepAlive }],
-    // Lock and Campaign are unary, but may wait forever. As streams, they delay neither other calls nor a shutdown.
+    // Lock and Campaign are unary, but may wait forever. They are served as streams, so that they do not delay other calls or a shutdown.
     ["/v3lockpb.Lock/Lock", { stream: async (...args) => (await locks()).acquire(api, ...args, "lock") }],
     ["/v3electionpb.Election/Campaign", { stream: async (...args) => (await locks()).acquire(api, ...args) }],
     ["/v3electionpb.Election/Observe", { stream: async (...args) => (await locks()).observe(api, ...args) }],
@@ -145,7 +145,7 @@ function buildHeader({ cluster, node, raft }: AgentStatus, revision: number): He
   };
 }
 
-/** Lists the members. Clients switch to the listed URLs, so a URL is omitted unless this client can reach it with `origin`'s scheme. */
+/** Lists the members. Clients switch to the listed URLs, so list only URLs that the caller can reach and that have `origin`'s scheme. */
 function describeMembers(status: AgentStatus, origin: string): readonly EtcdMember[] {
   const { protocol, host } = new URL(origin.startsWith("unix:") ? "unix:" : origin);
   const way = { isNetwork: protocol === "https:", host };

@@ -43,16 +43,16 @@ const ROUTES: Readonly<Record<string, Route>> = {
 };
 /** These methods wrap each response in `result`, and an error in `error`. */
 const STREAMS = ["LeaseKeepAlive", "Watch", "Observe"];
-/** By gRPC status. Any other status becomes 500. */
+/** Maps gRPC statuses to HTTP statuses. Any other gRPC status becomes 500. */
 const HTTP_STATUS: Readonly<Record<number, number>> = { 3: 400, 5: 404, 8: 429, 9: 412, 11: 400, 14: 503 };
 const [KIB, MIB] = [1024, 1024 * 1024];
-/** The largest gRPC requests fit into these sizes as base64. */
+/** The limits on the body of a unary and of a streaming request. They fit the largest gRPC requests after base64 encoding. */
 const [BODY_BYTES_MAX, STREAM_BODY_BYTES_MAX] = [2 * MIB + 64 * KIB, 48 * KIB];
 /** The limits on one protobuf response. They are lower than with gRPC, because the conversion to JSON blocks the main thread. */
 const [RESPONSE_BYTES_MAX, RESPONSE_FIELDS_MAX] = [5 * MIB, 30_000];
 /** The estimated memory overhead of a call, excluding its messages. */
 const CALL_BYTES = 64 * KIB;
-/** TCP probes a silent client after this long, to detect a machine that has disappeared. */
+/** TCP keep-alive probes start after a client has been silent for this long. They detect a machine that has disappeared. */
 const PROBE_MS = 60_000;
 
 /** Returns a request handler that serves gRPC methods as JSON, like etcd's gateway. It limits memory in the same way as `GrpcServer`. */
@@ -90,7 +90,7 @@ export function createGateway(
     };
     const send = async (message: GrpcMessage): Promise<void> => {
       const text = await convert(() => format(route, [message].flat()));
-      // An error may have ended the response meanwhile, and Node would treat another write as an unhandled error.
+      // An error may have ended the response during the conversion. Writing to it then would cause an unhandled error.
       if (!response.writableEnded && !response.write(text))
         await hold(response.writableLength, once(response, "drain", { signal: call.signal }));
     };
@@ -123,15 +123,16 @@ export function createGateway(
 }
 
 /**
- * Any web page can post to a loopback port, and with DNS rebinding it can read the response. This port serves no pages, so every request
- * from a browser is foreign. Browsers send Origin with each POST, and Host shows the foreign name even if an extension removes Origin.
+ * True if a request comes from a browser. Any web page can post to a loopback port, and with DNS rebinding it can read the response. This
+ * port serves no pages, so every browser request comes from another site. Browsers send the Origin header with each POST. If an extension
+ * removes that header, the Host header still reveals DNS rebinding, because it has the other site's name.
  */
 function isFromWebPage({ headers }: IncomingMessage, origin: string): boolean {
   if (headers.origin !== undefined || headers["sec-fetch-site"] !== undefined) return true;
   return origin.startsWith("http:") && !isLoopbackHost((headers.host ?? "").replace(/^\[|]?:\d*$|]$/g, ""));
 }
 
-/** Reads an oversized body to its end too, so that the client gets the error instead of a reset connection. */
+/** Reads the request body. An oversized body is still read to its end, so that the client gets an error and not a connection reset. */
 async function readBody(request: IncomingMessage, bytesMax: number): Promise<Buffer> {
   const body = Buffer.allocUnsafe(bytesMax);
   let length = 0;
@@ -148,14 +149,14 @@ function format([method, , message]: Route, chunks: readonly Uint8Array[]): stri
   if (chunks.reduce((sum, { length }) => sum + length, 0) > RESPONSE_BYTES_MAX) throw tooLarge();
   const bytes = Buffer.concat(chunks);
   try {
-    // The descriptions of most responses lack the header, or have only its revision.
+    // Decode the header separately, because most response schemas omit it or include only its revision.
     const result = {
       ...toJson(message, message.decode(bytes, RESPONSE_FIELDS_MAX)),
       ...toJson(EMPTY, EMPTY.decode(bytes)),
     };
     return `${JSON.stringify(STREAMS.includes(method) ? { result } : result)}\n`;
   } catch (error) {
-    // This node has encoded the response, so it can only have too many fields.
+    // This node encoded the response itself, so `malformed-protobuf` can only mean that the response has too many fields.
     throw isTrivetError(error, "malformed-protobuf") ? tooLarge() : error;
   }
 }

@@ -25,7 +25,7 @@ const [KIB, MIB] = [1024, 1024 * 1024];
 const REQUEST_BYTES_MAX = 1.5 * MIB;
 /** A request on a stream only names a key range or a lease, so it is small. */
 const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
-/** A streaming call may also buffer a full HTTP/2 window of requests. */
+/** The memory charged for a streaming call, which may buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
 /** The limit on concurrent unary calls per connection. Further calls queue in this server, so that they do not crowd out other clients. */
 const RUNNING_MAX = 64;
@@ -41,17 +41,16 @@ interface GrpcServerOptions extends Context {
 
 interface Connection extends CallContext {
   readonly running: Semaphore;
-  /** The calls whose method has not returned. Cancelled calls count too, or rapid resets would evade the limit (CVE-2023-44487). */
+  /** The number of calls whose handler is running. Cancelled calls count too, or rapid resets would evade the limit (CVE-2023-44487). */
   calls: number;
 }
 
 /**
  * Serves gRPC calls within fixed memory limits. A call that waits for the cluster counts against a budget, and is refused if the budget is
- * exhausted. Streams have a separate budget, so open streams never block writes. A call that waits for its client counts against the
- * `Backlog`.
+ * exhausted. Streams have a separate budget, so they never block writes. A call that waits for its client counts against the `Backlog`.
  *
- * The server ends streams that another node would serve better. It ends all streams when the scope closes. It ends those with the metadata
- * `hasleader: true` when this node has had no leader for a while, since a watch on a node that is cut off would just stay silent.
+ * The server ends a stream when the client would be better off on another node. All streams end when the scope closes. Streams with the
+ * metadata `hasleader: true` also end when this node has had no leader for a while, since a watch on an isolated node would stay silent.
  */
 export class GrpcServer {
   readonly backlog: Backlog;
@@ -117,7 +116,7 @@ export class GrpcServer {
     const { methods, logger } = this.#options;
     const path = call.metadata[":path"] ?? "";
     const method = methods.get(path);
-    // Let the connection finish its read first. The request has then usually arrived, and a call that is already reset costs nothing.
+    // Let the connection parse its remaining frames first. They usually contain the request, or a reset that lets us skip the call.
     await null;
     if (!call.isOpen) return;
     connection.calls++;

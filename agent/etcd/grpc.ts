@@ -28,7 +28,7 @@ export type UnaryMethod = (request: Uint8Array, call: GrpcCall) => Promise<GrpcM
 export interface MessageStream {
   /** The client's messages, until it half-closes the stream. */
   readonly requests: AsyncIterable<Uint8Array>;
-  /** Calls must not overlap. Resolves once the stream can accept another message, so a slow client delays only itself. */
+  /** Sends a message. Calls must not overlap. Resolves once the stream can accept another message, so a slow client delays only itself. */
   send(message: Uint8Array): Promise<void>;
 }
 

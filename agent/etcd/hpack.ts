@@ -3,7 +3,7 @@
 export type Headers = Readonly<Record<string, string>>;
 type Field = readonly [name: string, value: string];
 
-/** The limit on a decoded header list, counted as in 4.1. A short block can expand to megabytes, because one byte refers to a whole field. */
+/** Limits the decoded size of a header list (section 4.1). A short block can expand to megabytes, since one byte can index a field. */
 export const HEADER_LIST_BYTES_MAX = 8 * 1024;
 /** The initial size of the dynamic table, which this server never raises. */
 const TABLE_BYTES_MAX = 4_096;
@@ -51,7 +51,7 @@ export class HeaderDecoder {
   #block: Buffer = Buffer.alloc(0);
   #at = 0;
 
-  /** If a name repeats, the last value wins. Throws a `RangeError` if the block is malformed or too large, which ends the connection. */
+  /** Decodes a block. If a name repeats, the last value wins. Invalid or oversized input throws a `RangeError`, ending the connection. */
   decode(block: Buffer): Headers {
     const headers: Record<string, string> = {};
     this.#block = block;
@@ -125,7 +125,7 @@ function sizeOf([name, value]: Field): number {
 
 function decodeHuffman(encoded: Uint8Array): string {
   const decoded: number[] = [];
-  // `offset` is the distance of the bits read so far from the first code of that length.
+  // `bits` counts the bits read for the current symbol. `offset` is their value minus the first Huffman code of that length.
   let [offset, bits] = [0, 0];
   for (const byte of encoded) {
     for (let shift = 7; shift >= 0; shift--) {
@@ -153,7 +153,7 @@ export function encodeHeaders(headers: Headers): Buffer {
   return Buffer.from(`\x20${fields.join("")}`, "latin1");
 }
 
-/** Sections 5.1 and 5.2, for a text of under 16 KiB. Each character of the result stands for a byte. */
+/** Encodes a string of under 16 KiB with its length prefix (sections 5.1 and 5.2). Each character of the result stands for a byte. */
 function encodeString(text: string): string {
   const rest = text.length - 0x7f;
   const length =

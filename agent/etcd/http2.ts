@@ -5,8 +5,8 @@ import type { Backlog } from "./backlog.ts";
 import { HEADER_LIST_BYTES_MAX, HeaderDecoder, type Headers } from "./hpack.ts";
 
 /**
- * The server side of HTTP/2 (RFC 9113), as far as gRPC needs it. `node:http2` costs several times as much per call, and rejects the
- * `:authority` that many etcd clients send. Every protocol error ends the whole connection, which 5.4.1 allows.
+ * The server side of HTTP/2 (RFC 9113), as far as gRPC needs it. `node:http2` is not used, because it costs several times as much per call
+ * and rejects the `:authority` that many etcd clients send. Every protocol error ends the whole connection, as section 5.4.1 allows.
  */
 
 const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
@@ -20,18 +20,18 @@ const [HEAD_BYTES, PRIORITY_BYTES, SETTING_BYTES, PING_BYTES] = [9, 5, 6, 8];
 /** The protocol's defaults. This server never changes them, and sends no larger frames even if the client allows them. */
 const PAYLOAD_BYTES_MAX = 16_384;
 const STREAM_WINDOW = 65_535;
-/** The windows of the streams bound the memory, so the connection's window only has to stay out of the way. */
+/** The stream windows already limit memory use, so the connection window only has to be large enough never to throttle the client. */
 const CONNECTION_WINDOW = 16 * 1024 * 1024;
 const UINT31_MAX = 2 ** 31 - 1;
 
 export const STREAMS_MAX = 1_000;
 /**
- * A connection may read this much, and write this much, in one turn of the event loop. Each frame that it reads, and each stream that it
- * opens, counts as some extra bytes. A flood of any kind therefore delays other clients and heartbeats only by one such share per turn.
+ * The number of bytes that a connection may read, and separately write, per turn of the event loop. Reading a frame or opening a stream
+ * counts as extra bytes (see below). This limits how long any kind of flood can delay other clients and heartbeats.
  */
 const TURN_BYTES = 128 * 1024;
 const [FRAME_COST, STREAM_COST] = [256, 1_024];
-/** Reading pauses while this many writes are unfinished. Bytes would be the wrong measure: a tiny write can pin a whole pooled buffer. */
+/** Reading pauses while this many writes are unfinished. The limit is not in bytes, as a tiny write can retain a whole pooled buffer. */
 const WRITES_MAX = 8;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
@@ -51,7 +51,7 @@ interface Stream {
   readonly listener: StreamListener;
   /** The send window, minus the client's initial window. The client may change its initial window at any time (6.9.2). */
   sendCredit: number;
-  /** The received bytes that the client has not been credited for yet, and how many of them were consumed. */
+  /** `receivedBytes` counts the bytes not yet returned to the client's window. `consumedBytes` is the part that has been consumed. */
   receivedBytes: number;
   consumedBytes: number;
   hasClientEnded: boolean;
@@ -61,7 +61,7 @@ interface Stream {
 
 interface Http2Options extends Pick<Context, "scope" | "clock"> {
   readonly backlog: Backlog;
-  /** Called for each new stream, which may be written to once this has returned. */
+  /** Called for each new stream. Do not write to the stream until this callback has returned. */
   readonly onStream: (id: number, headers: Headers) => StreamListener;
   readonly onEvicted: () => void;
 }
@@ -165,7 +165,7 @@ export class Http2Connection {
     try {
       while (this.#mayRead && this.#readFrame());
     } catch (error) {
-      // Buffer's own methods throw a RangeError too, if a frame is shorter than its type requires.
+      // A RangeError means a protocol error. It comes from `check`, the header decoder, or a Buffer read past the end of a short frame.
       if (!(error instanceof RangeError)) throw error;
       const reason = [uint32(this.#lastId), uint32(PROTOCOL_ERROR), Buffer.from(error.message)];
       this.#sendFrame(GOAWAY, 0, 0, Buffer.concat(reason));
@@ -203,7 +203,7 @@ export class Http2Connection {
     if (type === SETTINGS || type === PING) check(id === 0, "a connection's frame names a stream");
     else if (type === HEADERS) check(id % 2 === 1, "a client's streams must have odd IDs");
     else if (type === DATA || type === RST_STREAM) check(id > 0 && id <= this.#lastId, "no such stream");
-    // A frame may cross with the end of its stream, so the stream need not be open.
+    // The stream may already be closed, because the client may have sent this frame before it learned of the close.
     const stream = this.#streams.get(id);
     if (type === DATA) this.#onData(stream, flags, payload);
     else if (type === HEADERS || type === CONTINUATION) this.#onHeaders(id, flags, payload);
@@ -310,7 +310,7 @@ export class Http2Connection {
     this.#isFlushDue = true;
   }
 
-  /** Ends a turn: writes its output, and renews the read allowance. */
+  /** Runs once per turn of the event loop. Writes the queued output, and renews the read allowance. */
   #flush(): void {
     const socket = this.#socket;
     if (!socket.writable) return;
@@ -326,7 +326,7 @@ export class Http2Connection {
 
   #write(): void {
     const socket = this.#socket;
-    // Join small pieces, because each write has a price. Do not join large ones: the copies of a long list would pile up as garbage.
+    // Join small pieces, because each write has overhead. Do not join large ones, because copying a large response creates much garbage.
     const isSmall = this.#output.every(({ length }) => length < PAYLOAD_BYTES_MAX / 2);
     const pieces = isSmall ? [Buffer.concat(this.#output)] : this.#output;
     const last = pieces.pop() ?? NOTHING;
@@ -343,7 +343,7 @@ export class Http2Connection {
       this.#options.backlog.hold(this, socket.writableLength + this.#unfinishedWrites * Buffer.poolSize);
   }
 
-  /** Moves data and trailers to the output, as far as the windows and this turn's share allow. */
+  /** Moves data and trailers to the output, as far as the flow control windows and `TURN_BYTES` allow. */
   #sendStreams(): void {
     let allowance = TURN_BYTES;
     for (const stream of this.#sending) {
@@ -359,7 +359,7 @@ export class Http2Connection {
     }
   }
 
-  /** Returns the size of the frame's payload. */
+  /** Queues one DATA frame with up to `bytesMax` of the stream's unsent data. Returns the size of the frame's payload. */
   #sendDataFrame(stream: Stream, bytesMax: number): number {
     const headAt = this.#output.push(NOTHING) - 1;
     let bytes = 0;

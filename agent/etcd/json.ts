@@ -15,7 +15,7 @@ const ENUMS: Readonly<Record<string, readonly unknown[]>> = {
   filters: ["NOPUT", "NODELETE"],
   type: ["PUT", "DELETE"],
 };
-/** etcd's names for the response fields that are not the snake case form of ours. */
+/** etcd's JSON names for response fields, where they are not simply our field name in snake case. */
 const NAMES: Readonly<Record<string, string>> = {
   id: "ID",
   ttl: "TTL",
@@ -26,12 +26,12 @@ const NAMES: Readonly<Record<string, string>> = {
   put: "response_put",
   deleteRange: "response_delete_range",
 };
-/** A string, a number or a punctuation mark. The closing quote is optional, or unterminated strings would take quadratic time. */
+/** Matches a JSON string, number or punctuation mark. The closing quote is optional, to avoid quadratic time on unterminated strings. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[-\d][-+.\deE]*|[[\]{},]/gs;
 /** A field takes up to four tokens. */
 const [TOKENS_MAX, DEPTH_MAX] = [4 * REQUEST_FIELDS_MAX, 128];
 
-/** Encodes each of the JSON objects in `text`, which follow each other without commas. Throws `grpc-invalid`. */
+/** Converts each JSON object in `text` to protobuf. The objects follow each other without commas. Throws `grpc-invalid`. */
 export function parseMessages(message: Message<unknown>, text: string): Uint8Array[] {
   try {
     let [list, copied, depth, tokens] = ["", 0, 0, 0];
@@ -50,12 +50,12 @@ export function parseMessages(message: Message<unknown>, text: string): Uint8Arr
   }
 }
 
-/** Ignores unknown fields, as etcd does. */
+/** Converts parsed JSON to a value that `message` can encode. Ignores unknown fields, as etcd does. */
 function fromJson(message: Message<unknown>, json: unknown): object {
   if (typeof json !== "object" || json === null || Array.isArray(json)) throw new Error("expected an object");
   const value: Record<string, unknown> = {};
   for (const [name, found] of Object.entries(json)) {
-    // A name may be in snake case or camel case. Our names also omit the word in `request_put` and `create_request`.
+    // Accept snake case and camel case. Also drop "request", because our names for `request_put` and `create_request` omit that word.
     const plain = name.toLowerCase().replace(/_|request/g, "");
     const [key, field] = message.fields.find(([key]) => key.toLowerCase() === plain) ?? [];
     if (key === undefined || field === undefined || found === null) continue;
@@ -78,9 +78,9 @@ function parseField(key: string, { kind: { empty, message } }: Field<unknown>, j
   throw new Error(`${key} has an invalid value`);
 }
 
-/** Omits the fields that have their default value. */
+/** Converts a decoded message to its JSON form. Omits the fields that have their default value. */
 export function toJson(message: Message<unknown>, value: unknown): Record<string, unknown> {
-  // Unlike all others, these two messages have names in camel case and only unsigned integers.
+  // In etcd, only these two messages use camel case for their field names. Their integers are also all unsigned.
   const isCluster = message === STATUS_RESPONSE || message === MEMBER;
   const json: Record<string, unknown> = {};
   for (const [key, { kind }] of message.fields) {

@@ -8,7 +8,7 @@ import { formatUrl, type ListenAddress, ListenerGroup, listenOn, listenOnPath } 
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 
-/** The limit per remote address. A Kubernetes API server opens one connection for each kind of object. */
+/** The connection limit per remote address. It is high because a Kubernetes API server opens one connection per kind of object. */
 const CONNECTIONS_MAX_EACH = 1_000;
 /** The timeout for a client that connects and sends nothing. */
 export const SILENCE_MS = 10_000;
@@ -26,7 +26,7 @@ export interface EtcdTls {
 export interface EtcdAddresses {
   readonly listen: ListenAddress | null;
   readonly socketPath: string | null;
-  /** Null without a cluster key. */
+  /** Null if there is no cluster key. */
   readonly tls: EtcdTls | null;
 }
 

@@ -17,7 +17,7 @@ import { type Decoded, STATUS_RESPONSE, toEtcdId } from "./messages.ts";
 /** Clients use the version to detect which features the server supports. */
 export const ETCD_VERSION = "3.6.0";
 
-/** Each snapshot uses disk space until its client has read it. */
+/** The limit on concurrent snapshots, because each one uses disk space until its client has read it. */
 const SNAPSHOTS_MAX = 2;
 /** A client that stops reading its snapshot for this long is disconnected. */
 const STALL_MS = 60_000;
@@ -79,7 +79,7 @@ function activeAlarms({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[]
   return etcd.isFull && leader !== null ? [{ memberId: toEtcdId(leader.nodeId), alarm: NOSPACE }] : [];
 }
 
-/** Alarms clear by themselves once their cause is gone. A request to disarm one does nothing, and returns an empty list. */
+/** Returns the active alarms for a GET. A disarm request does nothing and returns none, because alarms clear once their cause is gone. */
 function handleAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[] {
   const { action } = ALARM_REQUEST.decode(request);
   if (action === ACTIVATE)
@@ -117,7 +117,7 @@ async function hashKeys(
   }
 }
 
-/** Sends a backup and then its SHA-256, as etcd does. The backup has only the key space, as etcd clients may not read the SQL tables. */
+/** Sends a backup and then its SHA-256, as etcd does. The backup has only the etcd keys, since etcd clients must not read SQL tables. */
 async function sendSnapshot(
   { database, scratch, clock }: Options,
   stream: MessageStream,

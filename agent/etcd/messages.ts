@@ -2,7 +2,7 @@ import { bool, bytes, int, message, nested, repeated, text } from "../platform/p
 
 /** The etcd protocol messages other than key-value requests (api/etcdserverpb/rpc.proto of etcd 3.6). */
 
-/** etcd's ids have 64 bits. */
+/** Converts a hexadecimal id to a 64-bit etcd id, using its first 16 digits. */
 export function toEtcdId(hex: string): bigint {
   return BigInt(`0x${hex.slice(0, 16) || "0"}`);
 }

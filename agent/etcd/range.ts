@@ -11,9 +11,9 @@ import { KEY_VALUE, RANGE_REQUEST } from "../store/data/kv-messages.ts";
 import type { GrpcCall } from "./grpc.ts";
 
 const MIB = 1024 * 1024;
-/** Pages are small because writes wait while the store reads one, and because each leaves garbage of several times its size. */
+/** Pages are small for two reasons: writes wait while the store reads a page, and each page creates several times its size in garbage. */
 const PAGE_BYTES = MIB / 2;
-/** A larger response waits for its turn, so that a burst of them cannot overflow the `Backlog`, which would evict healthy clients. */
+/** Responses above this size are built one at a time, because a burst of them could overflow the `Backlog` and evict healthy clients. */
 const SMALL_BYTES = MIB / 4;
 /** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
 const LIMITED_BYTES = 24 * MIB;
@@ -31,7 +31,7 @@ interface Range {
 
 type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 
-/** Implements etcd's Range. Large ranges are read one at a time, each page by page at a single revision. */
+/** Implements etcd's Range. Only one large range is read at a time. It is read in pages, all at the same revision. */
 export function rangeReader(
   kv: KvService,
   clock: Clock,
@@ -59,14 +59,14 @@ export function rangeReader(
         return readPages(request, (next) => read(next, false));
       });
     };
-    // A large range must queue. Discard its first page and read that page again later, so that queued requests hold no memory.
+    // Try a small page first. If it fills up, discard it and queue the request as a large range, so that queued requests hold no data.
     return read(request, isSerializable, SMALL_BYTES).then(({ revision, response }) =>
       response.byteLength < SMALL_BYTES ? { revision, chunks: [response] } : large.run(readLarge),
     );
   };
 }
 
-/** The pages are never joined or encoded again. A repeated protobuf field is a plain sequence, so their entries can follow each other. */
+/** Reads a range in pages. Each page becomes a chunk without re-encoding, because a repeated protobuf field is a plain sequence. */
 async function readPages(request: Uint8Array, read: ReadPage): Promise<Range> {
   const wanted = RANGE_REQUEST.decode(request);
   const limit = wanted.limit > 0 ? Number(wanted.limit) : Number.POSITIVE_INFINITY;

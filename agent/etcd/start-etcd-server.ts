@@ -21,8 +21,8 @@ interface EtcdServer extends Service {
 type EtcdServerOptions = Omit<EtcdApiOptions, "recentStatus"> & EtcdAddresses;
 
 /**
- * Serves the etcd v3 API: gRPC, and by HTTP/1.1 the JSON gateway, `/health` and `/version`. When the scope closes, all streams end, and
- * other calls may finish. Rejects as `listenOn` and `listenOnPath` do.
+ * Serves the etcd v3 API. gRPC uses HTTP/2, while the JSON gateway, `/health` and `/version` use HTTP/1.1. When the scope closes, all
+ * streams end, but unary calls get time to finish. Rejects as `listenOn` and `listenOnPath` do.
  */
 export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdServer> {
   let recent = options.status();
@@ -43,7 +43,6 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
   return { urls: { etcd: url }, onStatus };
 }
 
-/** Returns the handler for HTTP/1.1 connections. */
 function createHttp1Acceptor(
   options: EtcdServerOptions,
   methods: ReadonlyMap<string, GrpcMethod>,
@@ -54,7 +53,7 @@ function createHttp1Acceptor(
   let gateway: ReturnType<typeof load> | undefined;
   const server = createServer({ keepAliveTimeout: IDLE_MS }, async (request, response) => {
     const { url = "", socket } = request;
-    // A pipelined request has no socket for its response yet. Refuse it, so that the connection limit also limits requests.
+    // Refuse pipelined requests, so that the connection limit also limits requests. Their responses have no socket yet.
     if (response.socket === null) return socket.destroy();
     if (url.startsWith("/v3")) {
       gateway ??= load();
@@ -67,7 +66,8 @@ function createHttp1Acceptor(
       .writeHead(status, { "content-type": "application/json", connection: "close" })
       .end(JSON.stringify(body));
   });
-  // Only after this event does Node limit the time for a whole request, and close idle connections on `close`.
+  // This server never calls `listen`. Emit "listening" anyway, because only then does Node limit the time for a whole request, and close
+  // idle connections on `close`.
   server.setTimeout(SILENCE_MS).emit("listening");
   options.scope.defer(() => server.close());
   return (socket: Socket, origin: string): void => {

@@ -17,7 +17,7 @@ import {
 
 /** The memory limit for all watches on a node. */
 const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
-/** A page of changes up to this size needs no memory limit of its own, because the fixed `WATCH_BYTES` per watch covers it. */
+/** A page of changes up to this size is exempt from the limits on large pages, because each watch's `WATCH_BYTES` already covers it. */
 const SMALL_PAGE_BYTES = 2 * 1024;
 /** The watch id in a progress response, and in the response that refuses a watch. */
 const NO_WATCH = -1;
@@ -165,8 +165,8 @@ class WatchStream {
   }
 
   /**
-   * Responds to a progress request with a revision. The client resumes from that revision if it reconnects, so it must first get all events
-   * up to the revision, and no later ones. If that is impossible, no response is sent (as in etcd), and the client asks again.
+   * Responds to a progress request with a revision. The client resumes from that revision after a reconnect, so it must first get all
+   * events up to the revision, and no later ones. If that is impossible, no response is sent (as in etcd), and the client asks again.
    */
   async #sendProgress(): Promise<void> {
     const revision = Math.max(await this.#currentRevision("none"), this.#reportedRevision);
@@ -264,7 +264,10 @@ class Watch {
     return WATCH_BYTES + 2 * (this.range.key.byteLength + this.range.rangeEnd.byteLength);
   }
 
-  /** Resolves with the next changes, "woken" after `wake`, or "quiet" on a timeout, which is `progressMs` if the client wants progress. */
+  /**
+   * Resolves with the next changes, or with "woken" if `wake` is called first, or with "quiet" on a timeout. The timeout is `progressMs` if
+   * the client wants progress notifications.
+   */
   async wait(progressMs: number): Promise<KvChanges | "quiet" | "woken"> {
     const { signal } = this.#wake;
     const waiting = this.read(this.wantsProgress ? progressMs : WAIT_MS);
@@ -275,14 +278,14 @@ class Watch {
     return signal.aborted ? "woken" : "quiet";
   }
 
-  /** Interrupts `wait`, so that `next` advances past the revisions that changed only other keys, even if those have been compacted. */
+  /** Interrupts `wait`. This lets `next` skip the revisions that changed only keys outside the range, even if they have been compacted. */
   async wake(): Promise<void> {
     this.#wake.abort("woken");
     this.#wake = new AbortController();
     await this.#waiting;
   }
 
-  /** Resolves with the changes from `next` on, and moves `next` up to the first of them. */
+  /** Resolves with the changes from revision `next` onwards. Advances `next` to the first change, or past the page if it is empty. */
   async read(waitMs = 0): Promise<KvChanges> {
     const { signal } = this.#wake;
     const page = await this.#kv.changes({ range: this.range, revision: this.#next, waitMs, signal });

@@ -63,7 +63,7 @@ const FENCE_POLL_MS = 50;
 const ROUNDS = 4;
 /** Problems with the site address are not reported for this long after startup, because the fence starts only with the first lease file. */
 const REPORT_DELAY_MS = 10_000;
-/** How long a box is not offered the site address after failing to add it. It is then retried, since nothing else can reveal a repair. */
+/** A box that failed to add the site address is avoided for this long. The limit exists because only a retry can reveal a repair. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "it is configured with `kubernetes: vote`.",
@@ -197,13 +197,14 @@ export class Failover implements Service {
     const { leader, electionTimeoutMs } = status.raft;
     const { nodeId, clock } = this.#options;
     const address = this.#allRecords.get(nodeId)?.record.kubelet;
-    // If all boxes get new addresses, two of them may find each other as quickly as in an ordinary election.
+    // Start a grace period if this box has lost its IP address. `note` below may miss this case: when all boxes get new addresses, two of
+    // them may find each other as quickly as in an ordinary election.
     if (leader === null && address && !hasAddress(address)) this.#grace.start(clock.nowMs());
     this.#grace.note(leader?.nodeId ?? null, electionTimeoutMs, clock.nowMs());
     if (!this.#nextRound.isSet && this.#isDetector(status)) this.#detect(new FailureDetector(probeKubelet));
   }
 
-  /** Call this when the list of pods that may outlive the lease has changed. The fence receives that list only with a lease renewal. */
+  /** Renews the lease early. Call this when `LocalPods.spared` changes, because the fence receives that list only with a renewal. */
   renewSoon(): void {
     this.#wake.abort();
   }
@@ -216,7 +217,7 @@ export class Failover implements Service {
     return this.#records.all ?? new Map();
   }
 
-  /** Renews the lease until the scope closes. Then extends it to give the next agent time to start, and releases the site address. */
+  /** Renews the lease until the scope closes. Then takes a longer lease to cover the agent's restart, and releases the site address. */
   async #renewUntilClosed(leaseMs: number): Promise<void> {
     const { scope, clock, logger } = this.#options;
     while (!scope.isClosed) {
@@ -255,7 +256,7 @@ export class Failover implements Service {
     }
   }
 
-  /** Checks whether this box really has the site address. Its absence is a failure only if the lease was just renewed (`isRenewed`). */
+  /** Checks whether the site address is really on this box. A missing address is a failure only if the lease was just renewed. */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
     const [address, record] = [this.#address, this.#allRecords.get(nodeId)?.record];
@@ -303,7 +304,8 @@ export class Failover implements Service {
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
     const observe = (nodeId: string): Observation => this.#observe(nodeId, status);
     const isAwaited = (nodeId: string): boolean => this.#grace.awaits(nodeId, clock.nowMs());
-    // A leader that is cut off hears nobody. Its decisions would wait in its log, and take effect if it is elected again.
+    // Skip the round without a quorum. To an isolated leader, all other boxes seem silent. Its wrong decisions would wait in its log, and
+    // would take effect if it were elected again.
     const voters = status.members.filter(({ role }) => role === "voter" || role === "outgoing");
     const hasQuorum =
       2 * voters.filter(({ nodeId }) => observe(nodeId).agent === "heard").length > voters.length;
@@ -333,7 +335,8 @@ export class Failover implements Service {
 
   #observe(nodeId: string, { members }: AgentStatus): Observation {
     const { nodeId: self, bus } = this.#options;
-    // Raft notices a silent box long before its connections time out. But only the leader has this state, and only for replica holders.
+    // Prefer Raft's replication state, because it shows a silent box long before the box's connections time out. But only the leader has
+    // that state, and only for boxes with a replica.
     const replication = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
     const isSilent = !isUp || (replication.length > 0 && !replication.some(({ isActive }) => isActive));

@@ -4,11 +4,12 @@ import { systemErrorCode } from "../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 
 /**
- * The leader decides which boxes are out, and which one holds the site address. A wrong decision moves pods needlessly, but is safe: see
- * `lease.ts`.
+ * The leader decides which boxes are out of service (`out`), and which box holds the site address. A wrong decision moves pods needlessly,
+ * but is safe: see `lease.ts`.
  *
- * A box is dead if its agent is silent and its kubelet's port does not respond, not even with a refusal. So a crash or upgrade of the agent
- * alone moves no pods. Pods do move if the agent goes without a lease for long, as in a crash loop, since the fence then stops the kubelet.
+ * A box is dead if its agent is silent and its kubelet's port does not respond. A refused connection is a response. So no pods move if only
+ * the agent crashes or is upgraded. But they do move if the lease stays expired for long, as in a crash loop, since the fence then stops
+ * the kubelet.
  */
 
 /** The failover status that a box announces in its presence. */
@@ -20,9 +21,9 @@ export interface FailoverStatus {
    * address, but could not bring it up.
    */
   readonly addressState: "held" | "failed" | null;
-  /** True if its kubelet is allowed to run. */
+  /** True if the box holds a lease, which allows its kubelet to run. */
   readonly hasLease: boolean;
-  /** Why the box serves only as a voter although it was meant to run Kubernetes, or null if that is not the case. */
+  /** The reason why the box only votes and does not run Kubernetes. Null if it runs Kubernetes or was never meant to. */
   readonly vote: string | null;
   readonly problems: readonly string[];
 }
@@ -41,9 +42,9 @@ export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
 /** The current state of a box, as input to failure detection. */
 export interface Observation {
   readonly nodeId: string;
-  /** Whether the box's agent is being heard. Kubelet probes start at `late`, so that their result is ready when it turns `silent`. */
+  /** How recently the box's agent has responded. Kubelet probes start at `late`, so that their result is ready by `silent`. */
   readonly agent: "heard" | "late" | "silent";
-  /** Null if its agent does not run failover or has not been seen. */
+  /** The status that the box has announced. Null if its agent does not run failover or has not been seen. */
   readonly announced: FailoverStatus | null;
   /** True if the box's API server and its node ports respond. */
   readonly isReady: boolean;
@@ -60,7 +61,7 @@ const FROZEN_MS = 5_000;
 /** How long a box may be without a lease before it is marked as out. Its kubelet and exclusive pods are down during that time. */
 const ABSENT_MS = 20_000;
 
-/** A box that may have failed. Its times advance per round and not by the clock, so a pause of this process does not count against it. */
+/** Counters for a box that may have failed. They advance per round, not by the clock, so a pause of this process does not add to them. */
 interface Suspect {
   absentMs: number;
   unresponsiveMs: number;
@@ -72,9 +73,10 @@ const ELECTION_MAX = 3;
 const GRACE_MS = 10_000;
 
 /**
- * Keeps boxes from being declared dead just after a lost quorum returns. When a switch restarts or all addresses change, the boxes
- * reconnect one by one, and the first two must not declare the third dead. A box that alone was cut off sees the same symptoms, so it also
- * starts a grace period. A node that has led since the reconnection gets no grace: it was back, so if it falls silent, it has died.
+ * A grace period after a lost quorum is restored, during which boxes are not declared dead. When a switch restarts or all addresses change,
+ * the boxes reconnect one by one, and the first two must not declare the third dead. A box that was the only one cut off cannot distinguish
+ * its outage from a lost quorum, so it starts a grace period too. The grace period does not protect a node that has been leader since the
+ * quorum was restored. That node has already reconnected, so its silence means that it has died.
  */
 export class ReconnectGrace {
   #leaderlessSinceMs: number | null = null;
@@ -111,7 +113,7 @@ export class FailureDetector {
     this.#probePort = probePort;
   }
 
-  /** Runs one detection round, `intervalMs` after the last. Returns the records to change. No box is marked `out` while `isAwaited`. */
+  /** Runs one round, `intervalMs` after the last. Returns the records to change. A box is not marked `out` if `isAwaited` returns true. */
   round(
     records: Records,
     observe: (nodeId: string) => Observation,
@@ -139,8 +141,8 @@ export class FailureDetector {
     const holder = chooseHolder(boxes);
     return boxes.flatMap(
       ({ nodeId, revision, record: before, agent, announced }, nth): readonly RecordChange[] => {
-        // Delete the record of a box that announces no failover status, unless the box is silent and has a kubelet: it may still have pods.
-        // Such a record is deleted when the box is removed from Kubernetes.
+        // Delete the record of a box that announces no failover status. But keep the record if the box is silent and has a kubelet, because
+        // the box may still have pods. In that case the record is deleted when the box is removed from Kubernetes.
         if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
         const record = { ...(marked[nth] ?? before), holdsAddress: nodeId === holder };
@@ -188,8 +190,8 @@ function prefer<T>(all: readonly T[], isBetter: (one: T) => boolean): readonly T
 const KUBELET_PORT = 10_250;
 
 /**
- * Probes the kubelet with a TLS handshake, which only a live process can complete and which the kubelet does not log. The certificate is
- * not checked, because no data is sent.
+ * Probes the kubelet with a TLS handshake, because only a live process can complete one, and the kubelet does not log it. The certificate
+ * is not checked, because no data is sent.
  */
 export const probeKubelet: Probe = (host, onResult) => {
   const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false, timeout: FROZEN_MS });

@@ -15,7 +15,7 @@ export interface Fence {
   /** Returns the pod lease that the fence is enforcing. Its `endMs` is 0 if the fence has had no lease since boot. */
   podsLease(): Promise<PodsLease>;
   allowPods(lease: PodsLease): Promise<void>;
-  /** Lets the box hold the site address until `endMs`. The address is released if `endMs` is 0 or there is an `addressObstacle`. */
+  /** Lets the box hold the site address until `endMs`. Releases the address instead if `endMs` is 0 or `addressObstacle` reports one. */
   allowAddress(endMs: number): Promise<void>;
   /** Why this box cannot hold the site address, and what to do; null if it can. */
   addressObstacle(): string | null;

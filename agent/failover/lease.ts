@@ -26,8 +26,8 @@ import {
  *    A kubelet starts only under a lease, and no lease survives a reboot.
  * 3. Another agent sees the committed mark, and waits for 1.5 L on clock M. If that agent exits, its successor starts the wait afresh.
  * 4. That agent then lists the box's pods, and records them in the same mark as `taken`, by compare-and-swap. Only then are they deleted.
- * 5. Only the box itself removes its mark, by compare-and-swap, and it first deletes the `taken` pods. If the old lease has expired by the
- *    time that rule 1 grants a new one, the box lets its API server catch up before it passes the new lease to the fence.
+ * 5. Only the box itself removes its mark, by compare-and-swap, and it first deletes the `taken` pods. If the old lease has already expired
+ *    when rule 1 grants a new one, the box waits for its API server to catch up before it passes the new lease to the fence.
  *
  * The argument. A read that found no mark was linearized before the mark was committed, so it also began before the commit. Every lease
  * therefore ends at most L (on clock U) after the commit. The wait begins after the commit, and no lease is granted while the mark exists.
@@ -35,13 +35,14 @@ import {
  * next kubelet sees the deletion, so they never run again. A delete names the pod's UID, so a late one cannot hit another pod. If the box
  * removes its mark before the write of rule 4, that write fails, and the box keeps its pods.
  *
- * The delays. Most only cost time, however long they are: the read and its reply, the mark's commit and replication, any request to
+ * The delays. Most are safe, however long they last: the read and its reply, the mark's commit and replication, any request to
  * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
- * has killed the pods. D is a sleep of 0.2 s plus a SIGKILL. Safety requires that L on clock U, plus D, is shorter than 1.5 L on clock M.
- * With exact clocks D may be 5 s. If D is 1 s, U may run 16 % slow while M runs 16 % fast. The fence sleeps for 0.8 s only while its lease
- * has over 2 s left, which does not add to D. It then takes a new lease later, even a shorter one, but L covers the old one until it has.
+ * has killed the pods. D is the fence's 0.2 s sleep plus a SIGKILL. For safety, L on clock U, plus D, must be less than 1.5 L on clock M.
+ * With exact clocks D may be 5 s. If D is 1 s, U may run 16 % slow while M runs 16 % fast.
+ * While a lease has over 2 s left, the fence sleeps for 0.8 s instead. That sleep ends before the lease does, so it does not add to D. It
+ * can delay the switch to a shorter lease, but that is safe because the box lowers L only after the switch.
  *
- * No lease can cover two cases. If the whole box is suspended, its pods wake up together with the fence, and run for up to a second. If a
+ * Two cases break the guarantee. If the whole box is suspended, its pods wake up together with the fence, and run for up to a second. If a
  * hypervisor pauses the box and stops U as well, the pods run for the rest of the lease.
  */
 
@@ -49,13 +50,13 @@ import {
 export const LEASE_MS = 10_000;
 /** The interval between renewals, as a fraction of the lease. */
 export const RENEWAL = 0.3;
-/** The last lease before a clean stop is this many times longer than usual. A small board may need that long to start the next agent. */
+/** The last lease before a clean stop is this many times the usual length, because a small board may be slow to start the next agent. */
 export const LAST_LEASE = 3;
 /** How long a takeover waits, as a multiple of the lease. */
 const WAIT = 1.5;
 /** A working fence picks up a new lease within this time. */
 export const FENCE_MS = 2_000;
-/** A box records this lease length while its fence is broken, so that other boxes wait a day and a half before taking its pods over. */
+/** A box records this lease length (one day) while its fence is broken, so that other boxes wait 1.5 days before they take its pods. */
 const UNFENCED_MS = 86_400_000;
 
 /** The part of the box's Kubernetes service that the lease uses. */
@@ -164,8 +165,7 @@ export class Lease {
     const reason = pods?.condition ?? null;
     if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
     if (mark === null || !this.#options.hasKubernetes) return null;
-    // If the agent was alive when the box was marked, the kubelet may be hung. Keep the mark, so that the lease expires and the kubelet
-    // restarts.
+    // If the agent was alive when marked, the kubelet may be hung. Keep the mark, so that the lease expires and the kubelet restarts.
     if (!mark.isSilent && !hasLapsed) return mark;
     if (!hasLapsed && !mark.taken) return null;
     // Keep the mark until this box's Kubernetes service is ready, because the two steps below need its API server.
@@ -235,7 +235,7 @@ export class Takeovers {
     return (await this.#amend(nodeId, markId, () => ({}))) !== null;
   }
 
-  /** Records in the mark which pods have moved and which are waiting, for any box to report. Rejects as `ObjectsService` does. */
+  /** Stores the moved and the waiting pods in the mark, so that any box can report them. Rejects as `ObjectsService` does. */
   async note(nodeId: string, markId: number, pods: NonNullable<Mark["pods"]>): Promise<void> {
     await this.#amend(nodeId, markId, (mark) => ({ pods: mark.pods ?? pods }));
   }

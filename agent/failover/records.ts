@@ -19,7 +19,7 @@ export interface Mark {
   readonly reason: string;
   /** False if the box's agent is alive, for example when it has marked itself. */
   readonly isSilent: boolean;
-  /** Set once Kubernetes has been updated. It lists the pods that were deleted immediately and those that wait for the fence. */
+  /** Set once the outage has been applied to Kubernetes. The `moved` pods were deleted immediately. The others wait for the fence. */
   readonly pods?: { readonly moved: readonly PodId[]; readonly waiting: readonly PodId[] };
   /** The pods that were still on the box when the wait for its fence ended. Once they are listed here, any box may delete them. */
   readonly taken?: readonly PodId[];
@@ -41,7 +41,7 @@ export type Records = ReadonlyMap<string, StoredRecord>;
 export type RecordStore = Pick<ObjectsService, "get" | "write">;
 
 export const RECORD_KIND = "failover";
-/** The timeout is short, so that a request that is lost when the leader fails can be retried before the box's lease expires. */
+/** A request can be lost when the leader fails. The timeout is short so that the box can retry before its lease expires. */
 const TIMEOUT_MS = 2_000;
 
 export function parseRecord({ revision, body }: StoredObject): StoredRecord {

@@ -16,14 +16,14 @@ import { parseTrustedKey, verifySigned } from "./signature.ts";
 export interface InstalledRelease extends Pick<Manifest, "version" | "number"> {
   /** The hash of the artifact's file. */
   readonly sha256: string;
-  /** The lowest `number` that the agent may go back to, which is that of the previous release. */
+  /** The lowest `number` that the agent may downgrade to. It is normally the number of the previously installed release. */
   readonly oldest: number;
 }
 
 /** The installed releases, by name. */
 export type Installed = Readonly<Record<string, InstalledRelease>>;
 
-/** Returns the record of a release that replaces `before`. */
+/** Returns the record to store for a newly installed release. `before` is the record of the release that it replaces. */
 export function releaseAfter(
   before: InstalledRelease | undefined,
   { version, number }: Manifest,
@@ -33,7 +33,7 @@ export function releaseAfter(
   return { version, number, sha256, oldest: Math.min(previous, number) };
 }
 
-/** Throws `wrong-release` if the artifact is older than the previous release, or if a release in between must be installed first. */
+/** Throws `wrong-release` if the artifact is older than `present.oldest`, or if an intermediate release must be installed first. */
 export function checkOrder(
   { name, version, number, after }: Manifest,
   present: InstalledRelease | undefined,
@@ -51,7 +51,7 @@ export function checkOrder(
     );
 }
 
-/** Resolves with the id of the trusted signer. Rejects with `artifact-untrusted` or `wrong-board`. */
+/** Checks the signatures and the board, and resolves with the signer's key id. Rejects with `artifact-untrusted` or `wrong-board`. */
 export async function checkArtifact(
   { manifest, manifestBytes, signatures }: OpenArtifact,
   trusted: readonly KeyObject[],
@@ -82,8 +82,8 @@ async function boardNames(): Promise<readonly string[]> {
 }
 
 /**
- * Reads the `*.pem` keys in a directory, or none if the directory is missing. An invalid file is logged and skipped, since the artifact
- * being installed may be the one that replaces it.
+ * Reads the `*.pem` keys in a directory. A missing directory has no keys. An invalid key file is only logged and skipped, because the
+ * artifact that is being installed may contain the fix for that file.
  */
 export async function readTrustedKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
   const names = (await unlessMissing(readdir(directory))) ?? [];

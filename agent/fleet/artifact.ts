@@ -21,11 +21,11 @@ export interface Manifest {
   /** The name of the software, such as `shop-app`. */
   readonly name: string;
   readonly version: string;
-  /** The installer's hooks install `packages` and a `system` on each box. The agent applies a `workload` to Kubernetes. */
+  /** The installer's hooks install `packages` and `system` artifacts on each box. The agent applies a `workload` to Kubernetes. */
   readonly kind: (typeof KINDS)[number];
-  /** Orders the releases of one name. By default it is the build time, in Unix seconds. */
+  /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
   readonly number: number;
-  /** The lowest `number` that this release may be installed over. */
+  /** This release can be installed only over a release whose `number` is at least this value. */
   readonly after: number;
   /** True if the pods must move to other boxes before the installation. */
   readonly drain: boolean;
@@ -45,7 +45,7 @@ interface ArtifactFile {
 export const KINDS = ["packages", "workload", "system"] as const;
 const FORMAT = 1;
 const MANIFEST_BYTES_MAX = 64 * 1024;
-/** A workload has this file, a JSON list of Kubernetes objects that the agent reads into memory. Its other files are image archives. */
+/** The file with a workload's Kubernetes objects, as a JSON list that the agent reads into memory. All other files are image archives. */
 export const OBJECTS_FILE = "objects.json";
 const OBJECTS_BYTES_MAX = 16 * 1024 * 1024;
 const FILES_MAX = 64;

@@ -13,7 +13,7 @@ import { BROKER_PORTS } from "./broker-url.ts";
 const HEADER_BYTES = 1_024;
 /** The timeout for each connection step: proxy, TCP and TLS. */
 const TIMEOUT_MS = 30_000;
-/** By default Node tries a host's next address after 250 ms, which is less than one round trip over a satellite link. */
+/** Raises Node's default of 250 ms per address of a host, because one round trip over a satellite link takes longer than that. */
 const EACH_ADDRESS = { autoSelectFamilyAttemptTimeout: 5_000 } as const;
 const CONNACK = 0x20;
 const PORTAL = "check the port, and check for a captive portal";
@@ -104,7 +104,7 @@ export function describeLinkFault(error: unknown): string {
   if (code === "EAI_AGAIN") return `DNS lookup of ${hostname} failed (EAI_AGAIN): check the network`;
   if (/wrong version number|packet length too long/.test(message))
     return `the response is not TLS: ${PORTAL}`;
-  // The package `ws` gives this error no code.
+  // Match the message text, because the `ws` package sets no code on this error.
   const [, status] = /^Unexpected server response: (\d+)/.exec(message) ?? [];
   return status === undefined ? message : `a web server responded with HTTP ${status}: ${PORTAL}`;
 }
@@ -134,7 +134,6 @@ function secure(
   });
 }
 
-/** Opens a tunnel to the target through an HTTP proxy. */
 function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
   const { hostname, port: proxyPort, username, password } = new URL(proxy);
   const login = `${decodeURIComponent(username)}:${decodeURIComponent(password)}`;

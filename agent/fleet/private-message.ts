@@ -19,11 +19,11 @@ import { TrivetError } from "../platform/trivet-error.ts";
 import { decryptWith, encryptFor } from "../security/keys/wrapped-key.ts";
 
 /**
- * Messages between a site and head office that the broker can neither read nor forge: JSON that is compressed, then encrypted for the
- * receiver, then signed by the sender. The signature comes first.
+ * Messages between a site and head office that the broker can neither read nor forge. A message is JSON that is compressed, encrypted for
+ * the receiver, and then signed by the sender. A packet consists of the signature followed by the ciphertext.
  */
 
-/** Cloud brokers accept packets of up to 128 KiB. A row of 64 KiB that cannot be compressed must still fit. */
+/** The size limit of a packet. It is below the 128 KiB that cloud brokers accept, but leaves room for an incompressible 64 KiB row. */
 export const PRIVATE_BYTES_MAX = 100 * 1024;
 /** The limit before compression. It protects the receiver from a decompression bomb. */
 export const PLAIN_BYTES_MAX = 1024 * 1024;
@@ -40,9 +40,9 @@ export interface SentMessage {
   readonly hex?: string | undefined;
 }
 
-/** What `trivet fleet ask` wants to know. */
+/** A read-only command that an operator sends to a site with `trivet fleet ask`. */
 export interface Inspection {
-  /** The name of the box that should respond, or null for the one that holds the uplink. */
+  /** The name of the box that should respond, or null for the box that is connected to the fleet's broker. */
   readonly node: string | null;
   /** The command, such as `["log", "default/till-0"]`. */
   readonly words: readonly string[];
@@ -68,7 +68,7 @@ const SENT_MESSAGE = where(
 
 interface Contents {
   readonly data: readonly SentMessage[];
-  /** `replyTo` is a public key in hex, which the operator uses only once. */
+  /** `replyTo` is the public key, in hex, for encrypting the response. The operator generates a new key for each request. */
   readonly request: Inspection & { readonly replyTo: string };
   readonly response: InspectionResult;
 }
@@ -86,7 +86,7 @@ interface Channel<Kind> {
   readonly site: string;
 }
 
-/** Resolves with null if the message exceeds a size limit. `to` is a raw Ed25519 public key. Rejects with `signing-key-unusable`. */
+/** Resolves with the packet, or with null if it is too large. `to` is a raw Ed25519 public key. Rejects with `signing-key-unusable`. */
 export async function encryptMessage<Kind extends keyof Contents>(
   { kind, fleet, site }: Channel<Kind>,
   content: Contents[Kind],
@@ -100,7 +100,7 @@ export async function encryptMessage<Kind extends keyof Contents>(
   return packet.length > PRIVATE_BYTES_MAX ? null : packet;
 }
 
-/** Returns null unless one of the keys in `from` has signed the message, it is encrypted for `to`, and it is well-formed. */
+/** Returns the content, or null if the message is malformed, is not signed by a key in `from`, or is not encrypted for `to`. */
 export function decryptMessage<Kind extends keyof Contents>(
   { kind, fleet, site }: Channel<Kind>,
   packet: Buffer,
@@ -119,7 +119,7 @@ export function decryptMessage<Kind extends keyof Contents>(
   }
 }
 
-/** A receipt is the collector's signature of a packet's hash. No two packets are equal, so it confirms only that one. */
+/** A receipt is the collector's signature of a packet's hash. Every packet is unique, so a receipt confirms exactly one packet. */
 export function signReceipt(packet: Uint8Array, collector: KeyObject): Buffer {
   return signAs(collector, "receipt", [sha256(packet)]);
 }

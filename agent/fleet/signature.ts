@@ -12,8 +12,8 @@ import {
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /**
- * The kinds of data that are signed with Ed25519 (RFC 8032). Operators sign artifacts, channels and documents, and sites sign reports. A signature
- * for one kind is not valid for another.
+ * The kinds of data that are signed with Ed25519 (RFC 8032). Operators sign artifacts, channels and documents, and sites sign reports. A
+ * signature for one kind is not valid for another.
  */
 type Signed = "artifact" | "channel" | "document" | "report";
 
@@ -50,7 +50,7 @@ export function findSigners(
   return keys.filter(hasSigned).map(idOfKey);
 }
 
-/** The id of the trusted key that has signed `bytes`. Throws `artifact-untrusted`, `document-untrusted` and so on if there is none. */
+/** Returns the id of a trusted key that has signed `bytes`. If there is none, throws `<what>-untrusted`, such as `artifact-untrusted`. */
 export function verifySigned(
   what: Signed,
   bytes: Uint8Array,
@@ -90,7 +90,7 @@ export interface SignedJson {
   readonly content: Readonly<Record<string, unknown>>;
 }
 
-/** Encodes UTF-8 JSON whose first member is `signatures`. Any JSON tool can read it, and verifying it needs no canonicalization. */
+/** Signs `content` as UTF-8 JSON whose first field is `signatures`. Any JSON tool can read it, and verifying needs no canonical form. */
 export function signJson(what: Signed, content: object, keys: readonly KeyObject[]): Buffer {
   const body = JSON.stringify(content);
   const signatures = keys.map((key) => formatSignature(signWith(key, what, Buffer.from(body))));
@@ -138,7 +138,7 @@ export function parseTrustedKey(pem: string, path: string): KeyObject {
   return parseKey(() => createPublicKey(pem), path, "public");
 }
 
-/** Returns the public half of a private key on one line, for a YAML document. It is the middle line of the PEM file. */
+/** Derives the public key and returns it as one line, for use in a YAML document. It equals the middle line of the public PEM file. */
 export function formatKeyLine(key: KeyObject): string {
   return createPublicKey(key).export({ type: "spki", format: "der" }).toString("base64");
 }

@@ -5,7 +5,7 @@ import { createWebSocketStream, WebSocket } from "ws";
 /** A larger WebSocket message closes the connection. One message may contain several MQTT packets. */
 const MESSAGE_BYTES_MAX = 16 * 1024 * 1024;
 
-/** Runs MQTT over WebSocket (MQTT 3.1.1, 6) on an open socket. Many shop firewalls allow only web traffic. */
+/** Runs MQTT over WebSocket (MQTT 3.1.1, section 6) on an open socket. This is needed where a firewall allows only web traffic. */
 export function openWebSocketStream(socket: Socket, { host, pathname }: URL): Duplex {
   const options = { createConnection: () => socket, perMessageDeflate: false, maxPayload: MESSAGE_BYTES_MAX };
   // Always use `ws://`, since the socket already has TLS if it is needed.

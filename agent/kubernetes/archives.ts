@@ -11,7 +11,7 @@ interface Archive {
   readonly mtimeMs: number;
 }
 
-/** Hidden files are left out: rsync writes one while it copies. */
+/** True for a tar file, compressed or not. Hidden files do not count, because rsync uses a hidden name while it copies a file. */
 export function isArchiveName(name: string): boolean {
   return /^[^./][^/]*\.(?:tar|tar\.gz|tgz)$/.test(name);
 }

@@ -21,7 +21,7 @@ export class KubernetesAuthority {
   readonly id: string;
   readonly #signer: { name: CertificateName; privateKey: KeyObject; publicKey: KeyObject };
 
-  /** `secret` comes from `deriveSecret`. The front proxy has its own authority, since its clients may impersonate any user. */
+  /** `secret` comes from `deriveSecret`. Kubernetes' front proxy gets a separate CA, because that CA's clients may impersonate any user. */
   constructor(secret: string, purpose: "authority" | "front proxy authority" = "authority") {
     const privateKey = deriveKey(secret, purpose);
     const publicKey = createPublicKey(privateKey);
@@ -35,7 +35,7 @@ export class KubernetesAuthority {
     return privateKeyPem(this.#signer.privateKey);
   }
 
-  /** Signs the certificate of `authority` and returns it in PEM. If `authority` is this one, the result is its root certificate. */
+  /** Issues a CA certificate for `authority`, in PEM. If `authority` is `this`, the result is the self-signed root certificate. */
   certify(authority: KubernetesAuthority): string {
     const { name: subject, publicKey } = authority.#signer;
     return toPem(signCertificate({ subject, publicKey, use: "chain", ...ALWAYS }, this.#signer));
@@ -61,7 +61,7 @@ export interface Subject {
   readonly untilMs?: number;
 }
 
-/** The roles of `trivet kubeconfig`, and the ClusterRole that each has in all namespaces. `edit` may also edit the namespace `default`. */
+/** Maps each role of `trivet kubeconfig` to its cluster-wide ClusterRole. `edit` gets write access separately, only in `default`. */
 export const CLUSTER_ROLES = { view: "view", edit: "view", admin: "cluster-admin" } as const;
 
 export function groupOf(role: string): string {
@@ -73,7 +73,7 @@ export function deriveSecret(key: Uint8Array): string {
   return derive(key, [], ["kubernetes"], 32).toString("hex");
 }
 
-/** Names a key for Secrets without revealing it. Each encrypted Secret begins with this name. */
+/** Returns an id for a key that encrypts Secrets. The id does not reveal the key, and is stored in the prefix of each encrypted Secret. */
 export function secretKeyId(key: string): string {
   return derive(Buffer.from(key, "hex"), [], ["secret key id"], 4).toString("hex");
 }
@@ -113,7 +113,7 @@ function deriveKey(secret: string, purpose: string): KeyObject {
   return derivePrivateKey(Buffer.from(secret, "hex"), [purpose]);
 }
 
-/** Uses SEC1, because Kubernetes cannot extract the public key from an EC key in PKCS #8. */
+/** Encodes the key as SEC1, because Kubernetes cannot extract the public key from an EC key in PKCS #8. */
 function privateKeyPem(key: KeyObject): string {
   return key.export({ type: "sec1", format: "pem" }).toString();
 }

@@ -23,10 +23,10 @@ import { STATE_DIRECTORY } from "./installation.ts";
  * The agent sends plain facts, never a flag, a command or a file. The root program checks each fact and writes the configuration itself.
  */
 
-/** This directory is in memory, so it is empty after a reboot. It has a folder of keys and settings per program. Only root can enter it. */
+/** Holds one folder of keys and settings per program. It is in memory, so it is empty after a reboot. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
-/** Only root reads and writes the files here, so the agent cannot plant a symbolic link among them. The agent only lists the directory. */
+/** Holds the image archives. The agent only lists them. Only root reads and writes them, so the agent cannot plant a symbolic link here. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 
 /** The address ranges are the same as in k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
@@ -54,7 +54,7 @@ export const PORTS = {
   proxyHealth: 10256,
   controllerManager: 10257,
   scheduler: 10259,
-  /** Also in `configs/addons/metrics.yaml`. */
+  /** This port is repeated in `configs/addons/metrics.yaml`. */
   addons: 10260,
 } as const;
 
@@ -126,7 +126,7 @@ export interface BoxSpec extends BoxPlace {
   /** Extra names for the API server's certificate. */
   readonly apiNames: readonly string[];
   readonly addons: readonly ProgramAddon[];
-  /** True once the API server has been ready. Its clients start no earlier, or they would back off. A later false does not stop them. */
+  /** True once the API server has been ready. Its clients start only then, or they would back off. They keep running if it turns false. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */

@@ -16,17 +16,17 @@ export interface HostVerbs {
   readonly "import-images": null;
   /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, the caller renames it to `NAME`. */
   readonly "try-image": string;
-  /** Protects the listed images and those from archives against deletion by the kubelet, and unpins the rest. Returns the box's images. */
+  /** Pins the listed images and those from archives, so that the kubelet keeps them, and unpins the rest. Returns the box's images. */
   readonly "keep-images": readonly string[];
   /** Returns the SHA-256 of each layer and other blob that the box has. */
   readonly "list-blobs": null;
-  /** Returns an archive of an image, without the blobs that the receiver has listed. */
+  /** Returns an archive of an image, without the blobs in `omitted`, which the receiving box already has. */
   readonly "export-image": { readonly name: string; readonly omitted: readonly string[] };
   /** Imports an archive from `export-image`. */
   readonly "receive-image": Readable;
   /** Imports a workload's archive, and keeps it in `IMAGES_DIRECTORY` under its SHA-256. */
   readonly "store-image-archive": Readable;
-  /** Deletes the archives of `store-image-archive` whose SHA-256 is not listed, or none if the list is null. Returns the others' hashes. */
+  /** Deletes the archives from `store-image-archive` whose SHA-256 is not listed. Null keeps all. Returns the remaining hashes. */
   readonly "keep-image-archives": readonly string[] | null;
   readonly "create-volume": string;
   readonly "delete-volume": string;
@@ -66,7 +66,7 @@ export async function openHost<Verb extends keyof HostVerbs>(
   argument: HostVerbs[Verb],
 ): Promise<Readable> {
   const signal = AbortSignal.timeout(verb.includes("image") ? IMPORT_MS : DEADLINE_MS);
-  // A connection that stayed open would keep the root program alive.
+  // `agent: false` closes the connection after the response. An open connection would keep the root program from exiting.
   const sent = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
   if (argument instanceof Readable) pipeline(argument, sent, () => undefined);

@@ -4,7 +4,7 @@ import type { KubernetesMode, Settings } from "../config/settings.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
 
-/** An agent without Kubernetes loads no other file from this folder, except the one with `retireBox` if Kubernetes was turned off. */
+/** An agent without Kubernetes loads only this file from this folder, plus `node/retire-box.ts` if Kubernetes was turned off. */
 
 /** The socket of the root program. It exists wherever the package trivet-kubernetes is installed. */
 export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
@@ -19,8 +19,8 @@ const MEMORY_BYTES_MIN = 2 ** 30;
 const SMALL_FILE = "too-small-for-kubernetes";
 
 /**
- * Decides whether this box runs Kubernetes. In `auto` mode, the agent must run as a service (`manager` is not null): one started by hand
- * must not touch the box's Kubernetes. Free memory is checked only before Kubernetes first starts, so load cannot change the result.
+ * Decides whether this box runs Kubernetes. `auto` requires a service manager, because an agent that was started by hand must not touch the
+ * box's Kubernetes. Free memory is checked only before Kubernetes first starts, so later load cannot change the result.
  */
 export async function findKubernetesMode(
   agent: {
@@ -33,7 +33,7 @@ export async function findKubernetesMode(
   const { settings, manager, directory } = agent;
   if (settings.kubernetes !== "auto") return settings.kubernetes;
   if (manager === null || !box.has(HOST_SOCKET)) return "absent";
-  // Look inside the directory, because on a flashed box it is a mount point that exists from the start.
+  // Check for a subdirectory, because on a flashed box `STATE_DIRECTORY` is a mount point that exists before Kubernetes first runs.
   if (box.has(`${STATE_DIRECTORY}/containerd`)) return "on";
   if ((await readWholeFile(directory, SMALL_FILE)) !== null) return "small";
   if (box.availableBytes() >= MEMORY_BYTES_MIN) return "on";

@@ -6,9 +6,9 @@ export interface BoxState {
   readonly version: string;
   /** The programs that pass their health check. */
   readonly running: readonly ProgramName[];
-  /** The add-ons that work on this box. */
+  /** The add-ons that are currently working on this box. */
   readonly addons: readonly string[];
-  /** The controller manager and the scheduler run here, or are starting or stopping. */
+  /** True if the controller manager and the scheduler are running, starting or stopping on this box. */
   readonly hasControllers: boolean;
   /** True if the box's Node is ready and its programs are running. */
   readonly isReady: boolean;
@@ -25,7 +25,7 @@ export interface BoxReport extends BoxState {
   readonly address: string;
   /** True if the box's agent is reachable. An unreachable box is reported as running nothing. */
   readonly isUp: boolean;
-  /** A message about why the box's pods are being moved and how far that has got. Null if they are not being moved. */
+  /** If the box is out of service, a message with the reason and the progress of moving its pods. Otherwise null. */
   readonly out: string | null;
   /** The PersistentVolumeClaims that are stored on this box, as `namespace/name`. Pods that use them can run nowhere else. */
   readonly volumes: readonly string[];
@@ -35,7 +35,7 @@ export interface BoxReport extends BoxState {
 export interface KubernetesReport {
   /** One sentence, such as "3 of 3 nodes ready, 12 pods". */
   readonly health: string;
-  /** All nodes are ready, the controllers run, and there are no problems. */
+  /** True if all nodes are ready, the controllers are running, and there are no problems. */
   readonly isWell: boolean;
   readonly boxes: readonly BoxReport[];
   /** The enabled add-ons. */

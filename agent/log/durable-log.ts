@@ -17,8 +17,8 @@ export const SEGMENT_BYTES = 4 * 1024 * 1024;
 /** A fixed size that is added to each queued write, so that writes without entries also count towards the queue limit. */
 const ITEM_BYTES = 256;
 /**
- * Space reserved at the end of each segment for use on a full disk (see `LogWriter`). It holds the terms and votes of several hundred
- * elections, followed by a base record.
+ * The space that is reserved at the end of each segment for use on a full disk (see `LogWriter`). It is enough for the terms and votes of
+ * several hundred elections, plus the base record that a compaction writes.
  */
 const RESERVED_BYTES = 64 * 1024;
 
@@ -38,17 +38,17 @@ interface OpenedLog {
 /** A log that has been read but not modified. */
 export interface UnopenedLog {
   readonly content: LogContent;
-  /** True if the log ends with the record of a clean close. Nothing is then missing, unless the disk lost all of a later run's writes. */
+  /** True if the log ends with a clean close. The log is then complete, unless the agent ran again and the disk lost all the new writes. */
   readonly wasClosed: boolean;
   /** Repairs what a crash left behind, and opens the log. Call this at most once, and only if the directory is unchanged since the read. */
   readonly open: () => Promise<OpenedLog>;
 }
 
 /**
- * Durably stores one member's entries and hard state. Once `append()` or `compact()` resolves, the data survives kill -9 and power loss.
- * The next start either finds it intact or detects the corruption. A call that violates Raft's rules throws `InvariantError`. Other errors:
+ * Durably stores one member's entries and hard state. Once `append()` or `compact()` resolves, the data survives kill -9 and power loss:
+ * the next start either finds it intact or detects the corruption. A call that violates Raft's rules throws `InvariantError`. Other errors:
  * - `log-failed`: a write or sync failed. Every later call rejects, and the owner must exit.
- * - `log-full`: there is no space for a new segment. Neither this call nor those queued after it were written, but new calls may succeed.
+ * - `log-full`: there is no space for a new segment. This call and all calls queued behind it wrote nothing, but new calls may succeed.
  * - `log-busy`: the queue is full.
  * - `log-closed`: the log has been closed.
  */
@@ -67,17 +67,16 @@ export class DurableLog {
     this.#group = new GroupCommit(
       (items) => this.#writer.commit(items),
       () => {
-        // A write failed. Revert to the last written hard state, so that the lost one is neither written later nor assumed to be durable.
+        // A write failed. Revert to the last written hard state, so that the failed update is not written later or treated as durable.
         this.#hardState = parts.state.hardState;
       },
     );
   }
 
   /**
-   * Opens the log, or creates an empty one. The returned content is durable, even if the previous process died between a write and its
-   * sync.
-   * Rejects with `log-corrupt` if durable data is damaged or missing (nothing is changed), `log-version` if the format differs, and
-   * `log-full` or `log-failed` on a disk error.
+   * Opens the log, or creates an empty one. The returned content is durable, even if the previous process died before a sync.
+   * Rejects with `log-corrupt`, without changing any file, if durable data is damaged or missing. Rejects with `log-version` if the log has
+   * another format, and with `log-full` or `log-failed` on a disk error.
    */
   static async open(options: DurableLogOptions): Promise<OpenedLog> {
     const { open } = await DurableLog.read(options);
@@ -85,8 +84,8 @@ export class DurableLog {
   }
 
   /**
-   * The read-only first half of `open`. The caller can then compare the log with the databases to see whether it has lost its tail, before
-   * opening the log makes that loss permanent.
+   * The read-only first half of `open`. It lets the caller compare the log with the databases, to find out whether the log has lost its
+   * last entries. That check must come first, because opening the log makes such a loss permanent.
    */
   static async read(options: DurableLogOptions): Promise<UnopenedLog> {
     const { directory, segmentBytes = SEGMENT_BYTES } = options;
@@ -139,14 +138,14 @@ export class DurableLog {
 
   /**
    * Writes the batch atomically and resolves once it is durable. Calls resolve in order, and calls made during a sync share the next sync.
-   * If the batch has a base, obsolete segments are removed or recycled afterwards. A batch that changes only `commit` is not worth a sync:
-   * it resolves when the earlier calls do, and is written with the next batch.
+   * If the batch has a base, obsolete segments are removed or recycled afterwards. A change of only `commit` is not worth a sync, so it is
+   * written with the next batch, and the call resolves as soon as the earlier calls have.
    */
   async append(batch: LogBatch): Promise<void> {
     this.#checkOpen();
     const { base = null, entries, hardState = this.#hardState } = batch;
     const now = this.#hardState;
-    // `commit` is checked against the last entry later, when the entries are written.
+    // Pass Infinity to skip checking `commit` against the last entry. That check happens later, when the entries are written.
     const violation = hardStateViolation(now, hardState, Number.POSITIVE_INFINITY);
     invariant(violation === undefined, `A hard state cannot go into the log: ${violation}`);
     const isHint =
@@ -155,7 +154,7 @@ export class DurableLog {
     if (!isHint) this.#group.checkCapacity(recordBytes(records) + ITEM_BYTES);
     this.#hardState = hardState;
     await (isHint ? this.#group.afterLast() : this.#submit(records, base ?? undefined));
-    // Reclaim in the background, because waiting here would delay later calls that are already durable.
+    // Reclaim segments in the background. Calls resolve in order, so waiting here would delay later calls that are already durable.
     if (base !== null) this.#reclaim();
   }
 

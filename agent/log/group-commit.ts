@@ -13,8 +13,8 @@ interface Waiting<T> {
 }
 
 /**
- * Batches items for a slow operation whose cost barely depends on their number. Items that arrive during a commit form the next group, in
- * order. If a group fails, all queued items fail too, because they depend on it.
+ * Batches items for a slow operation whose cost barely depends on the number of items. Items that arrive during a commit form the next
+ * group, in order. If a group fails, all queued items fail too, because they depend on the failed ones.
  */
 export class GroupCommit<T> {
   readonly #commit: (items: readonly T[]) => Promise<void>;
@@ -26,13 +26,13 @@ export class GroupCommit<T> {
   #last: Promise<void> | undefined;
   #running: Promise<void> | undefined;
 
-  /** Calls of `commit` never overlap. `onFailed` runs after a group has failed and the queue is dropped, but before the promises reject. */
+  /** Calls to `commit` never overlap. When a group fails, the queue is dropped, then `onFailed` runs, and then the promises reject. */
   constructor(commit: (items: readonly T[]) => Promise<void>, onFailed: () => void) {
     this.#commit = commit;
     this.#onFailed = onFailed;
   }
 
-  /** Throws `log-busy` if `bytes` do not fit in the queue. It keeps throwing until the queue drains, so that no later item overtakes. */
+  /** Throws `log-busy` if `bytes` do not fit. It then throws until the queue is empty, so that no later item overtakes the rejected one. */
   checkCapacity(bytes: number): void {
     if (this.#queue.length === 0) this.#isFull = false;
     else this.#isFull ||= this.#queuedBytes + bytes > QUEUE_BYTES_MAX;

@@ -12,7 +12,7 @@ import { type FrameContent, frameBytes, readUint53, writeUint53 } from "./record
 
 export const LOG_FORMAT = 2;
 
-/** One record in the log's stream. An entry with an existing index replaces that entry and all later ones. */
+/** One record in the log. An entry whose index is already in the log replaces the old entry at that index and all later entries. */
 export type LogRecord = Entry | HardStateRecord | BaseRecord | SegmentRecord | ClosedRecord;
 
 interface HardStateRecord {
@@ -20,15 +20,15 @@ interface HardStateRecord {
   readonly hardState: HardState;
 }
 
-/** Entries up to `base` are obsolete. A `reset`, which follows a snapshot install, discards all later entries too. */
+/** Marks the entries up to `base` as obsolete. A `reset` is written after a snapshot is installed, and also discards all later entries. */
 interface BaseRecord {
   readonly kind: "base" | "reset";
   readonly base: LogPosition;
 }
 
 /**
- * The first record in every segment, written with its first batch. It repeats all state except the entries, so that older segments can be
- * removed. Its frame header and first 8 payload bytes (format and number) must stay the same in every version of the format.
+ * The first record in every segment, written with the segment's first batch. It repeats all state except the entries, so that older
+ * segments can be removed. No format version may change its frame header or its first 8 payload bytes (`format` and `number`).
  */
 export interface SegmentRecord {
   readonly kind: "segment";
@@ -63,7 +63,7 @@ const KINDS: readonly LogRecord["kind"][] = [
   "command",
 ];
 
-/** Raft messages and the store's membership record use this codec too. */
+/** The codec for a Raft configuration. Raft messages and the store's membership record use it too. */
 export const CONFIGURATION = struct<Configuration>({
   voters: list(text),
   outgoing: list(text),
@@ -158,7 +158,7 @@ function decodeVote(payload: Buffer): string | null {
   return payload.length === 0 ? null : payload.toString("utf8");
 }
 
-/** u32 format, u32 number, u64 base index, u64 base term, u64 commit, u64 term, u64 bytes, then the vote. */
+/** The layout is: u32 format, u32 number, u64 base index, u64 base term, u64 commit, u64 term, u64 bytes, then the vote. */
 function encodeSegment({ format, number, bytes, base, hardState }: SegmentRecord): Uint8Array {
   const fixed = Buffer.alloc(SEGMENT_FIXED_BYTES);
   fixed.writeUInt32LE(format, 0);

@@ -29,29 +29,30 @@ import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
  * - W1: Batches are numbered 1, 2, 3, ... Each batch is a single write within a single segment.
  * - W2: Batch n + 1 is written only after batch n has been synced. Any trace of batch n + 1 therefore proves that all of batch n was
  *   durable, whether or not it was acknowledged.
- * - W3: A segment's first batch starts with a record that repeats the state. A file gets its number only once it is complete and durable,
- *   and numbers become durable in order. A missing number is therefore corruption, unless the segments before the gap were obsolete and
- *   being removed. The first record also holds the file's size, which never shrinks, so a shorter file is corruption too.
+ * - W3: A segment's first batch starts with a record that repeats the log's state and holds the file's size. Files never shrink, so a
+ *   shorter file is corrupt. A file gets its segment number only once it is complete and durable, and numbers become durable in order. A
+ *   gap in the numbers is therefore corruption, unless the segments before the gap were obsolete and being removed.
  * - W4: Recovery durably wipes a torn batch before any new write. The disk therefore holds at most one incomplete batch, which has the next
- *   sequence number. A wipe whose sync failed can still look complete in the kernel's cache, so it writes a pattern that the next start
- *   wipes again.
- * - W5: A header is valid only in the segment number that it was written for. Old data in a recycled file is equivalent to zeros.
+ *   sequence number. If the sync of a wipe fails, the kernel's cache can still show the range as wiped. A wipe therefore writes a
+ *   recognizable pattern, and the next start wipes any range with that pattern again.
+ * - W5: A header is valid only in a segment with the number that it was written for, so old data in a recycled file counts as zeros.
  * - W6: After a power cut, an overwritten sector has its old or its new content, and other sectors are unchanged (SQLite calls this
  *   powersafe overwrite).
  *
- * Let n be the last batch of the unbroken series of complete batches. Recovery searches the rest of its segment and all later segments for
- * headers. It tries every offset, because a lost header leaves no length to skip by. There are three cases:
+ * Let batch n be the last in the unbroken series of complete batches. Recovery searches everything after it, including later segments, for
+ * headers. It tries every offset, because without a record's header it cannot know where the next record starts. There are three cases:
  *
  * - There are no headers. The log ends at batch n, and any later files were preallocated but never used.
- * - All headers belong to batch n + 1. This is a torn tail that was never acknowledged, and it is wiped. The case covers a tear in the
- *   middle with later sectors present, a tear in a segment's first batch, and a crash during an earlier wipe.
- * - A header belongs to a later batch. By W2, batch n + 1 was durable, so it is corrupt. By W4, an older batch here is also corruption.
+ * - All headers belong to batch n + 1. This is a torn tail that was never acknowledged, and it is wiped. This case includes a batch that
+ *   lacks sectors in its middle, a torn first batch of a segment, and a crash during an earlier wipe.
+ * - A header belongs to any other batch. This is corruption: a later batch proves that n + 1 was durable (W2), and W4 rules out older ones.
  *
  * There are two faults that no log can detect by itself (Alagappan et al., Protocol-Aware Recovery, FAST 2018). Corruption of the very last
- * batch looks like a torn write, and a disk that loses all batches after some point looks like a shorter log. Only databases that are ahead
- * of the log can reveal them (`assertOneHistory`). A clean close appends an extra batch, which protects the last batch with data.
- * If a torn batch has lost a header, its payload is searched too. A copy of a segment inside that payload could be mistaken for corruption,
- * but never for valid entries.
+ * batch looks like a torn write, and a log that has lost all batches after some point looks like a shorter log. At startup, these faults
+ * show only if the databases are ahead of the log (see `assertOneHistory`). A clean close appends an extra batch, so that the last batch
+ * with entries is not the very last one.
+ * If a record in a torn batch has lost its header, the search also scans its payload. If that payload happens to contain a copy of a
+ * segment, recovery may wrongly report corruption, but it never takes the copy for valid entries.
  */
 export interface FoundLog {
   /** Undefined if no batch was ever completed, because the log is new or its creation was interrupted. */
@@ -90,7 +91,7 @@ interface TornBatch {
 /** The fill byte for wiped ranges. It differs from the first byte of a record and from the zeros of a new file. */
 const WIPED = 0xff;
 
-/** Throws `log-corrupt`, or `log-version` if the log has another format. */
+/** Reads the log without modifying it (see `FoundLog`). Throws `log-corrupt`, or `log-version` if the log has another format. */
 export async function findLog(directory: Directory): Promise<FoundLog> {
   const names = await directory.list();
   const { run, leftovers } = lastRun(names);
@@ -102,7 +103,7 @@ export async function findLog(directory: Directory): Promise<FoundLog> {
   return { ...replay.finish(), leftovers };
 }
 
-/** One pass over the segments, oldest first. It may start at any segment, and `finish` verifies that no earlier one was needed. */
+/** Replays the segments, oldest first. The replay may start at any segment, and `finish` verifies that no earlier segment was needed. */
 class Replay {
   readonly #segments = new SegmentSet();
   readonly #first: number;
@@ -191,12 +192,12 @@ class Replay {
     this.#isClosed = record.kind === "closed";
     if (record.kind === "reset") this.#entries = [];
     if (!isEntry(record)) return;
-    // An entry replaces those at and after its index.
+    // An entry replaces all existing entries with the same or a higher index.
     while ((this.#entries.at(-1)?.index ?? 0) >= record.index) this.#entries.pop();
     this.#entries.push(record);
   }
 
-  /** Scans a segment from `end`, where its last complete batch ends. Records a torn batch, and throws on a header of any other batch. */
+  /** Scans the segment from `end`, the end of its last complete batch. Notes a torn next batch, and throws if it finds any other batch. */
   #checkRemainder(image: Buffer, segment: Segment, end: number): void {
     for (const { offset, header } of findFrames(image, segment.number, end)) {
       const isElsewhere = this.#torn !== undefined && this.#torn.segment !== segment;
@@ -252,7 +253,7 @@ function wrongFormat({ number }: Segment, format: number): TrivetError {
   );
 }
 
-/** Throws if the file is shorter than the size stored in its first record. That record may be readable even if the first batch is torn. */
+/** Throws if the file is shorter than the size in its first record. That record is read on its own, because its batch may be torn. */
 function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   const header = readFrameHeader(image, 0, number);
   const payload = header && readFramePayload(image, 0, header);
@@ -265,7 +266,7 @@ function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   );
 }
 
-/** Returns the last run of consecutive segment numbers. Segments before a gap were being removed (W3). */
+/** Returns the last run of consecutive segment numbers, and the files to delete. Segments before a gap were already being removed (W3). */
 function lastRun(names: readonly string[]) {
   const numbers = names
     .map(parseSegmentName)
@@ -332,7 +333,7 @@ async function wipe(directory: Directory, { segment, from, to }: TornBatch): Pro
 
 /**
  * Rewrites and syncs the last batch, which may be readable without being durable. The previous process may have died before its sync, or
- * after a failed sync, when the kernel marks pages as clean although they never reached the disk.
+ * the sync may have failed. After a failed sync the kernel marks the pages as clean, so syncing without rewriting would not save them.
  */
 async function rewriteTail(directory: Directory, tail: LogTail): Promise<OpenTail> {
   const file = await directory.open(segmentName(tail.segment.number));

@@ -74,7 +74,7 @@ export class LogState {
     }
   }
 
-  /** The record must be valid (see `violation`). */
+  /** Updates the state with `record`, which must be valid (see `violation`). */
   apply(record: LogRecord): void {
     const violation = this.violation(record);
     invariant(violation === undefined, `A record cannot go into the log: ${violation}`);
@@ -96,7 +96,7 @@ export class LogState {
 
   #setBase(base: LogPosition): void {
     this.#base = base;
-    // Everything that the state machine has applied is committed.
+    // The state machine has applied everything up to the base, so the commit index is at least the base index.
     this.#hardState = { ...this.#hardState, commit: Math.max(this.#hardState.commit, base.index) };
     const kept = this.#runs.findLastIndex((run) => run.from <= base.index + 1);
     if (kept > 0) this.#runs = this.#runs.slice(kept);

@@ -9,8 +9,8 @@ export const LOG_START: LogPosition = { index: 0, term: 0 };
 /** Changes that become durable atomically. */
 export interface LogBatch {
   /**
-   * The state machine durably holds everything up to this position, so the log drops those entries before it applies the rest of the batch.
-   * If the log has no entry with this index and term, a snapshot was installed and all entries are dropped (Raft figure 13, step 7).
+   * The position up to which the state machine is durable. The log drops the entries up to it, then writes the rest of the batch.
+   * If the log has no entry with this index and term, then a snapshot was installed, so all entries are dropped (Raft figure 13, step 7).
    * A base that is not ahead of the current one is ignored.
    */
   readonly base?: LogPosition | null;
@@ -22,7 +22,6 @@ export interface LogBatch {
   readonly entries: readonly Entry[];
 }
 
-/** The contents of the log on disk. */
 export interface LogContent {
   /** The position before the first retained entry. The state machine holds everything up to it. */
   readonly base: LogPosition;
@@ -32,7 +31,6 @@ export interface LogContent {
   readonly hardState: HardState;
 }
 
-/** The contents of the log after recovery. */
 export interface RecoveredLog extends LogContent {
   /** The size of the incomplete last batch that was discarded. That batch was never acknowledged. */
   readonly tornBytes: number;

@@ -42,8 +42,9 @@ export interface LogWriterOptions {
 
 /**
  * Appends to the log, with one write and one sync per group of items.
- * The end of each segment is reserved for the small records that a node needs on a full disk. Entries never use this reserve, and start a
- * new segment instead. The last part of the reserve is only for a base record, so that compaction works even after many elections.
+ * The end of each segment is reserved for the small records that a node must be able to write on a full disk. Entries that would need this
+ * reserve go into a new segment instead. The last part of the reserve is only for a base record, so that compaction still works after many
+ * elections have used up the rest.
  */
 export class LogWriter {
   readonly #options: LogWriterOptions;
@@ -148,7 +149,7 @@ export class LogWriter {
     return written;
   }
 
-  /** The returned bytes are valid until the next call. */
+  /** Encodes the records as one batch. The returned bytes are valid only until the next call, because the buffer is reused. */
   #writeFrames(records: readonly EncodedRecord[], segment: number, sequence: number): Buffer {
     const bytes = recordBytes(records);
     if (bytes > this.#buffer.length && bytes <= BUFFER_BYTES_MAX)

@@ -62,7 +62,7 @@ export function writeFrame(target: Buffer, offset: number, content: FrameContent
   const { payload } = content;
   invariant(payload.length <= PAYLOAD_BYTES_MAX, "A log record is too long");
   invariant(place.position < UINT32_END, "A batch of the log has too many records");
-  // The segment number seeds a 32-bit checksum.
+  // The segment number must fit in 32 bits, because it seeds the header's CRC.
   invariant(place.segment < UINT32_END, "The segment numbers of the log are used up");
   const payloadAt = offset + FRAME_HEADER_BYTES;
   const end = offset + frameBytes(payload.length);
@@ -176,7 +176,7 @@ export function readBatch(image: Buffer, segment: number, offset: number): Valid
 
 /**
  * Yields every valid header from `offset` on, skipping any garbage between them. Payloads are not checked, because recovery needs only the
- * batch sequence of a stray record.
+ * sequence number of the batch that a stray record belongs to.
  */
 export function* findFrames(image: Buffer, segment: number, offset: number): Generator<PlacedFrame> {
   let at = findFrameMagic(image, offset);

@@ -15,8 +15,8 @@ const PREPARED_MAX = 2;
 /** While zero-filling a segment, sync after this many bytes, so that the log's own syncs never wait behind a large backlog of writes. */
 const FILL_BYTES = 256 * 1024;
 /**
- * The size of each write when zero-filling a segment. Linux caches a large write as one block of pages (a folio), and counts any later
- * write to it as a write of the whole block. iotop and cgroups would then report a hundred times the real disk traffic.
+ * The size of each write when zero-filling a segment. Linux caches a large write as one block of pages (a folio), and counts a later small
+ * write as a write of the whole block. With large writes here, iotop and cgroups would report a hundred times the real disk traffic.
  */
 const FILL_PAGE_BYTES = 4096;
 
@@ -25,8 +25,8 @@ export interface OpenSegment extends Segment {
 }
 
 /**
- * Preallocates, recycles and removes segment files. A file gets the next number only once its blocks are allocated and its content (zeros
- * or an old segment's data) is durable. Each number is durable before the next one is assigned. Operations run one at a time, in order.
+ * Preallocates, recycles and removes segment files. A file is renamed to the next segment number only once its blocks are allocated and its
+ * content (zeros or old data) is durable. Each rename is durable before the next one starts. Operations run one at a time, in order.
  */
 export class SegmentPool {
   readonly #directory: Directory;
@@ -35,7 +35,7 @@ export class SegmentPool {
   readonly #prepared: Segment[];
   /** Obsolete segments that have not been renamed or removed yet, for example because of a disk error. Oldest first. */
   readonly #unneeded: Segment[] = [];
-  /** Maps each failing task to the last logged cause. */
+  /** Maps each failing task to the cause that was last logged for it. */
   readonly #failures = new Map<string, string>();
   #nextNumber: number;
   #isPreparing = false;
@@ -74,7 +74,7 @@ export class SegmentPool {
    */
   async take(bytes: number): Promise<OpenSegment> {
     const taken = this.#work.then(() => this.#take(bytes));
-    // Only the caller sees a failure. Operations queued after this one still run.
+    // Only the caller sees a failure. The operations that are queued behind this one still run.
     this.#work = taken.catch(() => undefined);
     return await taken;
   }

@@ -23,7 +23,7 @@ export class SegmentSet {
     this.#segments.push({ number, bytes, lastIndex: 0 });
   }
 
-  /** Accounts for a record in the newest segment. */
+  /** Updates the segments' `lastIndex` for a record that was added to the newest segment. */
   note(record: LogRecord): void {
     if (record.kind === "reset") this.#dropFrom(record.base.index + 1);
     if (!isEntry(record)) return;
@@ -39,7 +39,7 @@ export class SegmentSet {
     return this.#segments.splice(0, needed === -1 ? this.#segments.length - 1 : needed);
   }
 
-  /** Forgets the entries from `index` on. Walks backward, and stops at a segment that ends before `index`, as all older ones do. */
+  /** Forgets the entries from `index` on. Once a segment ends before `index`, all older ones do too, so the backward scan stops there. */
   #dropFrom(index: number): void {
     for (let at = this.#segments.length - 1; at >= 0; at -= 1) {
       const segment = this.#segments[at];

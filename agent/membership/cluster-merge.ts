@@ -6,7 +6,7 @@ import { nodeIdOf } from "../replica/member-id.ts";
 
 type Peers = ReadonlyMap<string, Peer>;
 
-/** What a leader announces about its cluster in its presence, if the cluster admits new nodes automatically. */
+/** The summary of a cluster that its leader announces in its presence. Only clusters that admit new nodes automatically have one. */
 export interface OpenCluster {
   /** True if no client or operator has written anything yet. */
   readonly isBlank: boolean;
@@ -29,7 +29,7 @@ function openClustersIn(peers: Peers) {
   return announcedClusters(peers).filter(({ isLeaderUp }) => isLeaderUp);
 }
 
-/** True if a leader of this cluster announced that the cluster is blank. That leader may be down by now. */
+/** True if a leader of this cluster announced that it is blank (no client or operator has written to it). That leader may be down now. */
 export function wasBlank(peers: Peers, clusterId: string): boolean {
   return announcedClusters(peers).some(({ id, isBlank }) => id === clusterId && isBlank);
 }
@@ -39,8 +39,8 @@ export function isOpenClusterReachable(peers: Peers): boolean {
 }
 
 /**
- * True if the cluster has lost its quorum, and more nodes are available to found a new cluster than are missing from this one. The
- * available nodes are the cluster's remaining nodes, including this one, and new nodes that cannot join for lack of a quorum.
+ * True if the cluster has lost its quorum, and the nodes that could found a new cluster outnumber the cluster's missing nodes. The possible
+ * founders are the cluster's remaining nodes, including this node, and any new nodes, which cannot join without a quorum.
  */
 export function isOutnumbered(
   peers: Peers,
@@ -56,7 +56,7 @@ export function isOutnumbered(
   });
   const isHere = (memberId: string): boolean =>
     memberId === cluster.memberId || others.some((peer) => isOrMayBe(peer, memberId));
-  // A node that is back under a new member ID has lost its data and counts as missing, unless the cluster was blank and had no data.
+  // A node that is back under a new member ID has lost its data, so it counts as missing. But a blank cluster had no data to lose.
   const hadNothing = wasBlank(peers, cluster.id);
   const isPresent = (id: string): boolean =>
     isHere(id) || (hadNothing && others.some(({ nodeId }) => nodeId === nodeIdOf(id)));
@@ -65,7 +65,7 @@ export function isOutnumbered(
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
 
-/** True if `memberId` may be running on the peer. An inactive peer announces an empty member ID, so it may be any member of its node. */
+/** True if `memberId` may be running on the peer. An inactive peer announces an empty member ID, which matches any member of that node. */
 function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
   return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
 }
@@ -82,12 +82,12 @@ export function isForgotten(
   return members.length > 0 && members.every((id) => id === memberId || hasForgotten(id));
 }
 
-/** Returns the ID of a reachable successor of this cluster (see `newSuccessorId`), or null. Each node moves to it independently. */
+/** Returns the ID of a reachable cluster that was recovered from this one (see `newSuccessorId`), or null. Each node moves on its own. */
 export function reachableSuccessor(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }
 
-/** True if the blank cluster `own` should dissolve and join another reachable cluster with the same name. */
+/** True if the blank cluster `own` (see `OpenCluster.isBlank`) should dissolve, so that its nodes join another one with the same name. */
 export function isOutranked(peers: Peers, own: { readonly id: string; readonly size: number }): boolean {
   // A cluster with data outranks a blank one. Between blank clusters, the larger wins, and the lower ID breaks a tie.
   return openClustersIn(peers).some(
@@ -96,7 +96,7 @@ export function isOutranked(peers: Peers, own: { readonly id: string; readonly s
   );
 }
 
-/** Returns the ID of another reachable cluster with data, or null. After leaving a blank cluster, a node waits for that one to admit it. */
+/** Returns the ID of the cluster to join after leaving the blank cluster `clusterId`: any other reachable cluster with data, or null. */
 export function clusterToFollow(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
 }
@@ -104,9 +104,9 @@ export function clusterToFollow(peers: Peers, clusterId: string): string | null 
 /**
  * A cluster ID consists of parts of 16 hex digits. The first part identifies the cluster. A new cluster has two random parts.
  *
- * `trivet recover` prepends a new part to the ID. That fences nodes with the old ID: their messages are ignored, and they join the
- * recovered cluster when they see it. Two clusters that were recovered independently never merge, however often each is recovered, because
- * neither ID contains the other's new part.
+ * `trivet recover` prepends a new part to the ID. This shuts out the nodes that still have the old ID: their messages are ignored, and they
+ * join the recovered cluster when they see it. If two halves of a cluster are recovered independently, they never merge, even after further
+ * recoveries, because neither ID contains the other's first part.
  */
 const PART_BYTES = 8;
 const PART_DIGITS = 2 * PART_BYTES;
@@ -143,9 +143,9 @@ export function isOfAnotherCluster({ up, presence }: Peer, clusterId: string | n
   return up && clusterId !== null && presence?.clusterId != null && presence.clusterId !== clusterId;
 }
 
-/** Bounds memory if cluster IDs are forged. Real sites have far fewer clusters. */
+/** The most clusters to track. It bounds memory use if cluster IDs are forged. Real sites have far fewer clusters. */
 const CLUSTERS_MAX = 64;
-/** How long another cluster must be visible before a warning is logged. A blank cluster dissolves and merges in less time. */
+/** How long another cluster must be visible before a warning is logged. This is longer than an automatic merge of two clusters takes. */
 const STAY_MS = 15_000;
 
 /**

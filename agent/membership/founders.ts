@@ -1,11 +1,11 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import { bool, lenientObject, uint } from "../platform/codec.ts";
 
-/** A newcomer announces this so that all newcomers agree on the founder. */
+/** Each newcomer (a node without a cluster) announces this in its presence, so that all newcomers choose the same founder. */
 export interface FoundingIntent {
   /** The number of nodes needed to found a cluster. */
   readonly expect: number;
-  /** True while the node is waiting for a specific cluster. It then leaves founding to other nodes if possible. */
+  /** True while the node is waiting to join a specific cluster. It then founds a cluster only if no other node can. */
   readonly awaitsCluster: boolean;
 }
 
@@ -24,7 +24,7 @@ export function parseNewcomer({ nodeId, presence }: Peer): readonly Newcomer[] {
   return [{ nodeId, memberId: presence.memberId, ...FOUNDING_INTENT.read(presence.extra?.["founding"]) }];
 }
 
-/** Picks the lowest node ID among the newcomers that expect no more nodes than are listed. Nodes that await a cluster come last. */
+/** Picks the lowest node ID among the newcomers whose `expect` is met. Nodes that are waiting for a specific cluster come last. */
 export function chooseFounder<T extends Omit<Newcomer, "memberId">>(newcomers: readonly T[]): T | undefined {
   const [founder] = newcomers
     .filter(({ expect }) => expect <= newcomers.length)

@@ -68,7 +68,7 @@ export async function sendToLeader(
   memberId: string,
 ): Promise<LeaderResponse> {
   const { bus, nodeId, clusterId, signal } = options;
-  // Send nothing while another agent has this identity. The leader cannot tell the two apart, so a cloned disk could evict the original.
+  // Send nothing while another agent has this identity. The leader cannot distinguish the two, so a clone could evict the original.
   if (bus.duplicate !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
   let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };

@@ -12,7 +12,7 @@ export interface PresentMembers extends Members {
   readonly outgoing: readonly string[];
 }
 
-/** Returns the member IDs of a node. There are two while a new incarnation is replacing the old one. */
+/** Returns the member IDs of a node. There are two while the node's new member is replacing its old one. */
 export function findIncarnations(members: PresentMembers, nodeId: string): readonly string[] {
   return allMembers(members).filter((member) => nodeIdOf(member) === nodeId);
 }
@@ -22,7 +22,7 @@ export function allMembers({ voters, outgoing, learners }: PresentMembers): read
   return [...new Set([...voters, ...outgoing, ...learners])];
 }
 
-/** Adds a learner. A node may have only one learner, so this drops any earlier one of the same node, which never caught up. */
+/** Adds a learner. A node may have only one, so this drops any earlier learner of the same node, since that learner never caught up. */
 export function withLearner({ voters, learners }: Members, memberId: string): Members {
   const nodeId = nodeIdOf(memberId);
   return { voters, learners: [...learners.filter((other) => nodeIdOf(other) !== nodeId), memberId] };

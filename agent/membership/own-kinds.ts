@@ -2,7 +2,7 @@ import { parseJsonObject } from "../platform/codec.ts";
 import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 import type { ObjectWrite } from "../store/data/objects.ts";
 
-/** These kinds hold credentials (as hashes, or as keys wrapped per node), the site's fleet identity, and URLs that may have a password. */
+/** These object kinds hold credentials (hashed, or encrypted per node), the site's fleet identity, or URLs that may contain a password. */
 const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token", "update"];
 
 /** The cluster recreates objects of these kinds if they are lost. */
@@ -32,9 +32,9 @@ export function isInternalWrite(write: ObjectWrite): boolean {
 }
 
 /**
- * True for a write that the cluster makes automatically. A cluster with only such writes is blank, and may be dissolved. Fleet documents
- * count as automatic, because the broker can supply them again, and so does an enrolment that the box also has in a file. Anything that an
- * operator has created and would lose does not count: access tokens, join tokens, key rotation requests and other enrolments.
+ * True for a write that the cluster makes automatically. A cluster that has only automatic writes is called blank, and may be dissolved.
+ * Fleet documents count as automatic, because the broker can supply them again. So does a fleet enrolment that the box has read from a
+ * file. Access tokens, join tokens, key rotation requests and other enrolments are not automatic, because the operator would lose them.
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;

@@ -4,7 +4,7 @@ import { isTrivetError } from "../platform/trivet-error.ts";
 import { STEPS_MAX, type StepResult, type StreamService } from "../replica/stream-service.ts";
 import type { StreamStep } from "../store/data/stream.ts";
 
-/** A batch ends once it has reached one of these. Other writes wait while a batch is applied, so it must stay small. */
+/** A batch is closed once it reaches either limit. Batches must stay small, because other writes wait while one is applied. */
 const [MESSAGES_MAX, BYTES_MAX] = [256, 256 * 1024];
 const WRITE_MS = 10_000;
 const SAVE_MS = 1_000;
@@ -16,13 +16,13 @@ interface Write {
 }
 
 export interface Writer {
-  /** Returns everything that the writer has to write now, or null if that is nothing. Its previous write has been settled. */
+  /** Returns the writer's pending changes as one write, or null if there are none. Called only after its previous write has settled. */
   take(): Write | null;
 }
 
 /**
- * Collects the writes of all clients of this box, with one command in flight. So however many messages the devices send, an SQL write waits
- * for at most one batch per box. The writers take turns, so one device cannot starve the others.
+ * Batches the writes of all MQTT clients on this box, with only one batch in flight. An SQL write therefore waits for at most one batch per
+ * box, however many messages the devices send. The writers are served round-robin, so one device cannot starve the others.
  */
 export class Batcher {
   readonly #scope: Scope;
@@ -44,7 +44,7 @@ export class Batcher {
     this.#task.wake();
   }
 
-  /** Adds the writer within a second, together with all others that can wait. */
+  /** Queues a write that is not urgent. The writer is added within a second, together with all other deferred writers. */
   addLater(writer: Writer): void {
     this.#later.add(writer);
     this.#saving.setIfSooner(SAVE_MS, () => {
@@ -53,7 +53,7 @@ export class Batcher {
     });
   }
 
-  /** Resolves once the writers that are ready have been served. */
+  /** Resolves once all queued writes have settled. Does not wait for writers that `addLater` has deferred. */
   async drain(): Promise<void> {
     while (this.#ready.size > 0 && !this.#scope.isClosed)
       await Promise.all([this.#task.idle(), nextTurn(this.#scope.clock)]);
@@ -87,7 +87,7 @@ export class Batcher {
     }
     const publishing = writes.filter(({ step }) => step.kind === "commit" && step.messages.length > 0);
     if (isTrivetError(results, "disk-full") && publishing.length > 0) {
-      // A full disk refuses a batch only for its messages, so the other steps can go on.
+      // When the disk is full, only new messages are refused. Fail the writes that have messages, and retry the rest.
       for (const { settle } of publishing) settle(results);
       return this.#write(writes.filter((write) => !publishing.includes(write)));
     }

@@ -25,31 +25,31 @@ import {
 import { QUEUED_MAX, READ_OPTIONS, Session } from "./session.ts";
 import { Subscriber, type SubscriberOptions } from "./subscriber.ts";
 
-/** The longest that a session is kept without a connection. An absent subscriber keeps the stream from being trimmed. */
+/** The longest time that a session is kept without a connection. It is capped because an offline subscriber delays trimming the stream. */
 const EXPIRY_S_MAX = 7 * 86_400;
 const WINDOW_MAX = 100;
 const CLIENT_ID_LENGTH_MAX = 256;
 const WILL_BYTES_MAX = 4_096;
 /** The most QoS 2 messages that a client may leave unreleased. */
 const RECEIVED_MAX = 1_024;
-/** A subscription costs a read through the leader, which counts as this many packets. */
+/** For the rate limit, a SUBSCRIBE counts as this many extra packets, because it needs a read through the leader. */
 const SUBSCRIBE_COST = 10;
 
-/** What a client may do. */
+/** A client's permissions. */
 export interface Grant {
   readonly mayPublish: boolean;
   /** The topic filters to which the client is limited, or null. */
   readonly topics: readonly string[] | null;
-  /** The token's name, unless the client may do everything. Such a token has its own client ids, so it cannot take over others' sessions. */
+  /** The name of a restricted token; otherwise null. Session names include it, so that the token cannot take over others' sessions. */
   readonly token: string | null;
 }
 
 export interface ClientOptions extends SubscriberOptions {
   readonly stream: StreamService;
   readonly batcher: Batcher;
-  /** Returns the filters of the topics that head office wants. */
+  /** Returns the topic filters that select which messages are sent to head office. */
   readonly sentTopics: () => readonly string[];
-  /** Throws an `MqttError` unless the password, or the lack of one, lets the client in. */
+  /** Returns the client's permissions, or throws an `MqttError` if access is denied. `password` is null if the client sent none. */
   readonly authorize: (password: string | null) => Grant;
   readonly onAccepted: (session: Session) => void;
 }
@@ -78,7 +78,7 @@ export class Client {
     this.connection = connection;
   }
 
-  /** Throws or rejects with an `MqttError` to end the connection [MQTT-4.8.0-1]. */
+  /** Handles one packet from the client. Throws or rejects with an `MqttError` to end the connection [MQTT-4.8.0-1]. */
   handle(packet: Packet): Promise<void> | undefined {
     const accepted = this.#accepted;
     if (accepted === null) {
@@ -162,7 +162,7 @@ export class Client {
       name: `MQTT client ${JSON.stringify(id)}${grant.token ? ` of ${grant.token}` : ""}`,
       isClean,
       expiryMs: 1_000 * expiryS,
-      // A tiny packet can make a large state be written again, so that counts against the client's rate.
+      // A tiny packet can cause a large session state to be rewritten, so charge those bytes to the client's rate limit.
       onDrained: (stateBytes) => {
         connection.chargeBytes(stateBytes);
         connection.changed();
@@ -181,7 +181,7 @@ export class Client {
     this.#accepted = { session, grant, subscriber: this.subscriber };
     this.#hasNoLocal = [...session.subscriptions.values()].some(({ isNoLocal }) => isNoLocal);
     this.will = will ?? null;
-    // MQTT 5 clients assume that there are no topic aliases unless the server announces some.
+    // Topic aliases are not supported. They need no entry here, because MQTT 5 disables them by default.
     const abilities = {
       receiveMaximum: QUEUED_MAX,
       maximumPacketSize: PACKET_BYTES_MAX,
@@ -210,7 +210,7 @@ export class Client {
       "malformed",
       "The will's QoS or delay is invalid.",
     ); // [MQTT-3.1.2-14]
-    // Copy the payload, which is a view of a whole chunk from the socket.
+    // Copy the payload. It is a view into a chunk from the socket, and would keep that whole chunk in memory.
     const message = this.#toMessage(
       { topic, qos, retain, payload: Buffer.from(will.payload), ...(properties && { properties }) },
       false,
@@ -256,7 +256,7 @@ export class Client {
     const acknowledge = (reasonCode: number) => (): void =>
       void this.connection.send({ cmd: qos === 1 ? "puback" : "pubrec", messageId, reasonCode });
     if (!mayPublish(grant, topic)) {
-      // Only MQTT 5 has a negative acknowledgement. A positive one would be a lie, so otherwise disconnect [MQTT-3.3.5-2].
+      // Only MQTT 5 can reject a message, and only at QoS 1 or 2. Otherwise disconnect rather than falsely acknowledge it [MQTT-3.3.5-2].
       demand(
         qos > 0 && this.connection.version === 5,
         "notAuthorized",
@@ -268,7 +268,7 @@ export class Client {
       if (!isTransient || this.#options.sentTopics().some((filter) => matchesTopic(filter, topic)))
         session.write({ message });
     } else {
-      // A QoS 2 message that is sent again before its release is acknowledged, but not stored again [MQTT-4.3.3-2].
+      // If the client resends a QoS 2 message before its PUBREL, acknowledge the message but do not store it again [MQTT-4.3.3-2].
       const isRepeated = qos === 2 && session.received.has(messageId);
       demand(
         isRepeated || session.received.size < RECEIVED_MAX,
@@ -313,7 +313,7 @@ export class Client {
         return qos;
       },
     );
-    // The specification allows messages before the SUBACK, but some clients drop them.
+    // Hold messages until the SUBACK is sent. The specification allows sending them earlier, but some clients would drop them.
     subscriber.pause();
     const onStored = (): void => {
       connection.send({ cmd: "suback", messageId, granted });
@@ -339,7 +339,7 @@ export class Client {
 
   #disconnect({ reasonCode = REASON.success, properties = {} }: IDisconnectPacket, session: Session): void {
     const { sessionExpiryInterval: expiryS = session.expiryMs / 1_000 } = properties;
-    // A session that was to end with its connection cannot be prolonged (MQTT 5, 3.14.2.2.2).
+    // If the session expiry was 0, a DISCONNECT must not raise it (MQTT 5, 3.14.2.2.2).
     demand(
       Number.isInteger(expiryS) && expiryS >= 0 && (expiryS === 0 || session.expiryMs > 0),
       "protocolError",

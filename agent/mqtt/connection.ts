@@ -6,26 +6,26 @@ import { nextTurn, pauseAtMost } from "../platform/clock.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { demand, MqttError, PACKET_BYTES_MAX, REASON, RETURN_CODES } from "./protocol.ts";
 
-/** The time for sending CONNECT, and the most bytes that a client may send until then. */
+/** The time limit for sending CONNECT, and the most bytes that a client may send before it is accepted. */
 const [CONNECT_MS, CONNECT_BYTES_MAX] = [10_000, 16 * 1024];
-/** The time that a client gets for reading the last packet. */
+/** How long a closing connection stays open, so that the client can read the last packet. */
 const CLOSE_MS = 1_000;
 /** The connection yields to other work, including Raft, after this many packets. */
 const PACKETS_AT_ONCE = 64;
 /** For the rate limit, this many bytes count as one more packet. */
 const BYTES_PER_PACKET = 512;
-/** The connection stops reading while the client has not read this much, because most packets cause a response. */
+/** The connection stops reading while this much output is waiting for the client, because most incoming packets cause more output. */
 const UNREAD_BYTES_MAX = 1024 * 1024;
 
 export interface ConnectionOptions {
   /** The connection closes the scope when it ends. */
   readonly scope: Scope;
   readonly socket: Duplex;
-  /** Charges the client's address for packets, and returns the milliseconds for which it must pause. */
+  /** Counts packets against the rate limit of the client's address. Returns how many milliseconds the connection must pause. */
   readonly charge: (packets: number) => number;
 }
 
-/** The packets of one network connection, with its limits and timeouts. It knows nothing of sessions. */
+/** Reads and writes the packets of one network connection, and enforces its limits and timeouts. Sessions are handled by `Client`. */
 export class Connection {
   /** The protocol level: 4 for MQTT 3.1.1, or 5. */
   version = 4;
@@ -37,7 +37,7 @@ export class Connection {
   readonly #timer: Timeout;
   readonly #waiting = new Set<() => void>();
   #isAccepted = false;
-  /** When the client was last heard, or null while it waits for this agent. */
+  /** The time of the client's last packet. Null while this agent is handling packets, so that its delays do not count as client silence. */
   #heardMs: number | null;
 
   constructor(options: ConnectionOptions) {
@@ -58,7 +58,7 @@ export class Connection {
     return this.#options.socket.writableLength;
   }
 
-  /** Passes the packets to `handle`, one at a time, and reads nothing while that is pending. Resolves when the connection has ended. */
+  /** Passes each packet to `handle`, and pauses reading until `handle` has finished. Resolves when the connection has ended. */
   async serve(handle: (packet: Packet) => Promise<void> | undefined): Promise<void> {
     const { socket, scope } = this.#options;
     const [guard, packets] = [new FrameGuard(PACKET_BYTES_MAX), [] as (Packet | Error)[]];
@@ -78,7 +78,7 @@ export class Connection {
           for (const packet of packets.splice(0)) {
             if (scope.isClosed) return;
             if (packet instanceof Error) throw toMqttError(packet);
-            // A subscriber cannot choose how many messages it must acknowledge.
+            // Charge little for a PUBACK, because a subscriber cannot choose how many messages it must acknowledge.
             cost += packet.cmd === "puback" ? 0.1 : 1;
             const pending = handle(packet);
             if (pending) await pending;
@@ -98,14 +98,14 @@ export class Connection {
     }
   }
 
-  /** Call this after sending a successful CONNACK. The client must then be heard within one and a half keep-alives [MQTT-3.1.2-24]. */
+  /** Call this after a successful CONNACK. From then on, 1.5 keep-alive intervals of silence end the connection [MQTT-3.1.2-24]. */
   accept(keepAliveS: number): void {
     this.#isAccepted = true;
     if (keepAliveS > 0) this.#expectWithin(1_500 * keepAliveS);
     else this.#timer.cancel();
   }
 
-  /** Returns false if the packet is larger than the client accepts [MQTT5-3.1.2-24]. */
+  /** Sends a packet. Returns false, and sends nothing, if the packet is larger than the client accepts [MQTT5-3.1.2-24]. */
   send(packet: Packet): boolean {
     const { socket } = this.#options;
     const bytes = generate(packet, { protocolVersion: this.version });
@@ -120,7 +120,7 @@ export class Connection {
     return true;
   }
 
-  /** Resolves once `isMet` holds, or the connection has ended. Call `changed` whenever it may have become true. */
+  /** Resolves once `isMet` returns true or the connection has ended. Call `changed` whenever `isMet` may have become true. */
   async until(isMet: () => boolean): Promise<void> {
     while (!isMet() && !this.signal.aborted) await new Promise<void>((resolve) => this.#waiting.add(resolve));
   }
@@ -134,14 +134,14 @@ export class Connection {
     if (bytes > 0) this.#options.charge(bytes / BYTES_PER_PACKET);
   }
 
-  /** Charges the client for packets, and resolves when it is its turn again. */
+  /** Counts packets against the client's rate limit, and resolves when the client may continue. */
   spend(packets: number): Promise<void> {
     const { scope, charge } = this.#options;
     const waitMs = charge(packets);
     return waitMs > 0 ? pauseAtMost(scope.clock, waitMs, scope.signal) : nextTurn(scope.clock);
   }
 
-  /** Ends the connection. If there is an `error`, the client is told as much of it as its version of MQTT allows. */
+  /** Ends the connection. If there is an `error`, reports it to the client in as much detail as the client's MQTT version allows. */
   close(error?: unknown): void {
     const { scope, socket } = this.#options;
     if (scope.isClosed) return;
@@ -163,7 +163,7 @@ export class Connection {
       if (cmd === "connack" && returnCode) this.send({ cmd, sessionPresent: false, returnCode });
       return;
     }
-    // Only a CONNACK can say "unavailable", and only a DISCONNECT can say "shutting down".
+    // "unavailable" is valid only in a CONNACK, and "shuttingDown" only in a DISCONNECT. In the other packet type, send "busy" instead.
     const isAllowed = reason !== (cmd === "connack" ? "shuttingDown" : "unavailable");
     const packet = { cmd, sessionPresent: false, reasonCode: REASON[isAllowed ? reason : "busy"] };
     // [MQTT5-3.14.2-3]
@@ -181,7 +181,7 @@ export class Connection {
   }
 }
 
-/** The cluster's errors make the server unavailable. Any other error comes from the parser, which may also throw. */
+/** Reports a cluster error as "unavailable". Any other unknown error is from the parser, which can throw errors as well as emit them. */
 function toMqttError(error: unknown): MqttError {
   if (error instanceof MqttError) return error;
   if (isTrivetError(error)) return new MqttError("unavailable", error.message);

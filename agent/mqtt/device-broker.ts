@@ -22,7 +22,7 @@ import { REFRESH_MS, type Session } from "./session.ts";
 
 /** How long a stopping agent waits for the sessions' last positions to be saved. */
 const STOP_MS = 1_000;
-/** A session outlives a delayed will by this long, because the will is published only if the session still has its owner. */
+/** Extra lifetime for a session with a delayed will, because the will cannot be published once the session has expired. */
 const WILL_GRACE_MS = 60_000;
 
 export interface DeviceBrokerOptions
@@ -42,14 +42,14 @@ export interface DevicesReport {
   readonly clients: number;
 }
 
-/** It may wait for days, so it refers to nothing else of its connection. */
+/** A will whose delay has not passed yet. The delay may be days long, so this object holds no reference to the connection. */
 interface DelayedWill extends Pick<Session, "name" | "owner">, Pick<Client, "password"> {
   readonly delayMs: number;
   readonly address: string;
   readonly step: StreamStep;
 }
 
-/** The parts that belong to one cluster. Ids and sessions mean nothing in another, so they are replaced if this node changes its cluster. */
+/** The components tied to one cluster. They are replaced if this node changes clusters, since ids and sessions do not carry over. */
 interface Shared {
   readonly clusterId: string | null;
   readonly scope: Scope;
@@ -62,7 +62,7 @@ export class DeviceBroker implements Service {
   readonly #options: DeviceBrokerOptions;
   /** The connected clients, each with its address. */
   readonly #clients = new Map<Client, string>();
-  /** The owner of each session on this box, by the session's name: a connection, or a delayed will. `cancel` ends that. */
+  /** The owner of each session on this box, by session name. An owner is a connection or a delayed will, and `cancel` ends it. */
   readonly #owners = new Map<string, { readonly owner: number; readonly cancel: () => void }>();
   readonly #missed = { slow: 0, trimmed: 0 };
   readonly #warnings: RateLimiter;
@@ -101,7 +101,7 @@ export class DeviceBroker implements Service {
     });
   }
 
-  /** Other boxes send QoS 0 messages only to those that announce this service. */
+  /** Announces this service with an empty object. Other boxes forward QoS 0 messages only to boxes that announce it. */
   presence(): object {
     return {};
   }
@@ -189,7 +189,7 @@ export class DeviceBroker implements Service {
     return { mayPublish, topics, token: mayPublish && topics === null ? null : name };
   }
 
-  /** False while this node cannot tell, because it has not loaded the tokens. */
+  /** True if the password no longer grants access. Returns false if this node has not loaded the tokens yet. */
   #isRevoked(password: string | null, address: string): boolean {
     try {
       this.#authorize(password, address);
@@ -199,7 +199,7 @@ export class DeviceBroker implements Service {
     }
   }
 
-  /** Records the session's new owner, and closes its older connection on whichever box [MQTT-3.1.4-2]. */
+  /** Records the session's new owner, and closes any older connection to that session, on this box or another [MQTT-3.1.4-2]. */
   #own({ name, owner }: Session, cancel: () => void): void {
     this.#shared.fanOut.broadcast({ kind: "taken", name, owner });
     if ((this.#owners.get(name)?.owner ?? 0) > owner) cancel();
@@ -263,13 +263,13 @@ export class DeviceBroker implements Service {
     await Promise.race([this.#shared.batcher.drain(), pauseAtMost(clock, STOP_MS, scope.signal)]);
   }
 
-  /** Logs at most ten warnings about an address at once, and then one a minute. */
+  /** Logs a warning, with a rate limit for each address: a burst of ten, then one a minute. */
   #warn(address: string, message: string, fields: object): void {
     if (this.#warnings.allows(address)) this.#options.logger.log("warn", message, { address, ...fields });
   }
 }
 
-/** Closes a connection without publishing its will. The client is probably alive, and the will could overwrite what it publishes elsewhere. */
+/** Closes a connection and drops its will. The client is probably alive, and the will could overwrite what it publishes on another box. */
 function disconnect(client: Client, error: MqttError): void {
   client.will = null;
   client.connection.close(error);

@@ -9,7 +9,7 @@ import { sizeOf } from "./batcher.ts";
 import { FilterTree } from "./filter-tree.ts";
 import { type Message, withDetails } from "./protocol.ts";
 
-/** The kind of the datagrams, and the service's name in a node's presence. */
+/** The datagram kind for traffic between device brokers. It is also this service's name in a node's presence. */
 export const DEVICES = "devices";
 const DATAGRAM_BYTES = 32 * 1024;
 const [WAIT_MS, RETRY_MS, IDLE_MS] = [60_000, 1_000, 3_600_000];
@@ -27,17 +27,20 @@ const NEWS = list(
 );
 
 export interface Receiver {
-  /** Gets each new message that matches one of its filters. */
+  /** Called with each new message that matches one of the receiver's filters. */
   offer(message: Message): void;
-  /** Called before `head` skips messages that were trimmed. */
+  /** Called before `FanOut.head` skips messages that were trimmed from the stream. */
   fallBehind(): void;
-  /** Called after an eighth of the stream's limit has passed, so that a receiver that wanted none of it does not seem to be behind. */
+  /**
+   * Saves the receiver's position. Called whenever the new messages add up to an eighth of the stream's size limit. Otherwise a receiver
+   * whose filters match none of them would appear to be behind.
+   */
   save(): void;
 }
 
 /**
- * Limits on the total `weightOf` the filters, for one receiver and for the box. A unit takes about 330 bytes of memory. A filter with `+`
- * weighs more, because every message may have to be compared with it.
+ * Limits on the total weight of the filters (see `weightOf`), for each receiver and for the whole box. One unit of weight stands for about
+ * 330 bytes of memory. A filter with `+` weighs more, because every message may have to be compared with it.
  */
 const WEIGHT_MAX = { each: 10_000, all: 100_000 };
 
@@ -54,7 +57,7 @@ export interface FanOutOptions extends Pick<Context, "scope" | "clock" | "logger
 
 /** Passes new messages to this box's subscribers. It reads the stream once for all of them, and exchanges QoS 0 messages with other boxes. */
 export class FanOut {
-  /** The id of the last message that was offered. Null while there are no subscribers, and the stream is not being read. */
+  /** The id of the last stream message that was offered. Null while there are no receivers, because the stream is then not read. */
   head: number | null = null;
   readonly #options: FanOutOptions;
   readonly #tree = new FilterTree<Receiver>();
@@ -95,7 +98,7 @@ export class FanOut {
     return true;
   }
 
-  /** The filter must have been added. */
+  /** Removes a filter. It must have been added for this receiver. */
   delete(filter: string, receiver: Receiver): void {
     const weight = weightOf(filter);
     const own = (this.#receivers.get(receiver) ?? 0) - weight;
@@ -105,7 +108,7 @@ export class FanOut {
     else this.#receivers.delete(receiver);
   }
 
-  /** Delivers the news on this box at once, and on the others at most once. */
+  /** Delivers `news` on this box immediately, and sends it to the other boxes on a best-effort basis, without retries. */
   broadcast(news: News): void {
     this.#take(news);
     if (this.#outgoing.push(news) === 1) this.#options.clock.defer(() => this.#send());

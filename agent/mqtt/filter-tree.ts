@@ -1,4 +1,4 @@
-/** A tree of MQTT topic filters, with one level per node. A search visits only the nodes that match the beginning of its topic. */
+/** A trie of MQTT topic filters, with one topic level per node. A search visits only the nodes that match a prefix of the topic. */
 export class FilterTree<Value> {
   #values: Set<Value> | null = null;
   #children: Map<string, FilterTree<Value>> | null = null;
@@ -23,7 +23,7 @@ export class FilterTree<Value> {
     this.#delete(filter.split("/"), value);
   }
 
-  /** Returns the values of all filters for which `matchesTopic` is true. */
+  /** Returns the values of all filters that match `topic`, by the same rules as `matchesTopic`. */
   match(topic: string): ReadonlySet<Value> {
     const [levels, found] = [topic.split("/"), new Set<Value>()];
     const take = (node: FilterTree<Value> | undefined): void => {

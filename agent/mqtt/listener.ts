@@ -13,10 +13,10 @@ const LIMITS = {
   brokerConnectionsPerAddressMax: 200,
   brokerPacketsPerSecondMax: 2_000,
 };
-/** The first byte of a CONNECT, and of a TLS handshake. Anything else is taken for HTTP. */
+/** The first byte of a CONNECT packet and of a TLS handshake. A connection that starts with any other byte is treated as HTTP. */
 const [MQTT_BYTE, TLS_BYTE] = [0x10, 0x16];
 const HANDSHAKE_MS = 10_000;
-/** TCP finds the dead clients that have turned MQTT's keep-alive off. */
+/** TCP keep-alive detects dead clients that have turned off MQTT's own keep-alive. */
 const TCP_KEEPALIVE_MS = 300_000;
 
 interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
@@ -25,7 +25,7 @@ interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly certificate: (() => Promise<CertificatePair>) | null;
   /** The origins of the web pages that may connect. */
   readonly origins: readonly string[];
-  /** Gets the stream of MQTT packets. See `ConnectionOptions` for `charge`. */
+  /** Called with the MQTT byte stream of each new connection. See `ConnectionOptions` for `charge`. */
   readonly accept: (stream: Duplex, address: string, charge: (packets: number) => number) => void;
 }
 
@@ -75,7 +75,8 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
 /** Runs the WebSocket handshake (MQTT 3.1.1, 6). */
 function upgrade(socket: Socket, origins: readonly string[], accept: (stream: Duplex) => void): void {
   const onUpgrade = async (request: IncomingMessage, head: Buffer): Promise<void> => {
-    // A browser lets any page open a WebSocket, also to loopback, where no token is needed. Other programs send no origin, or this port's own.
+    // Check the origin, because a browser lets any page open a WebSocket, even to loopback, where no token is needed. Clients other than
+    // browsers send either no origin or this listener's own address.
     const { origin, host } = request.headers;
     const isOwn =
       /^[\d.]+:\d+$/.test(`${host}`) && /^https?:/.test(`${origin}`) && `${origin}`.endsWith(`//${host}`);
@@ -91,7 +92,7 @@ function upgrade(socket: Socket, origins: readonly string[], accept: (stream: Du
       handleProtocols,
     });
     server.handleUpgrade(request, socket, head, (webSocket) => {
-      // Pongs must not pile up for a client that does not read. MQTT uses only binary frames [MQTT-6.0.0-1].
+      // Skip the pong if output is pending, so that pongs cannot pile up. Reject text frames, since MQTT uses only binary [MQTT-6.0.0-1].
       webSocket.on("ping", (data) => webSocket.bufferedAmount === 0 && webSocket.pong(data));
       webSocket.on("message", (_, isBinary) => isBinary || webSocket.terminate());
       accept(createWebSocketStream(webSocket));

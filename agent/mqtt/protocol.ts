@@ -2,7 +2,7 @@ import type { IPublishPacket, UserProperties } from "mqtt-packet";
 import { bool, bytes, convert, list, optional, struct, text, uint, where } from "../platform/codec.ts";
 import { isTopicFilter } from "../replica/topic-filter.ts";
 
-/** A numbered statement such as [MQTT-3.3.2-2] is from MQTT 3.1.1, and [MQTT5-3.3.2-4] is from MQTT 5.0. */
+/** Citations such as [MQTT-3.3.2-2] refer to the MQTT 3.1.1 specification. Those such as [MQTT5-3.3.2-4] refer to MQTT 5.0. */
 
 export const PACKET_BYTES_MAX = 256 * 1024;
 const [TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX] = [1_024, 32];
@@ -34,7 +34,7 @@ export const REASON = {
 } as const;
 export type Reason = keyof typeof REASON;
 
-/** The return codes of a CONNACK in MQTT 3.1.1 (3.2.2.3). For any other reason, the connection is just closed [MQTT-3.2.2-6]. */
+/** The CONNACK return codes of MQTT 3.1.1 (3.2.2.3). If a reason has no code, the connection is closed without a CONNACK [MQTT-3.2.2-6]. */
 export const RETURN_CODES: Readonly<Partial<Record<Reason, number>>> = {
   unsupportedVersion: 1,
   badClientId: 2,
@@ -45,7 +45,7 @@ export const RETURN_CODES: Readonly<Partial<Record<Reason, number>>> = {
   notAuthorized: 5,
 };
 
-/** Ends a connection. An MQTT 5 client is told the reason. */
+/** An error that ends a connection. An MQTT 5 client receives the reason. */
 export class MqttError extends Error {
   readonly reason: Reason;
 
@@ -63,7 +63,7 @@ export function demand(isMet: boolean, reason: Reason, message: string): asserts
   if (!isMet) throw new MqttError(reason, message);
 }
 
-/** False for text with a NUL [MQTT-1.5.3-2], or that was not valid UTF-8 [MQTT-1.5.3-1], which the parser has replaced with U+FFFD. */
+/** False if the text has a NUL [MQTT-1.5.3-2] or had invalid UTF-8 [MQTT-1.5.3-1]. The parser replaces invalid bytes with U+FFFD. */
 export function isMqttText(found: string): boolean {
   return !/[\0\uFFFD]/.test(found);
 }
@@ -78,16 +78,16 @@ export function isTopic(topic: string): boolean {
   return !/[+#]/.test(topic) && isFilter(topic);
 }
 
-/** The properties that subscribers receive unchanged (MQTT 5, 3.3.2.3), apart from the expiry, which counts down. */
+/** The properties that are forwarded to subscribers (MQTT 5, 3.3.2.3). Only the expiry changes on the way, because it counts down. */
 type Properties = Omit<NonNullable<IPublishPacket["properties"]>, "topicAlias" | "subscriptionIdentifier">;
 
-/** What a message has besides its topic and payload. It is stored as the message's `details`. */
+/** A message's metadata, which the stream stores in the message's `details` field. */
 export interface Details {
   readonly qos: number;
   readonly isRetained: boolean;
-  /** True if the subscribers have already got the message over the bus. It is in the stream only for head office. */
+  /** True if subscribers have already received the message over the bus. It is then stored in the stream only for upload to head office. */
   readonly isDelivered: boolean;
-  /** The publisher's session, or "" unless that has a subscription with the option No Local. */
+  /** The name of the publisher's session if that session has a No Local subscription; otherwise "". */
   readonly from: string;
   readonly properties?: Properties | undefined;
 }
@@ -116,7 +116,7 @@ const DETAILS = struct<Details>({
   ),
 });
 
-/** Throws an `MqttError` if a property is repeated or invalid. The parser accepts those, but no packet could be generated from them. */
+/** Throws an `MqttError` if a property is repeated or invalid. The parser accepts such properties, but they could not be forwarded. */
 export function encodeDetails(details: Details): Buffer {
   try {
     return Buffer.from(DETAILS.encode(details));

@@ -5,12 +5,12 @@ import type { NewMessage, ReaderUpdate, StreamStep } from "../store/data/stream.
 import { type Batcher, sizeOf, type Writer } from "./batcher.ts";
 import { MqttError, takenOver } from "./protocol.ts";
 
-/** A connected session is saved this often, and outlives its last save by `GRACE_MS`. So it also expires if its box dies. */
+/** A connected session is saved this often. A save extends its life only by its expiry plus `GRACE_MS`, so it expires if its box dies. */
 export const REFRESH_MS = 20 * 60_000;
 const GRACE_MS = 3 * REFRESH_MS;
-/** The position of a session that holds nothing back in the stream. */
+/** The stream position of a session that needs no messages. It lies beyond every message, so it never prevents trimming. */
 const NOWHERE = Number.MAX_SAFE_INTEGER;
-/** The connection stops reading while this many changes, or bytes, wait for their batch. It is also MQTT 5's Receive Maximum. */
+/** The connection stops reading while this many changes or bytes are queued. `QUEUED_MAX` is also sent as MQTT 5's Receive Maximum. */
 export const QUEUED_MAX = 64;
 const QUEUED_BYTES_MAX = 64 * 1024;
 export const READ_OPTIONS = { level: "linearizable", timeoutMs: 10_000 } as const;
@@ -51,13 +51,13 @@ const NEW_STATE: State = { subscriptions: [], received: [], sent: 0 };
 interface SessionOptions {
   readonly batcher: Batcher;
   readonly stream: Pick<StreamService, "reader">;
-  /** The reader's name in the stream. */
+  /** The session's name, under which the stream stores it as a `StreamReader`. */
   readonly name: string;
   readonly isClean: boolean;
   readonly expiryMs: number;
-  /** Called when the queue has been emptied, with the size of the state that is written with it. */
+  /** Called when the batcher takes the queued changes. `stateBytes` is the size of the session state that is written with them. */
   readonly onDrained: (stateBytes: number) => void;
-  /** Called if a change that the client waits for cannot be stored, or if a newer connection has taken the session. */
+  /** Called if storing a change fails while the client waits for it, or if a newer connection has taken over the session. */
   readonly onFailed: (error: MqttError) => void;
 }
 
@@ -65,21 +65,21 @@ interface Change {
   readonly message?: NewMessage | undefined;
   /** True if the change has modified `subscriptions` or `received`. */
   readonly hasState?: boolean;
-  /** Called after the commit, in the order of the changes. A change without it may be lost. */
+  /** Called after the commit, in the order of the changes. A change without this callback may be lost silently. */
   readonly onStored?: (() => void) | undefined;
 }
 
 /**
- * An MQTT session, which is a reader of the stream. Each step stores all queued messages together with the state that they have led to, so
- * a QoS 2 message and its packet id commit together. A session that ends with its connection stores only its owner.
+ * An MQTT session, stored as a `StreamReader`. Each write stores all queued messages together with the resulting session state, so a QoS 2
+ * message and its packet id commit atomically. A session that ends with its connection stores no state, only which connection owns it.
  */
 export class Session implements Writer {
   readonly name: string;
   readonly owner: number;
-  /** True if an earlier connection has left this session. */
+  /** True if the session was resumed from an earlier connection (MQTT's Session Present). */
   readonly isPresent: boolean;
   readonly subscriptions: Map<string, Subscription>;
-  /** The packet ids of the QoS 2 messages that are stored, and that the client has not released. */
+  /** The packet ids of the stored QoS 2 messages that the client has not yet released with a PUBREL. */
   readonly received: Set<number>;
   /** The id of the newest message that was sent to the client. */
   sent: number;
@@ -92,10 +92,10 @@ export class Session implements Writer {
   #isStateChanged: boolean;
   #isSaveDue: boolean;
   #hasFailed = false;
-  /** Set when the connection ends. */
+  /** How long the session is kept after its connection has ended. Null while it is connected. */
   #lifeMs: number | null = null;
 
-  /** Takes the session from any other connection. Rejects with an `MqttError`. */
+  /** Opens or resumes the session, and takes it over from any other connection. Rejects with an `MqttError`. */
   static async open(options: SessionOptions): Promise<Session> {
     const { batcher, stream, name, isClean: isFresh, expiryMs } = options;
     const state = expiryMs > 0 ? STATE.encode(NEW_STATE) : undefined;
@@ -115,7 +115,8 @@ export class Session implements Writer {
     const reader = await stream
       .reader(name, READ_OPTIONS)
       .catch((error: unknown) => Promise.reject(unavailable(error)));
-    // The state is empty if the session should have ended with its connection, but its box died [MQTT-3.1.2-6].
+    // If a box dies, sessions that should have ended with their connections remain in the store. Their state is empty, so they are not
+    // resumed [MQTT-3.1.2-6].
     return new Session(
       options,
       result.owner,
@@ -136,7 +137,7 @@ export class Session implements Writer {
     this.sent = sent;
     this.position = position;
     this.#isStateChanged = stored === null;
-    // The session now ends with its connection, so no other connection may find its state.
+    // If a resumed session now ends with its connection, erase the stored state, so that no later connection can resume it.
     this.#isSaveDue = stored !== null && this.expiryMs === 0;
     if (this.#isSaveDue) options.batcher.add(this);
   }
@@ -152,7 +153,7 @@ export class Session implements Writer {
     this.#options.batcher.add(this);
   }
 
-  /** Saves the position, and renews the session's life, within a second. */
+  /** Schedules a write within a second, which saves the position and postpones the session's expiry. */
   save(): void {
     this.#isSaveDue = true;
     this.#options.batcher.addLater(this);
@@ -165,7 +166,7 @@ export class Session implements Writer {
     this.write({ message: will, hasState: true });
   }
 
-  /** Returns the step that publishes a delayed will, unless a newer connection has taken the session by then. */
+  /** Returns the stream step that publishes a delayed will. The step has no effect if a newer connection has taken over the session. */
   willStep(lifeMs: number, will: NewMessage): StreamStep {
     return {
       kind: "commit",
@@ -217,8 +218,8 @@ export class Session implements Writer {
   }
 
   /**
-   * After a failure, the queued messages would overtake the failed ones, and the state has the packet ids of messages that may not be
-   * stored. So neither is written. The client sends the messages again.
+   * After a failed write, neither the queued messages nor the state may be stored. The messages would overtake the failed ones, and the
+   * state holds the packet ids of messages that may have been lost. The client will resend the messages.
    */
   #fail(error: MqttError): void {
     this.#queue = [];

@@ -7,11 +7,11 @@ import { FilterTree } from "./filter-tree.ts";
 import { type Message, MqttError, withDetails } from "./protocol.ts";
 import { READ_OPTIONS, type Session, type Subscription } from "./session.ts";
 
-/** Messages from the stream wait while the socket has this backlog. */
+/** Messages from the stream are not sent while the socket's backlog is at least this large. */
 const BACKLOG_BYTES = 64 * 1024;
-/** QoS 0 messages are not in the stream, so they are dropped while the backlog exceeds this. */
+/** QoS 0 messages are dropped once the backlog reaches this size. They are not in the stream, so they cannot be sent later. */
 const DROP_BYTES = 256 * 1024;
-/** Roughly what an empty message takes in memory. */
+/** The approximate memory overhead of each message in `#held`, in addition to its topic and payload. */
 const HELD_BYTES = 200;
 const PACKET_IDS = 65_535;
 const READ_WAIT_MS = 1_000;
@@ -20,7 +20,7 @@ export interface SubscriberOptions {
   readonly stream: Pick<StreamService, "read" | "retained">;
   readonly fanOut: FanOut;
   readonly clock: Clock;
-  /** Counts messages that a client will never get: QoS 0 messages that it was too slow for, or messages that were trimmed. */
+  /** Reports messages that a client will never get. Either it was too slow for QoS 0 messages, or the stream was trimmed. */
   readonly onMissed: (why: "slow" | "trimmed", count: number, session: string) => void;
 }
 
@@ -32,11 +32,10 @@ interface ClientLimits {
 }
 
 /**
- * Sends a session's messages to its client, in order. While the client keeps up, it is live, and `FanOut` offers it each message. Otherwise
- * it reads the stream at its own pace. So a slow client has no queue, and holds up nobody.
+ * Sends a session's messages to its client, in order. While the client keeps up, the subscriber is "live": `FanOut` pushes each message to
+ * it. Otherwise the subscriber reads the stream at the client's pace. A slow client therefore needs no queue and delays no other client.
  */
 export class Subscriber implements Receiver {
-  /** See `pause`. */
   isPaused = false;
   readonly #options: SubscriberOptions;
   readonly #limits: ClientLimits;
@@ -45,12 +44,12 @@ export class Subscriber implements Receiver {
   readonly #tree = new FilterTree<Subscription>();
   /** The unacknowledged messages by packet id, oldest first. The value is the message's id, or null for a retained message. */
   readonly #inflight = new Map<number, number | null>();
-  /** The subscriptions whose retained messages are due, by filter. `since` is the newest id to send: later messages come from the stream. */
+  /** The subscriptions still waiting for their retained messages, by filter. Messages newer than `since` come from the stream instead. */
   readonly #retainedDue = new Map<string, Subscription>();
-  /** The id up to which the stream has been searched for this client. While it is live, `FanOut.head` counts too. */
+  /** The last stream id that was checked for this client. While the subscriber is live, `FanOut.head` may be further (see `#searched`). */
   #cursor: number;
   #isLive = true;
-  /** The QoS 0 messages that wait for a SUBACK or for older retained messages, which they must not overtake. */
+  /** QoS 0 messages that are held back so that they do not overtake a SUBACK or older retained messages. */
   readonly #held: Message[] = [];
   #heldBytes = 0;
 
@@ -85,7 +84,7 @@ export class Subscriber implements Receiver {
     return Math.max(this.#cursor, (this.#isLive ? this.#options.fanOut.head : null) ?? 0);
   }
 
-  /** `newest` is the id of the stream's newest message. Returns false if there is no room for another filter. */
+  /** Adds or replaces a subscription. `newest` is the id of the stream's newest message. Returns false if the box has too many filters. */
   subscribe(wanted: Omit<Subscription, "since">, newest: number): boolean {
     const [{ subscriptions }, { filter }] = [this.#session, wanted];
     const old = subscriptions.get(filter);
@@ -101,7 +100,7 @@ export class Subscriber implements Receiver {
     return true;
   }
 
-  /** Sends the retained messages of the subscription that has just been added, before any message that is newer than the id `newest`. */
+  /** Schedules the retained messages for a new subscription. They are sent before any message whose id is greater than `newest`. */
   sendRetained(filter: string, newest: number): void {
     const subscription = this.#session.subscriptions.get(filter);
     if (subscription === undefined) return;
@@ -121,7 +120,7 @@ export class Subscriber implements Receiver {
     return this.#session.subscriptions.delete(filter);
   }
 
-  /** Makes all messages wait until `resume`. */
+  /** Holds back all messages until `resume` is called. */
   pause(): void {
     this.isPaused = true;
     this.fallBehind();
@@ -149,7 +148,7 @@ export class Subscriber implements Receiver {
     this.#catchUp();
   }
 
-  /** Saves the position, and renews the session's life, within a second. */
+  /** Within a second, saves the session's position in the stream and extends the session's lifetime. */
   save(): void {
     this.#updatePosition();
     this.#session.save();
@@ -174,7 +173,7 @@ export class Subscriber implements Receiver {
     } else this.#sendMatching(message);
   }
 
-  /** Starts to read from `#cursor`, unless that is already under way. */
+  /** Leaves live mode and starts reading the stream from `#cursor`. Does nothing if the subscriber is already reading. */
   #catchUp(): void {
     if (!this.#isLive) return;
     this.#isLive = false;
@@ -210,7 +209,7 @@ export class Subscriber implements Receiver {
         for (const message of messages.map(withDetails)) {
           if (this.#tree.match(message.topic).size > 0)
             await this.#connection.until(() => this.#hasRoom(message));
-          // A subscription that has arrived in the meantime gets its retained messages first.
+          // Stop if the client has added a subscription in the meantime, because its retained messages must be sent first.
           if (signal.aborted || this.#retainedDue.size > 0) break;
           if (message.id > this.#cursor) this.#sendNext(message);
         }
@@ -269,7 +268,7 @@ export class Subscriber implements Receiver {
     const { messageExpiryInterval: lifeS } = properties;
     const leftS = lifeS && lifeS - Math.max(0, Math.floor((this.#options.clock.wallMs() - atMs) / 1_000));
     const isAllowed = topic === LOST_TOPIC || this.#limits.allows(topic);
-    // An expired message is dropped [MQTT5-3.3.2-5], and any other carries the time that it has left [MQTT5-3.3.2-6].
+    // Drop an expired message [MQTT5-3.3.2-5]. Otherwise send it with its remaining lifetime [MQTT5-3.3.2-6].
     if (wanting.length === 0 || (lifeS && Number(leftS) <= 0) || !isAllowed) return false;
     const qos = message.qos > 0 && wanting.some(({ qos }) => qos > 0) ? 1 : 0;
     const subscriptionIdentifier = wanting.flatMap((each) => each.id || []);
@@ -297,7 +296,7 @@ export class Subscriber implements Receiver {
 
 const NOTICE = { id: 0, topic: LOST_TOPIC, qos: 0, isRetained: false, isDelivered: false, from: "" };
 
-/** The packet id follows from the message's id, so any box sends a message again under the same one [MQTT-4.4.0-1]. */
+/** Derives the packet id from the message id, so that a resent message has the same packet id on every box [MQTT-4.4.0-1]. */
 function packetIdOf(id: number): number {
   return 1 + (id % PACKET_IDS);
 }

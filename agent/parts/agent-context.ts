@@ -14,7 +14,7 @@ export interface AgentOptions {
   readonly clusterKey: Uint8Array | null;
   /** The CA certificates for site brokers, as PEM, from the file that the settings name. */
   readonly siteAuthorities: string | null;
-  /** A node needs the token if it has no cluster key, or an outdated one. */
+  /** The join token. A node needs it if its cluster key is missing or outdated. */
   readonly token: JoinToken | null;
   /** Null if no service manager has started this process. */
   readonly manager: ServiceManager | null;

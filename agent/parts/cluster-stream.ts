@@ -21,7 +21,7 @@ interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
   readonly status: () => AgentStatus;
 }
 
-/** The stream as a part of `/status`. */
+/** The stream's section of `/status`. */
 export interface StreamReport {
   /** The ids of the oldest and the newest message. */
   readonly first: number;
@@ -32,7 +32,7 @@ export interface StreamReport {
   readonly captured: readonly string[];
   /** The tables that should be captured, but do not exist or have no primary key. */
   readonly missing: readonly string[];
-  /** A reader whose unread messages fill half of the stream. `lost` counts those that are already deleted. */
+  /** A reader whose unread messages exceed half of `limitBytes`, if any. `lost` counts the messages deleted before it read them. */
   readonly behind: { readonly reader: string; readonly lost: number } | null;
 }
 
@@ -56,7 +56,7 @@ export class ClusterStream implements Service {
   readonly #task: Task;
   #state: StreamState | null = null;
   #behind: StreamReport["behind"] = null;
-  /** The role and the settings at the last status. A change is acted on at once. */
+  /** The Raft role and the stream settings at the last `onStatus` call. When they change, `#reconcile` runs immediately. */
   #seen = "";
 
   constructor(options: ClusterStreamOptions) {
@@ -105,7 +105,8 @@ export class ClusterStream implements Service {
       tables === null ||
       state.tables.map(([name]) => name).join() === [...new Set(tables.map(asciiLowerCase))].sort().join();
     const isApplied = hasTables && state.limitBytes === limitBytes;
-    // Each command trims only a little. After the limit was lowered, do not wait for clients' writes, which a full disk would reject.
+    // Each command trims only a little, so after the limit is lowered, keep sending commands until the stream fits. Client writes would
+    // trim it too, but a full disk would reject them.
     const isTrimmed = state.bytes <= limitBytes || state.compactedRevision === state.revision;
     if (status().raft.role !== "leader" || (isApplied && isTrimmed)) return;
     await stream.write({ kind: "configure", tables: hasTables ? null : tables, limitBytes }, TIMEOUT);
@@ -120,7 +121,7 @@ export class ClusterStream implements Service {
     return state;
   }
 
-  /** Returns null unless this reader's unread messages fill half of the stream. Null selects the reader that is furthest behind. */
+  /** Returns the named reader if its unread messages exceed half the size limit, or else null. A null `name` checks the slowest reader. */
   async #findBehind(name: string | null, state: StreamState): Promise<StreamReport["behind"]> {
     const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
     const reader =
@@ -132,7 +133,7 @@ export class ClusterStream implements Service {
     return { reader: reader.name, lost: Math.max(0, first - 1 - reader.position) };
   }
 
-  /** Takes `{"table", "off"}`, and responds with the topics of the tables that are captured afterwards. */
+  /** Turns capture of a table on or off. Takes `{"table", "off"}`, and responds with the topics of all captured tables. */
   async #capture(body: Uint8Array): Promise<object> {
     const { stream, settings } = this.#options;
     const { table, off } = parseBody(body);
@@ -151,8 +152,8 @@ export class ClusterStream implements Service {
   }
 
   /**
-   * Takes `{"table", "after"}`, and responds with `{"rows", "after"}`: see `StreamRequest`. If head office is far behind, more rows would
-   * push its messages out of the stream, so nothing is sent, and the response is `{"mustWait": true}`.
+   * Appends a table's next rows to the stream (see `StreamRequest`). Takes `{"table", "after"}`, and responds with `{"rows", "after"}`. If
+   * head office is far behind, the response is `{"mustWait": true}` instead, because more rows would evict messages that it has not read.
    */
   async #resend(body: Uint8Array): Promise<object> {
     const { table, after: cursor } = parseBody(body);
@@ -166,7 +167,7 @@ export class ClusterStream implements Service {
   }
 }
 
-/** The sentences have no figures, because each change to them would make the site send a report. */
+/** Describes the stream's problems. The texts contain no numbers, because the site sends a new report whenever a text changes. */
 export function streamProblems({ missing, behind }: StreamReport): readonly string[] {
   const fate = behind?.lost ? "is full, and is deleting messages" : "is half full of messages";
   return [

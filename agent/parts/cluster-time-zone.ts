@@ -16,8 +16,8 @@ interface ClusterTimeZoneOptions {
 
 /**
  * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes
- * the zone, and a node with newer tzdata updates its offsets. A node writes only once per start or setting change, so nodes that disagree
- * do not keep overwriting each other.
+ * the zone, although a node with newer tzdata refreshes the stored UTC offsets. A node writes only once per start or setting change, so
+ * nodes that disagree do not keep overwriting each other.
  */
 export class ClusterTimeZone implements Service {
   readonly #options: ClusterTimeZoneOptions;

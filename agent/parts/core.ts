@@ -68,7 +68,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   return { ...own, keys };
 }
 
-/** Bounds the name map, because without a cluster key anyone can announce names. */
+/** Limits the size of `nodeNames`, because without a cluster key anyone can announce names. */
 const NODE_NAMES_MAX = 1_000;
 
 export interface Network {
@@ -150,7 +150,7 @@ export async function measureBox(
     watermarkBytes,
   });
   await diskWatch.start();
-  // A service's directory may be a link, but the kernel lists mounts by their real paths.
+  // The data directory of a system service may be a symbolic link. Resolve it, because the kernel lists mounts by their real paths.
   const dataPath = await realpath(data.path);
   const meter = new Meter({
     ...agent,
@@ -191,7 +191,7 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
   };
 }
 
-/** Creates this node's `Membership`. The node resumes, founds or joins a cluster only at `Membership.start`, once the services run. */
+/** Creates this node's `Membership` without starting it. Once the services run, `Membership.start` resumes, founds or joins a cluster. */
 export function openMembership(
   agent: AgentContext,
   { data, storage, keys }: OwnData,
@@ -234,7 +234,7 @@ export function openMembership(
   return membership;
 }
 
-/** The broker's URL for each address of this machine that it listens on. Loopback addresses count only if there are no others. */
+/** Returns one URL for each local address that the broker listens on. Loopback addresses are included only if there are no others. */
 function reachableUrls(host: string, url: string | null): readonly string[] {
   const addresses = servedNetworks(host, networkInterfaces()).map(({ broker }) => broker);
   const outside = addresses.filter((address) => !isLoopbackHost(address));

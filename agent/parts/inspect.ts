@@ -16,7 +16,7 @@ const POD_LOG_LINES = 500;
 const [QUERY_MS, DOCTOR_MS, FORWARD_MS] = [10_000, 40_000, 50_000];
 const USAGE =
   "The commands are: status, doctor, log, pods, log [NAMESPACE/]POD[:CONTAINER] and sql STATEMENT.";
-/** `doctor` runs as a second process, for which a small box has room only once. */
+/** Allows one `doctor` run at a time. Each run is a separate process, and a small box has room for only one. */
 const DOCTOR = new Semaphore(1);
 
 export interface InspectedNode extends Pick<AgentContext, "settings" | "services" | "logLines"> {
@@ -26,7 +26,7 @@ export interface InspectedNode extends Pick<AgentContext, "settings" | "services
   readonly kubernetes: KubeClient | null;
 }
 
-/** Runs a command of `trivet fleet ask`, here or on the box that it names. Every command only reads. Never rejects. */
+/** Runs a `trivet fleet ask` command on this box, or forwards it to the box that it names. All commands are read-only. Never rejects. */
 export async function inspect(here: InspectedNode, inspection: Inspection): Promise<InspectionResult> {
   const { name } = here.settings;
   try {
@@ -85,12 +85,12 @@ async function query({ membership }: InspectedNode, sql: string): Promise<readon
   return formatResult({ ...result, values: result.values.map((row) => row.map(show)) }, "table");
 }
 
-/** The child gets this agent's own flags and environment, so it finds the same settings. */
+/** Runs `trivet doctor` in a child process. The child gets this agent's flags and environment, so it finds the same settings. */
 function runDoctor(): Promise<readonly string[]> {
   const [, program = "", , ...flags] = process.argv;
   return new Promise((resolve, reject) =>
     execFile(process.execPath, [program, "doctor", ...flags], { timeout: DOCTOR_MS }, (error, stdout) =>
-      // `doctor` exits with 3 if it has found a problem.
+      // Ignore the exit code if there is output, because `doctor` exits with 3 when it finds a problem.
       stdout === "" ? reject(error) : resolve(stdout.trimEnd().split("\n")),
     ),
   );
@@ -136,7 +136,7 @@ async function readPodLog(client: KubeClient, name: string): Promise<readonly st
     .split("\n");
 }
 
-/** Joins the lines, and cuts the text to the limit. A log keeps its end, and anything else its beginning. */
+/** Joins the lines and truncates the text to `TEXT_BYTES_MAX`. Keeps the end if `keepsEnd` is set (for logs), and otherwise the start. */
 function fit(lines: readonly string[], keepsEnd: boolean): string {
   const bytes = Buffer.from(lines.join("\n"));
   if (bytes.length <= TEXT_BYTES_MAX) return bytes.toString();

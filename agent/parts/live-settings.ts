@@ -19,7 +19,7 @@ export interface SettingShown {
   readonly name: string;
   /** The value in the format of the settings file. Secrets are masked. */
   readonly value: unknown;
-  /** See `SettingsFound`. */
+  /** The origin of the value, such as a flag, a file or the fleet. See `SettingsFound`. */
   readonly source: string;
 }
 
@@ -34,7 +34,7 @@ export class LiveSettings {
   /** False until this process has applied the documents of a fleet. */
   isFollowing = false;
 
-  /** `withRemote` recomputes the settings with new fleet values. It throws a `ConfigError` if they conflict with the box's own. */
+  /** `withRemote` recomputes the settings with new fleet values. It throws a `ConfigError` if those conflict with the local settings. */
   constructor({ settings, sources }: SettingsFound, withRemote: (remote: RemoteSettings) => SettingsFound) {
     this.settings = settings;
     this.sources = sources;
@@ -42,8 +42,8 @@ export class LiveSettings {
   }
 
   /**
-   * Applies the fleet settings that can change at runtime, and saves all of them in `directory` for the next start. Resolves with the names
-   * of the settings that need a restart. Rejects with a `ConfigError` without changing anything.
+   * Applies the fleet settings that can change at runtime, and saves every fleet setting in `directory` for the next start. Resolves with
+   * the names of the changed settings that need a restart. If the settings are invalid, rejects with a `ConfigError` and changes nothing.
    */
   async follow(remote: RemoteSettings, directory: Directory): Promise<readonly string[]> {
     const { settings, sources } = this.#withRemote(remote);
@@ -62,7 +62,6 @@ export class LiveSettings {
     return TABLE.flatMap(([key, { name, remote }]) => (remote === "restart" && isOther(key) ? [name] : []));
   }
 
-  /** Lists all settings for display. */
   describe(): readonly SettingShown[] {
     return TABLE.map(([key, { name, fileKey = name }]) => {
       const value = key === "peers" ? this.settings.peers.map(({ url }) => url) : this.settings[key];

@@ -30,9 +30,9 @@ export class NodeStorage implements MemberStorage {
   }
 
   /**
-   * Rejects with `log-lost`, `log-corrupt`, `log-behind-store` or `log-unproven` if this member ID must not be used again, with
-   * `store-damaged` if the databases are corrupt and the log cannot rebuild them, and with any other error from opening the log or the
-   * store. After a rejection nothing is open and the log is unchanged. `owner` is notified if the store fails later.
+   * Opens the log and the databases. Rejects with `log-lost`, `log-corrupt`, `log-behind-store` or `log-unproven` if this member ID must
+   * not be used again. Rejects with `store-damaged` if the databases are corrupt and the log cannot rebuild them. Other errors pass
+   * through. After a rejection, nothing is open and the log is unchanged. `owner` is notified if the store fails later.
    */
   open(owner: StoreOwner = {}): Promise<Storage> {
     const opening = this.#open(owner);
@@ -40,7 +40,7 @@ export class NodeStorage implements MemberStorage {
     return opening;
   }
 
-  /** Waits for a pending `open` first. */
+  /** Closes the databases and the log, after waiting for any pending `open`. */
   async close(): Promise<void> {
     await this.#lastOpening;
     const [store, log] = [this.#store, this.#log];
@@ -67,13 +67,13 @@ export class NodeStorage implements MemberStorage {
       this.#store = store;
       return { log, recovered, store };
     } catch (error) {
-      // Close the store to make the databases durable. If they are ahead of the log, they prove at the next start that it lost entries.
+      // Closing makes the databases durable. If they are ahead of the log, the next start then still detects that the log lost entries.
       await store.close();
       throw error;
     }
   }
 
-  /** If the log still has its first entry (`isWhole`), corrupt databases are rebuilt from it without asking other nodes. */
+  /** Opens the databases. If they are corrupt and the log still has its first entry (`isWhole`), they are rebuilt from the log alone. */
   async #openStore(
     log: { readonly isWhole: boolean; readonly wasClosed: boolean },
     owner: StoreOwner,

@@ -7,8 +7,8 @@ import type { ServiceManager } from "../platform/service-manager.ts";
 const FEEDS = 3;
 
 /**
- * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. Keep-alives stop if the event loop or the database
- * is stuck. A failing disk or network does not stop them by itself, because it is no reason for a restart.
+ * Sends systemd a line for `systemctl status`, and keep-alives for its watchdog. The keep-alives stop if the event loop or the database is
+ * stuck. They continue if only the disk or the network is failing, because that is no reason to restart the agent.
  */
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;

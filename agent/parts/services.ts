@@ -33,8 +33,9 @@ import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { MeasuredBox, Network, OwnData } from "./core.ts";
 
 /**
- * The interval of watch progress notifications for Kubernetes. Sending them every 5 s for an API server's 57 watches would cost an idle box
- * a quarter of its CPU. The server needs only one per five-minute compaction interval, and requests one itself for a consistent list.
+ * The interval of watch progress notifications for Kubernetes. An API server has 57 watches, and notifying them every 5 s would cost an
+ * idle box a quarter of its CPU. The server needs only one notification per five-minute compaction interval. For a consistent list, it
+ * requests a notification itself.
  */
 const KUBERNETES_PROGRESS_MS = 60_000;
 
@@ -82,7 +83,7 @@ export async function startServices(core: CoreParts): Promise<void> {
   backups.push(await add("backups", makeBackups));
   await add("stream", (context) => new ClusterStream(context));
   await add("devices", (context) => serveDevices(context, fleet));
-  // The fleet may set `backup-to` at any time.
+  // The fleet may set `backup-to` at any time, so poll the setting and start the offsite backups once it appears.
   const awaitingSetting = node.scope.child();
   awaitingSetting.every(
     SETTING_POLL_MS,

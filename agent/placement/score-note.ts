@@ -5,7 +5,7 @@ import { computeScore, describeBytes, type Score } from "./score.ts";
 
 /** The part of a node's presence that the planner uses: its score, its eligibility and a description of the machine. */
 export interface ScoreNote {
-  /** See `Measures`. */
+  /** A human-readable description of the machine. */
   readonly machine: string | null;
   /** An integer from 0 to 100, or null until the node has been measured. */
   readonly score: number | null;
@@ -17,7 +17,7 @@ export interface ScoreNote {
   readonly freeBytes: number | null;
 }
 
-/** Stands in for a node that has announced no score yet. Such a node is eligible to vote. */
+/** The default note for a node that has not announced a score yet. It leaves the node eligible to vote. */
 export const NO_NOTE: ScoreNote = { machine: null, score: null, ineligible: [], labels: {}, freeBytes: null };
 
 const LABELS_MAX = 16;
@@ -44,7 +44,7 @@ export function parseScoreNote(value: unknown): ScoreNote {
   };
 }
 
-/** Returns a phrase to print after the node's name. */
+/** Returns the text for a code in `ScoreNote.ineligible`, as a phrase that follows the node's name. */
 export function describeObstacle(code: string): string {
   return Object.hasOwn(OBSTACLES, code)
     ? OBSTACLES[code as ObstacleCode]
@@ -81,7 +81,7 @@ const WATERMARKS_MIN = 2;
 /** A box that ran short of disk or memory needs this multiple of the minimum before it may vote again. This prevents flapping. */
 const HYSTERESIS = 1.5;
 
-/** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */
+/** Returns the reasons why this box must not vote. `before` holds the codes from the previous call, for `HYSTERESIS`. */
 export function voteObstacles(
   measures: Measures,
   { voter, diskWatermarkBytes }: VoterPolicy,
@@ -137,7 +137,7 @@ interface ScoreCardOptions {
 
 /** Computes this node's score and the note that announces it to other nodes. */
 export class ScoreCard {
-  /** Set this to make the planner move this node's vote to another node. */
+  /** Set this before an update. It makes this node ineligible, so the planner moves its vote to another node. */
   isUpdating = false;
   readonly #options: ScoreCardOptions;
   #obstacles: readonly Obstacle[] = [];

@@ -3,7 +3,7 @@ import type { Measures } from "./measure/measures.ts";
 /**
  * Rates how suitable a box is for storing the data.
  *
- *     figure     one measurement; its mark is its position on a logarithmic scale, from 0.05 to 1
+ *     figure     one measurement; it gets a mark (a rating from 0.05 to 1) from its position on a logarithmic scale
  *     dimension  disk, uptime, CPU or network; its mark is the product of its figures' marks
  *     score      100 x the weighted geometric mean of the dimensions' marks
  *
@@ -11,7 +11,7 @@ import type { Measures } from "./measure/measures.ts";
  * left out, and the remaining weights are scaled up.
  */
 export interface Score {
-  /** 0 to 100. Null until the disk has been measured, because the disk matters most and a wrong guess would move data. */
+  /** 0 to 100. Null until the disk has been measured. The disk matters most, and a wrong guess could move replicas needlessly. */
   readonly score: number | null;
   readonly dimensions: readonly DimensionScore[];
 }
@@ -83,7 +83,7 @@ export function computeScore(measures: Measures): Score {
 /** The lowest mark. A mark of 0 would make all other figures irrelevant, and marks near 0 would amplify noise. */
 const MARK_MIN = 0.05;
 
-/** A logarithmic scale, on which each doubling of a value changes the mark equally. */
+/** A logarithmic scale: each doubling of a value changes the mark by the same amount. */
 interface Scale {
   /** Values at or beyond this get the lowest mark, `least`. `worst` may be greater or less than `best`. */
   readonly worst: number;
@@ -117,7 +117,7 @@ interface FigureKind {
   readonly scale: Scale;
   readonly valueOf: (measures: Measures) => number | null;
   readonly describe: (value: number) => string;
-  /** Formats the underlying measurements. If present, this text is shown in place of the value, because it tells the operator more. */
+  /** Formats the measurements behind the value. If present, this more informative text is shown in place of the value. */
   readonly explain?: (measures: Measures) => string;
   /** A sentence that explains how to raise the mark. */
   readonly advice: string;
@@ -226,7 +226,7 @@ const FIGURES: readonly FigureKind[] = [
   },
 ];
 
-/** Estimates the mean time between failures, counting one extra failure so that a box without any has a finite value. */
+/** Estimates the mean time between failures. It counts one extra failure, so that the result is finite for a box that never failed. */
 function betweenFailuresMs({ runningMs, uncleanRestarts, lostLinks }: Measures): number | null {
   if (runningMs === null) return null;
   return (CREDIT_MS + runningMs) / (1 + (uncleanRestarts ?? 0) + LOST_LINK_WEIGHT * (lostLinks ?? 0));
@@ -267,7 +267,7 @@ function describeShare(share: number): string {
   return `${Math.round(100 * share)} %`;
 }
 
-/** Rounds to two significant digits, or to an integer from 10 upwards. */
+/** Rounds values below 10 to two significant digits, and larger values to an integer. */
 function trim(value: number): string {
   return value >= 10 ? String(Math.round(value)) : String(Number(value.toPrecision(2)));
 }

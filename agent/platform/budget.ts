@@ -20,7 +20,7 @@ export class Budget {
     return this.#bytes;
   }
 
-  /** Runs a request, which calls `claim` to reserve bytes until it ends. Fails with `overloaded` if a limit would be exceeded. */
+  /** Runs `handle`, which calls `claim` to reserve bytes for its duration. Fails with `overloaded` if a limit would be exceeded. */
   async run<T>(handle: (claim: (bytes: number) => void) => Promise<T>): Promise<T> {
     if (this.#requests >= this.#requestsMax) throw overloaded(`${this.#requestsMax} requests`);
     this.#requests++;

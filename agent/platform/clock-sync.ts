@@ -8,15 +8,15 @@ const TIMEOUT_MS = 5_000;
 let wasSynchronized = process.platform !== "linux";
 
 /**
- * Whether the wall clock is known to have been set from the network since boot. If not, a board without a battery may be years
- * behind. Systems other than Linux count as synchronized. Never rejects.
+ * Whether the wall clock is known to have been set from the network since boot. Until then, the clock of a board without a battery may be
+ * years behind. Systems other than Linux count as synchronized. Never rejects.
  */
 export async function isClockSynchronized(): Promise<boolean> {
   wasSynchronized ||= existsSync(TIMESYNCD_FLAG) || (await isKernelSynchronized());
   return wasSynchronized;
 }
 
-/** chrony and ntpd report only to the kernel, and Node cannot call adjtimex(2), so this asks timedatectl. */
+/** Reads the kernel's sync flag, which is how chrony and ntpd report their state. Uses timedatectl, as Node cannot call adjtimex(2). */
 function isKernelSynchronized(): Promise<boolean> {
   const args = ["show", "--property=NTPSynchronized", "--value"];
   return new Promise((resolve) =>

@@ -4,7 +4,7 @@ export interface Clock {
   nowMs(): number;
   /** Unix time in milliseconds. It may jump in either direction. */
   wallMs(): number;
-  /** Calls `callback` once, not before `delayMs` milliseconds have passed. */
+  /** Calls `callback` once, after at least `delayMs` milliseconds. */
   setTimer(delayMs: number, callback: () => void): Timer;
   /** Calls `callback` once, soon: after the I/O events that are ready now, before any timer. */
   defer(callback: () => void): void;

@@ -6,14 +6,14 @@
  */
 export interface ErrorTraits {
   /**
-   * What became of this attempt. It says nothing about earlier attempts of the same write.
+   * The outcome of this attempt only. An earlier attempt at the same write may have had a different outcome.
    * - `refused`: nothing was changed, because the request itself was rejected.
    * - `not-done`: nothing was changed, and the same request may succeed later.
-   * - `unknown`: a write may have been applied. Only its session makes a retry safe.
+   * - `unknown`: a write may have been applied. A retry is safe only with the same session and sequence number.
    */
   readonly outcome: "refused" | "not-done" | "unknown";
   /**
-   * Which retry can help. If this is absent, the agent does not retry.
+   * The kind of retry that may succeed. If this field is absent, the agent does not retry.
    * - `resend`: the request or its response did not get through.
    * - `other-node`: this node cannot serve now, but another one may.
    * - `later`: the cluster cannot serve now.
@@ -26,9 +26,9 @@ export interface ErrorTraits {
    * recognize errors by their text (api/v3rpc/rpctypes/error.go).
    */
   readonly grpc?: readonly [status: number, text?: string];
-  /** The agent cannot start until an operator changes its settings, its data directory or another program. */
+  /** The agent cannot start until an operator fixes the agent's settings, its data directory or a conflicting program. */
   readonly blocksStart?: true;
-  /** A statement that is refused with this code fails its whole request, because the statements after it depend on it. */
+  /** If a statement is refused with this code, the whole request fails, because the later statements depend on the refused one. */
   readonly failsRequest?: true;
 }
 
@@ -66,7 +66,7 @@ function refused(http: number): ErrorTraits {
   return { outcome: "refused", http };
 }
 
-/** Only etcd's clients get these errors, and the message is already etcd's text. */
+/** The traits of an error that only etcd's clients receive. It needs no gRPC text, because its message is already the one etcd uses. */
 function etcdRefused(status: number): ErrorTraits {
   return { ...refused(500), grpc: [status] };
 }

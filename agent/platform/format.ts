@@ -3,11 +3,11 @@
  *
  * A cluster is upgraded box by box, so two formats must work side by side:
  *
- * - Each node announces this number. The leader raises the cluster's format (`Store.format`) with an `upgrade` entry once all nodes have
- *   announced it for `upgrade-delay`. Until then, any box can be downgraded.
+ * - Each node announces this number. Once all nodes have supported a newer format for the time set by `upgrade-delay`, the leader raises
+ *   the cluster's format (`Store.format`) with an `upgrade` entry. Until then, any box can be downgraded.
  * - A node refuses data in a format newer than its own. A leader gives no replica to a node whose format is older than the cluster's.
- * - A new field goes at the end, and is optional. An older reader ignores it. So nothing that changes what an entry does (a new command,
- *   field of a command, or result) may be used until the cluster's format has been raised.
+ * - A new field must be optional and come last. An older node ignores the field, and so could apply an entry differently. Therefore, use a
+ *   new command, command field or result only after the cluster's format has been raised.
  * - Code for a format stays only if a tagged release wrote that format, and is removed two releases later.
  */
 export const FORMAT = 1;

@@ -10,7 +10,7 @@ const NODE_ID_BYTES = 16;
 export const PUBLIC_KEY_BYTES = 32;
 export const SIGNATURE_BYTES = 64;
 
-/** Exporting a key takes OpenSSL as long as verifying a signature. */
+/** A cache of exported public keys, because an export in OpenSSL is as slow as verifying a signature. */
 const exported = new WeakMap<KeyObject, Buffer>();
 
 /** Returns the raw public key of an Ed25519 private or public key. */
@@ -36,12 +36,12 @@ export function nodeIdOfKey(publicKey: Uint8Array): string {
   return digest.toString("hex", 0, NODE_ID_BYTES);
 }
 
-/** `purpose` provides domain separation: a signature is valid only for the same purpose. It must not contain NUL. */
+/** Signs `parts`. The signature is valid only for the same `purpose` (domain separation). `purpose` must not contain NUL. */
 export function signAs(identity: KeyObject, purpose: string, parts: readonly Uint8Array[]): Buffer {
   return sign(null, signedBytes(purpose, parts), identity);
 }
 
-/** Also returns false for a malformed key or signature. */
+/** Verifies a signature made by `signAs`. Returns false if the signature does not match, or if the key or the signature is malformed. */
 export function isSignedBy(
   publicKey: Uint8Array,
   signature: Uint8Array,
@@ -56,7 +56,7 @@ function signedBytes(purpose: string, parts: readonly Uint8Array[]): Buffer {
   return Buffer.concat([Buffer.from(`trivet/1 ${purpose}\0`), ...parts]);
 }
 
-/** HKDF-SHA-256 (RFC 5869). The key is bound to `salts` and `purpose`, so a cipher that uses it need not authenticate them again. */
+/** Derives a key with HKDF-SHA-256 (RFC 5869). The key depends on `salts` and `purpose`, so a cipher need not authenticate those values. */
 export function derive(
   secret: Uint8Array,
   salts: readonly Uint8Array[],

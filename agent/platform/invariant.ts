@@ -1,4 +1,4 @@
-/** Signals a bug in Trivet. It must stop the agent before it can do harm. */
+/** Signals a bug in Trivet. This error must stop the agent before the bug can do harm. */
 export class InvariantError extends Error {
   override readonly name = "InvariantError";
 }

@@ -25,8 +25,8 @@ const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
 };
 
 /**
- * Resolves with the bound port. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or `listen-failed`. The
- * error message suggests changing `flag`.
+ * Starts listening, and resolves with the bound port. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or
+ * `listen-failed`. `flag` is the command-line option that the error message suggests changing.
  */
 export async function listenOn(
   server: Server,

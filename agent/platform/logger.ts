@@ -11,8 +11,8 @@ export interface Logger {
 }
 
 /**
- * Writes one line per message. A line has the time (if `wallMs` is given), the level, the message and `key=value` fields. With
- * `journal`, the level is written as a journald priority prefix (sd-daemon(3)).
+ * Creates a logger that writes one line per message: the time (optional), the level, the message and `key=value` fields. With `journal`,
+ * the level is written as a journald priority prefix (sd-daemon(3)).
  */
 export function createLineLogger(options: {
   /** Returns the least urgent level to write. It is called for each message, so the level can change at runtime. */
@@ -20,7 +20,7 @@ export function createLineLogger(options: {
   readonly journal: boolean;
   /** If given, each line gets a timestamp. Omit it if the destination adds its own. */
   readonly wallMs?: () => number;
-  /** Node names by id. Ids in a line are replaced by names, unless two nodes share the name. */
+  /** Maps node ids to names. Each id in a log line is replaced by the node's name, provided that the name is unique. */
   readonly nodeNames?: ReadonlyMap<string, string>;
   readonly write: (line: string) => void;
 }): Logger {
@@ -43,7 +43,7 @@ export function createLineLogger(options: {
   };
 }
 
-/** Node cannot look up the user at the other end of a socket, so the CLI sends the login name, percent-encoded, in this header. */
+/** The HTTP header in which the CLI sends its user's login name, percent-encoded. Node.js cannot get that name from the socket. */
 export const USER_HEADER = "trivet-user";
 
 /** Returns the `user` field for an audit line. The name comes from the client, and is not verified. */
@@ -55,7 +55,7 @@ export function claimedUser(headers: Readonly<Record<string, unknown>>): LogFiel
 /** Control characters are replaced, because a message may quote untrusted input that could forge a log line or control a terminal. */
 const CONTROLS = /\p{Cc}+/gu;
 
-/** A member id is the node id plus a suffix that changes each time the node rejoins. */
+/** Matches a node id or a member id. A member id is the node id plus a suffix that changes each time the node rejoins. */
 const NODE_OR_MEMBER = /\b([0-9a-f]{32})(?:\.[0-9a-f]{8})?\b/g;
 
 const JOURNAL_PRIORITY: Readonly<Record<LogLevel, string>> = {

@@ -1,7 +1,7 @@
 interface LruOptions<Value> {
   readonly countMax: number;
   readonly sizeMax: number;
-  /** Called for each value that leaves the cache, `clear` included. */
+  /** Called for each value that leaves the cache for any reason, including a call to `clear`. */
   readonly onEvict?: (value: Value) => void;
 }
 

@@ -72,7 +72,7 @@ export const bool = one(BOOLEAN);
 export const bytes = one(BLOB);
 export const text = one(TEXT);
 
-/** The field is null if absent. `message` is a function so that messages can be recursive. */
+/** Declares a field that holds a message. An absent field decodes as null. `message` is a function so that messages can be recursive. */
 export function nested<T>(number: number, message: () => Message<T>): Field<T | null> {
   return { number, kind: kindOf(message) as Kind<unknown>, isRepeated: false };
 }
@@ -166,7 +166,7 @@ class Reader {
     this.#left = left;
   }
 
-  /** Returns false at the end of the message. */
+  /** Counts the next field against the field limit. Returns false at the end of the message. */
   nextField(): boolean {
     if (this.#at >= this.#bytes.byteLength) return false;
     this.#left.fields -= 1;
@@ -224,7 +224,7 @@ class Reader {
   }
 }
 
-/** Collects the parts of a message, so that each is copied only once, however deeply it is nested. */
+/** Collects the parts of a message and joins them at the end, so that each part is copied only once, however deeply it is nested. */
 class Writer {
   /** Each part is a single byte or an array of bytes. */
   readonly #parts: (number | ArrayLike<number>)[] = [];
@@ -268,7 +268,7 @@ class Writer {
 /** Returns the encoded bytes, or a plain number if there is only one byte. */
 function encodeVarint(value: Integer): number | readonly number[] {
   if (value >= 0 && value < 0x80) return Number(value);
-  // BigInt arithmetic is slow. Split off the first four bytes, so that both parts fit into numbers.
+  // BigInt arithmetic is slow, so split a large value into its low 28 bits (four encoded bytes) and the rest. Both fit into numbers.
   const whole =
     Number.isSafeInteger(value) && value > 0 ? value : fromBigInt(BigInt.asUintN(64, BigInt(value)));
   const isLarge = typeof whole === "bigint";
@@ -285,7 +285,7 @@ function fromBigInt(value: bigint): Integer {
   return Number.isSafeInteger(number) ? number : value;
 }
 
-/** Whether `value` is a default value, which is not encoded. */
+/** Whether `value` is the default for its type. proto3 does not encode default values. */
 function isEmpty(value: unknown): boolean {
   if (value instanceof Uint8Array) return value.byteLength === 0;
   return value === null || value === "" || value === false || value === 0 || value === 0n;

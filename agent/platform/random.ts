@@ -7,7 +7,7 @@ export interface Random {
   bytes(length: number): Uint8Array;
 }
 
-/** Random bytes are fetched in blocks, because each call has a high fixed cost and every write needs a few bytes. */
+/** Random bytes are fetched in blocks of this size, because each fetch has a high fixed cost and every write needs a few bytes. */
 const STOCK_BYTES = 4096;
 /** The largest request that is served from the shared buffer. A larger request may be for a secret key, so it gets its own buffer. */
 const SHORT_BYTES_MAX = 16;

@@ -7,7 +7,7 @@ const KEYS_MAX = 1_000;
 export class RateLimiter {
   readonly #clock: Clock;
   readonly #rate: { readonly burst: number; readonly intervalMs: number };
-  /** When each key's bucket will be full again. */
+  /** The time at which each key's bucket will be full again. */
   readonly #fullMs = new LruCache<number>({ countMax: KEYS_MAX, sizeMax: KEYS_MAX });
 
   constructor(clock: Clock, rate: { readonly burst: number; readonly intervalMs: number }) {
@@ -20,7 +20,7 @@ export class RateLimiter {
     const { burst, intervalMs } = this.#rate;
     const nowMs = this.#clock.nowMs();
     const fullMs = Math.max(this.#fullMs.get(key) ?? 0, nowMs);
-    // Compare before adding the interval, so that a full bucket gives exactly 0 despite rounding.
+    // Compare before adding the interval, so that `fullMs - nowMs` is exactly 0 for a full bucket, with no rounding error.
     if (fullMs - nowMs > (burst - 1) * intervalMs) return false;
     this.#fullMs.set(key, fullMs + intervalMs, 1);
     return true;

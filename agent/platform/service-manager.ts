@@ -16,8 +16,8 @@ export type ServiceManager = Pick<Systemd, "watchdogMs" | "notify">;
 type Send = (text: string, done: (error: Error | null) => void) => void;
 
 /**
- * Returns the connection to systemd, or null outside a `Type=notify` unit. Node cannot open systemd's datagram socket, so the agent writes
- * to a descriptor that systemd 253 and later pass in. With older versions, the agent runs the `systemd-notify` program.
+ * Returns the connection to systemd, or null outside a `Type=notify` unit. Node.js cannot open systemd's datagram socket, so the agent
+ * writes to a descriptor that it inherits from systemd. Before systemd 253 there is no such descriptor, so the agent runs `systemd-notify`.
  */
 export function findServiceManager(
   env: Readonly<Record<string, string | undefined>>,
@@ -46,7 +46,7 @@ class Systemd {
     this.#logger = logger;
   }
 
-  /** Never blocks. Updates made during a send are merged, and only the newest value of each variable is sent. */
+  /** Sends `state` to systemd without blocking. Updates that arrive during a send are merged, keeping each variable's newest value. */
   notify(state: ServiceState): void {
     this.#waiting = { ...this.#waiting, ...state };
     this.#next();
@@ -75,7 +75,7 @@ class Systemd {
   }
 }
 
-/** Spawns a process for each message, and requires `NotifyAccess=all`. */
+/** Sends one message by running `systemd-notify`. The unit needs `NotifyAccess=all`, because the sender is a child process. */
 function sendByProgram(text: string, done: (error: Error | null) => void): void {
   execFile("systemd-notify", text.split("\n"), { timeout: PROGRAM_MS }, done);
 }

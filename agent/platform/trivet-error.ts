@@ -1,7 +1,7 @@
 import type { ErrorCode } from "./errors.ts";
 
 /**
- * An operating error: the environment or a request caused it, not a bug.
+ * An operational error: one that is caused by the environment or by a request, not by a bug.
  *
  * `errors.ts` defines what each `code` means. The message says what failed, what was found and what to do next. Pass the original error as
  * `cause`.

@@ -4,14 +4,14 @@ import { blocksQuorum, hasQuorum, votersOf } from "./quorum.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
-/** The minimum wait after a possibly split vote, as a fraction of the election timeout. */
+/** The minimum time that `#endSoon` leaves a campaign to finish, as a fraction of the election timeout. */
 const SPLIT_VOTE_SHARE = 0.1;
 
 /**
  * The pre-candidate (Raft thesis 9.6) and candidate (Raft 5.2) roles. Only the candidate raises its term.
  *
- * Responses are stored per member, so a duplicate counts once. Requests are resent to voters that have not responded: the network
- * loses datagrams, and a voter that ignored the request to protect the old leader may accept it now.
+ * Responses are stored per member, so a duplicate counts once. Requests are resent to voters that have not responded, because the network
+ * loses datagrams. Also, a voter ignores requests while it believes that the old leader is alive, and may accept one later.
  */
 export class Campaign implements Role {
   readonly kind: "pre-candidate" | "candidate";
@@ -90,9 +90,9 @@ export class Campaign implements Role {
   }
 
   /**
-   * Ends this campaign early, because a rival in the same term may split the vote. Only the candidate with the lower ID calls this, when
-   * the rival's rejection arrives. The time since the campaign began therefore shows how long a vote takes. The campaign runs on for twice
-   * that time, so that the next one does not depose a leader that the voters are about to elect.
+   * Shortens this campaign, because a rival in the same term may split the vote. Of the two rivals, only the one with the lower ID does
+   * this. The rival's rejection has just arrived, so the time since the campaign began is about one round of voting. The campaign continues
+   * for twice that time, because an earlier retry could depose a leader that the voters are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;
@@ -133,7 +133,7 @@ export class Campaign implements Role {
             : { kind: "pre-vote-request", from: core.id, to, term, lastIndex, lastTerm },
         );
       } else {
-        // Wait until this member's own vote is durable. The log need not be durable: a crash ends the candidacy, and loses only
+        // Send only after this member's own vote is durable. The log need not be durable, because a crash ends the candidacy and loses only
         // entries that this member has never acknowledged.
         const { term } = core;
         core.outbox.sendAfterHardState(

@@ -47,7 +47,7 @@ export function leaveJoint({ voters, learners }: Configuration): Configuration {
   return { voters, outgoing: [], learners };
 }
 
-/** Neither list may contain duplicates. */
+/** Whether both lists have the same members, in any order. Neither list may contain duplicates. */
 export function isSameSet(one: readonly MemberId[], other: readonly MemberId[]): boolean {
   return one.length === other.length && one.every((member) => other.includes(member));
 }
@@ -58,7 +58,7 @@ export function isSameSet(one: readonly MemberId[], other: readonly MemberId[]):
  *
  *     base (applied)   [ configuration, configuration ]   the last one is active
  *
- * `base` has been applied by the state machine, so it is never rolled back. It is kept after its log entry is compacted.
+ * `base` has been applied by the state machine, so it is never rolled back. `base` is kept even after its log entry is compacted.
  */
 export class ConfigurationHistory {
   #base: PlacedConfiguration;

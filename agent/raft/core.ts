@@ -24,7 +24,7 @@ export interface RaftOptions {
   readonly limits: RaftLimits;
   /** Returns a float in [0, 1). This is the only source of randomness. */
   readonly random: () => number;
-  /** The largest random amount that is added to `Core.freshTerm` at startup. Tests that count terms pass 0. */
+  /** The upper bound of the random amount that is added to `Core.freshTerm` at startup. Use 0 in tests that expect exact term numbers. */
   readonly termLeapMax: number;
   /** `base`, `entries` and `hardState` are the contents of the durable log. */
   readonly base: LogPosition;
@@ -66,13 +66,14 @@ export class Core {
   /** The highest commit index that a leader has reported. It may be far ahead of the log. */
   #leaderCommit = 0;
   /**
-   * The minimum term of the next campaign. It starts a random distance above the stored term, because a faulty disk may have lost a vote in
-   * a later term. Campaigning in that term again could elect a second leader, whose entries could be mistaken for the first's.
+   * The minimum term of the next campaign. At startup it is set a random distance above the stored term, because a faulty disk may have
+   * lost this member's vote in a later term. If this member campaigned in that term, the term could get a second leader, and the entries of
+   * the two leaders could be mistaken for each other.
    */
   freshTerm: number;
   /** The leader that has asked this member to fetch a snapshot since the last `takeEffects`. */
   snapshotFrom: MemberId | null = null;
-  /** The term of a leader that lacks entries which this member has committed, or null. While it is set, this member is called forked. */
+  /** Set to a leader's term if that leader lacks entries that this member has committed. This member is then "forked". Otherwise null. */
   forkedTerm: number | null = null;
   /** The position of an installed snapshot that has not been passed to the durable log yet. */
   #restored: LogPosition | null = null;
@@ -147,7 +148,7 @@ export class Core {
     return this.pace.timing;
   }
 
-  /** The time at which the disk will count as stalled or full, unless the oldest pending write finishes. Infinity if none is pending. */
+  /** If the oldest pending write is unfinished at this time, the disk counts as stalled or full. Infinity if no write is pending. */
   get diskHangsMs(): number {
     return this.#hangsMs(0);
   }
@@ -157,11 +158,11 @@ export class Core {
   }
 
   /**
-   * A member may campaign if its disk can store its vote and it is a voter. Entries that wait for free space do not prevent a
-   * campaign, because this member may be the only survivor whose log can win an election.
+   * A member may campaign if it is a voter and its disk can store its vote. It may do so even if its disk has no space for pending entries,
+   * because it may be the only survivor whose log can win an election.
    *
-   * A removed member may also campaign until it knows that its removal is committed. The remaining voters may not have that entry yet, and
-   * may be unable to elect a leader among themselves (Raft thesis 4.2.2).
+   * A removed member may also campaign until it knows that its removal is committed. This is needed because the remaining voters may not
+   * have the removal entry yet, and may then be unable to elect a leader among themselves (Raft thesis 4.2.2).
    *
    * A forked member (see `forkedTerm`) must not win by its own vote alone, because it would then overwrite the others' history.
    */
@@ -260,7 +261,8 @@ export class Core {
    */
   restore({ index, term, configuration }: RestoredSnapshot): boolean {
     if (index <= this.applicable) {
-      // Still adopt the snapshot's configuration. This member may have lost its state machine and compacted the configuration's log entry.
+      // Adopt the snapshot's configuration anyway. This member may have lost its own copy, if it compacted the configuration's log entry
+      // and then lost its state machine.
       this.#configurations.rebase(index, configuration);
       return false;
     }
@@ -288,14 +290,14 @@ export class Core {
   }
 
   /**
-   * Returns the next write for the disk, or null if none is needed. A new commit index alone is not worth a sync, and neither are
-   * entries after `releasedIndex` (see `Leader.releasedIndex`).
+   * Returns the next write for the disk, or null if none is needed. A new commit index alone does not trigger a write, because it is not
+   * worth a sync. Entries after `releasedIndex` do not trigger one either, because the leader is still batching them.
    */
   takeWrite(releasedIndex = this.log.lastIndex): LogWrite | null {
     if (!this.#isDirty(releasedIndex)) return null;
     const { lastIndex } = this.log;
     const entries = this.log.slice(this.#durability.unstable, lastIndex);
-    // The stored commit index excludes the entries of this write. Otherwise a torn write could leave it ahead of the log.
+    // Store a commit index that excludes the entries of this write. Otherwise a torn write could leave that index beyond the log's end.
     const commit = this.applicable;
     const hardState = { term: this.#term, vote: this.#vote, commit };
     const write = this.outbox.issueWrite({ restored: this.#restored, hardState, entries });

@@ -48,9 +48,9 @@ export class Durability {
   }
 
   /**
-   * Call when a snapshot durably covers the entries up to `index` and the log keeps its later entries. Later entries that are not durable
-   * yet are written again, together with the snapshot's position. The pending writes can then be skipped, which matters because they may be
-   * waiting for disk space that only the snapshot frees.
+   * Call when a snapshot durably covers the entries up to `index` and the log keeps its later entries. The next write then repeats all
+   * entries that are not durable yet, together with the snapshot's position. This lets the disk skip the pending writes, which may be stuck
+   * waiting for space that only the snapshot frees.
    */
   covered(index: number): void {
     this.#persisted = Math.max(this.#persisted, index);
@@ -83,9 +83,9 @@ export class Durability {
   }
 
   /**
-   * Stops the pending writes from advancing `persisted` beyond `index`. This holds even if identical entries are appended again later (the
-   * ABA problem): a later write first truncates the old copies on disk, and the node could crash right then. The entries are durable only
-   * once they have been written again.
+   * Stops the pending writes from advancing `persisted` beyond `index`, even if identical entries are appended again later (the ABA
+   * problem). The write that repeats those entries first truncates the old copies on disk, and a crash at that moment would lose them. So
+   * the entries count as durable only once they have been written again.
    */
   #disown(index: number): void {
     for (const write of this.#openWrites) {

@@ -1,7 +1,7 @@
 import { invariant } from "../platform/invariant.ts";
 import type { Entry, LogPosition } from "./types.ts";
 
-/** The approximate size of an entry without its payload. It makes byte limits apply to many small entries too. */
+/** The approximate size of an entry without its payload. Counting it ensures that byte limits also bound the number of small entries. */
 const ENTRY_OVERHEAD_BYTES = 32;
 
 /** The approximate size of one member in a configuration. */

@@ -37,7 +37,7 @@ export class Follower implements Role {
 
   tick(): void {
     this.#postpone();
-    // Forget the leader even if this member may not campaign, so that it does not block the campaigns of others.
+    // Forget the leader even if this member may not campaign, because a member that has a leader refuses to vote for others.
     this.#leader = null;
     if (this.#core.mayCampaign) this.#transitions.becomePreCandidate();
   }
@@ -46,7 +46,7 @@ export class Follower implements Role {
     // A follower only sends responses, so there is nothing to flush.
   }
 
-  /** Resets the election timer, so that the candidate has a full timeout to win (Raft 5.2). */
+  /** Call after granting a vote. Resets the election timer, so that the candidate has a full timeout to win (Raft 5.2). */
   voteGranted(): void {
     this.#postpone();
   }
@@ -137,8 +137,9 @@ export class Follower implements Role {
 }
 
 /**
- * Acknowledges this member's committed entries to the leader. A leader has all of them, unless a disk has lost synced data (Raft 5.4.3).
- * `places` are positions in the leader's log. If one conflicts with an entry committed here, this member is forked and acknowledges none.
+ * Acknowledges all entries up to this member's commit index. This is safe because a leader has every committed entry (Raft 5.4.3), unless a
+ * disk has lost synced data. To detect such a loss, `places` lists positions in the leader's log. If any of them conflicts with an entry
+ * committed here, this member is marked as forked and acknowledges nothing.
  */
 function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
   const { id, term, log, committed } = core;
@@ -154,8 +155,8 @@ function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[
 }
 
 /**
- * Tells the leader that even its snapshot lacks entries that this member has committed. The leader must then stop counting this member, and
- * must step down unless a majority shares its history.
+ * Reports to the leader that even the leader's snapshot lacks entries that this member has committed. The leader must then exclude this
+ * member from every quorum, and must step down unless a majority shares the leader's history.
  */
 function reportForked(core: Core, to: MemberId): void {
   // mark: raft: a leader's snapshot does not have what is committed here

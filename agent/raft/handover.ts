@@ -6,8 +6,8 @@ import type { MemberId } from "./types.ts";
  * Leadership transfer (Raft thesis 3.10). The leader stops accepting proposals, waits until the target has the whole log, and
  * then asks the target to campaign immediately.
  *
- * If the transfer has not succeeded after an election timeout, the leader resumes. It steps down instead if it was removed from
- * the voters or its disk is stalled.
+ * If the transfer has not succeeded after an election timeout, the leader accepts proposals again. But a leader that is no longer a voter,
+ * or whose disk is stalled, steps down instead.
  */
 export class Handover {
   readonly #core: Core;
@@ -40,9 +40,8 @@ export class Handover {
   }
 
   /**
-   * Starts a transfer to `to`, or to the best voter if `to` is null. Returns false unless the target is a voter in the newest
-   * configuration. A running transfer may change its target but keeps its deadline, so that repeated requests cannot stall the
-   * leader.
+   * Starts a transfer to `to`, or to the best voter if `to` is null. Returns false if the target is not another voter in the newest
+   * configuration. A running transfer gets the new target but keeps its deadline, so that repeated calls cannot stall the leader.
    */
   begin(to: MemberId | null): boolean {
     const successors = this.#peers.successors();

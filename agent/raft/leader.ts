@@ -12,7 +12,7 @@ import type { Configuration, Entry, MemberId } from "./types.ts";
 
 /** The leader announces a new commit index within this time, even if it has nothing else to send. */
 const COMMIT_NOTICE_MS = 20;
-/** A cluster counts as busy for this long after an append. Its pauses stay short, so that a write need not wait long for a new leader. */
+/** Heartbeat pauses stay short for this long after an append, so that writes need not wait long for a new leader if this one fails. */
 const BUSY_MS = 3_000;
 const BUSY_PAUSE_MS_MAX = 1_000;
 
@@ -51,15 +51,15 @@ export class Leader implements Role {
   #gatheredBytes = 0;
   #heartbeatMs: number;
   #checkQuorumMs: number;
-  /** The time since which a commit has been waiting for a learner, or null if no commit is waiting. */
+  /** The time at which a commit began to wait for a learner (see `Peers.secondReplicaMatch`), or null if no commit is waiting. */
   #awaitsLearnerSinceMs: number | null = null;
-  /** When the newest entry was appended. */
+  /** The time at which the newest entry was appended. */
   #appendedMs = 0;
-  /** The pause offered with the last heartbeats, or null while the leader is busy. */
+  /** The pause that the last heartbeats offered (see `Quiescence`). Null if they offered none, or if new work has ended the pause. */
   #pause: Pause | null = null;
 
   constructor(core: Core, transitions: Transitions, reads: Reads) {
-    // Clear any fork: a leader's log cannot conflict with the cluster's history, because the other members now follow that log.
+    // A leader is never forked, because its log is now the history that the other members follow.
     core.forkedTerm = null;
     this.#core = core;
     this.#transitions = transitions;
@@ -90,9 +90,9 @@ export class Leader implements Role {
   }
 
   /**
-   * Commands after this index are not written or sent yet. The fixed cost of a batch is far higher than the cost of a command, so commands
-   * accumulate until the previous batch is committed (like Nagle's algorithm, RFC 896). A command does not wait if no batch is outstanding,
-   * and never waits beyond the next heartbeat.
+   * The last index that is ready to be written and sent. Later commands are held back until the previous batch is committed, because a
+   * batch has a high fixed cost compared with one command (like Nagle's algorithm, RFC 896). A command does not wait if no batch is
+   * outstanding, and never waits beyond the next heartbeat.
    */
   get releasedIndex(): number {
     return this.#releasedIndex;
@@ -110,7 +110,7 @@ export class Leader implements Role {
     return this.#append({ kind: "command", index, term, command });
   }
 
-  /** Allows one change at a time. The previous change must be committed and must have left its joint configuration. */
+  /** Starts a membership change. Refuses while the previous change is uncommitted or the configuration is still joint. */
   changeConfiguration(target: ConfigurationTarget): ProposeResult<ChangeRefusal> {
     const { configuration, configurationIndex, commit } = this.#core;
     const isPending = commit < configurationIndex || isJoint(configuration);
@@ -156,7 +156,7 @@ export class Leader implements Role {
       this.#handover.beginFinal();
     }
     if (nowMs >= this.#heartbeatMs) {
-      // After a configuration change, the responses already received may form a quorum.
+      // Check commits and reads again, because a configuration change may have turned the responses already received into a quorum.
       this.#maybeCommit();
       this.#confirmReads();
       this.#sendHeartbeats();
@@ -219,7 +219,7 @@ export class Leader implements Role {
       this.#handover.maybeFinish(from);
       return;
     }
-    // The peer's entries up to `hint.index` have no term above `hint.term`. Skip the leader's entries of higher terms: they cannot match.
+    // Up to `hint.index`, the peer's terms are at most `hint.term`. So skip the leader's entries with higher terms, which cannot match.
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
@@ -250,7 +250,7 @@ export class Leader implements Role {
     if (this.#pause === null) return;
     // mark: raft: work ends the rest
     const { nowMs, timing } = this.#core;
-    // The message that ends the pause replaces a heartbeat that is overdue only because of the pause.
+    // If the pause has made a heartbeat overdue, postpone that heartbeat. The message that ends the pause serves the same purpose.
     if (this.#heartbeatMs <= nowMs) this.#heartbeatMs = Math.min(nowMs + timing.heartbeatMs, this.#routineMs);
     this.#pause = null;
     this.#peers.endPauses();
@@ -261,7 +261,7 @@ export class Leader implements Role {
     this.#gatheredBytes = 0;
   }
 
-  /** The new configuration takes effect immediately, so its own quorum commits it (Raft 6). */
+  /** Appends a configuration. It takes effect immediately, so the entry is committed by a quorum of the new configuration (Raft 6). */
   #appendConfiguration(configuration: Configuration): Proposed {
     const { term, log } = this.#core;
     const result = this.#append({ kind: "configuration", index: log.lastIndex + 1, term, configuration });
@@ -318,7 +318,7 @@ export class Leader implements Role {
     this.#reads.confirmed(this.#peers.quorumReadContext(this.#reads.context));
   }
 
-  /** When the next heartbeat or quorum check is due. Neither is due while all peers are quiescent. */
+  /** The time at which the next heartbeat or quorum check is due. Both are postponed while heartbeats to all peers are paused. */
   get #routineMs(): number {
     const pauseEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.pauseEndMs);
     return Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));

@@ -55,15 +55,15 @@ export interface AppendResponse extends Header {
   /** After a rejection, the last position at which the logs may match, so the leader can skip a whole term at a time. Otherwise null. */
   readonly hint: LogPosition | null;
   /**
-   * The last entry that the sender knows to be committed. If the leader lacks this entry, it is missing writes that were acknowledged to
-   * clients. Null if this response simply accepts the request's entries.
+   * The last entry that the sender knows to be committed. A leader that lacks this entry is missing writes that were acknowledged to
+   * clients. The field is null if this response simply accepts the request's entries.
    */
   readonly committed: LogPosition | null;
-  /** True if the sender found that the leader lacks `committed`. The leader cannot check this itself once its log is compacted. */
+  /** True if the sender found that the leader lacks `committed`. The leader cannot detect that after compacting its log past the entry. */
   readonly isForked?: boolean;
 }
 
-/** Shows that the leader is alive. A heartbeat is never queued after entries. */
+/** Shows that the leader is alive. A heartbeat never waits in a queue behind entries. */
 export interface HeartbeatRequest extends Header {
   readonly kind: "heartbeat-request";
   /** The commit index, capped at this follower's match index. */
@@ -90,12 +90,12 @@ export interface HeartbeatResponse extends Header {
 }
 
 /**
- * Asks a follower to fetch a snapshot, because its log ends or diverges before the leader's log begins (Raft 7). The snapshot is
+ * Asks a follower to fetch a snapshot, because the follower needs entries that the leader has compacted (Raft 7). The snapshot is
  * transferred outside Raft. The follower then reports its new position with an `AppendResponse`.
  */
 export interface SnapshotRequest extends Header {
   readonly kind: "snapshot-request";
-  /** The committed position after which the leader's log begins. The snapshot must include it. */
+  /** The committed position just before the leader's first retained entry. The snapshot must reach at least this position. */
   readonly baseIndex: number;
   readonly baseTerm: number;
 }

@@ -7,9 +7,9 @@ export interface LogWrite {
   /** Increases by one per batch. Pass it to `Raft.persisted` once the batch is durable. */
   readonly sequence: number;
   /**
-   * The position of a snapshot that has replaced the state machine. If the log has an entry with this index and term, the log must first
-   * drop the entries up to that one. Otherwise the log must drop all entries. Earlier writes that have not reached the disk can be skipped,
-   * because this write repeats every entry after the snapshot that is not durable yet.
+   * The position of a snapshot that has replaced the state machine. Before appending `entries`, the log must drop its entries up to this
+   * position, or all of them if none has this index and term. Earlier writes that have not reached the disk can be skipped, because this
+   * write repeats every entry after the snapshot that is not durable yet.
    */
   readonly restored: LogPosition | null;
   readonly hardState: HardState;
@@ -19,8 +19,8 @@ export interface LogWrite {
 /**
  * Holds each message until the log writes it depends on are durable, so that a crash cannot invalidate a message that was sent.
  *
- * Peers keep retrying while a disk is stalled. If two messages wait for the same write and one makes the other redundant, the redundant one
- * is dropped. The queue is therefore bounded by the number of members, message kinds and pending writes.
+ * While a disk is stalled, peers keep retrying, and the responses would pile up. So if two messages wait for the same write and one makes
+ * the other redundant, the redundant one is dropped. This bounds the queue by the number of members, message kinds and pending writes.
  *
  * Writes are numbered. `#issued` is the last write issued and `#durable` the last write finished. A change made now goes into
  * write `#issued + 1`.
@@ -30,7 +30,7 @@ export class Outbox {
   #durable = 0;
   /** The number of the last write whose term and vote are durable. It exceeds `#durable` while entries wait for free disk space. */
   #hardStateDurable = 0;
-  /** The write that contains the current term and vote. */
+  /** The number of the write that contains the current term and vote. */
   #hardStateWrite = 0;
   #ready: Message[] = [];
   /** Messages that wait for a write to become durable, in the order of those writes. */
@@ -79,8 +79,8 @@ export class Outbox {
   }
 
   /**
-   * Marks the term and vote of the writes up to `sequence` as durable, and releases the messages that waited only for those. The
-   * entries need not be durable, because a vote promises nothing about unacknowledged entries (Raft 5.2).
+   * Marks the term and vote of the writes up to `sequence` as durable, and releases the messages from `sendAfterHardState`. The entries of
+   * those writes need not be durable, because a vote promises nothing about unacknowledged entries (Raft 5.2).
    */
   hardStateDurable(sequence: number): void {
     invariant(

@@ -11,12 +11,12 @@ export interface Timing {
   readonly idleHeartbeatMs?: number;
 }
 
-/** The election timeout T is at least this multiple of the round-trip time, and of the time that a disk write takes. */
+/** The election timeout T is at least this multiple of the round-trip time or the disk's write latency, whichever is larger. */
 const ELECTION_PER_MEASURED = 10;
 
 /**
- * The maximum factor by which the election timeout grows from one heartbeat to the next. The heartbeat interval grows too, but a follower
- * that missed the update still uses the old timeout. This limit lets it miss three heartbeats in a row without timing out.
+ * The maximum factor by which the election timeout grows from one heartbeat to the next. The heartbeat interval grows with it, while a
+ * follower that misses heartbeats keeps the old timeout. With this limit, the follower can miss three in a row without timing out.
  */
 const GROWTH_MAX = 1.25;
 
@@ -57,12 +57,12 @@ export class Pace {
     this.#set(this.#limit(this.#neededMs(this.#announcedMs)));
   }
 
-  /** Doubles the election timeout. Call when a vote arrives too late, which is the only sign of a slow network while there is no leader. */
+  /** Doubles the election timeout. Call when a vote arrives too late. Without a leader, late votes are the only sign of a slow network. */
   backOff(): void {
     this.#set(this.#limit(2 * this.#timing.electionMs));
   }
 
-  /** The leader calls this before sending heartbeats. `rttMs` is the round-trip time to its quorum, or null if unknown. */
+  /** Updates a leader's timing. Call before sending heartbeats. `rttMs` is the round-trip time to a quorum, or null if unknown. */
   lead(rttMs: number | null): void {
     const { electionMs } = this.#timing;
     const neededMs = this.#neededMs(rttMs === null ? electionMs : ELECTION_PER_MEASURED * rttMs);
@@ -96,7 +96,7 @@ export const PAUSE_MS_MAX = 60_000;
 
 /**
  * Tracks the pause in heartbeats that the leader has agreed with one follower. The leader offers a pause whenever its whole log is
- * committed. The heartbeat that announces a commit carries the offer, and the next append ends the pause, so neither costs a message.
+ * committed. A pause needs no extra messages: the heartbeat that announces a commit carries the offer, and the next append ends the pause.
  *
  *     leader                                    follower
  *     heartbeat, "the next within pauseMs"  ->   adds pauseMs to its election timeout, once
@@ -112,14 +112,14 @@ export class Quiescence {
   #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
   #endMs = 0;
 
-  /** When the last agreed heartbeat pause ends. Until then the follower is expected to be silent. */
+  /** The time at which the last agreed heartbeat pause ends. Until then, the follower is expected to be silent. */
   get endMs(): number {
     return this.#endMs;
   }
 
   /**
-   * Records an outgoing heartbeat. Returns `pause` if the heartbeat may offer it, and otherwise null. The follower must have responded to
-   * the previous heartbeat, and the two heartbeats must differ in `sentMs`, or their responses would be indistinguishable.
+   * Records an outgoing heartbeat. Returns `pause` if the heartbeat may offer it, and otherwise null. An offer requires that the follower
+   * has responded to the previous heartbeat. It also requires a new `sentMs`, because responses identify their heartbeat by it.
    */
   sent(sentMs: number, pause: Pause | null): Pause | null {
     const mayOffer = this.#newest?.hasResponse === true && sentMs > this.#newest.sentMs;

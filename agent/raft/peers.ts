@@ -36,7 +36,7 @@ export interface PeerStatus {
 export class Peers {
   readonly #core: Core;
   readonly #progress = new Map<MemberId, Progress>();
-  /** The removed members, each with the index of the entry that removed it. Once that commits, `untilMs` says when to forget the member. */
+  /** The removed members. `index` is the entry that removed the member. Once that entry commits, the member is kept until `untilMs`. */
   readonly #departing = new Map<MemberId, { readonly index: number; readonly untilMs: number | null }>();
 
   constructor(core: Core) {
@@ -93,9 +93,9 @@ export class Peers {
   }
 
   /**
-   * With a single voter, the latest acknowledged writes would exist on only one disk. So a commit also waits for a learner,
-   * provided that some learner is active and has all committed entries. Returns the highest match index among such learners, or
-   * infinity if there is none or there are several voters.
+   * Returns the commit limit for a cluster with a single voter. Such a voter waits for a learner to store each entry, so that acknowledged
+   * writes exist on two disks. The limit is the highest match index among the active learners that have all committed entries. It is
+   * infinity if there is no such learner, or if there are several voters.
    */
   secondReplicaMatch(): number {
     const { configuration, commit } = this.#core;
@@ -108,7 +108,7 @@ export class Peers {
       : Math.max(...near.map((each) => this.of(each).match));
   }
 
-  /** Returns the newest read round that a quorum has confirmed. `own` is the leader's current round. */
+  /** Returns the newest round of heartbeats for reads (see `Reads`) that a quorum has confirmed. `own` is the leader's current round. */
   quorumReadContext(own: number): number {
     return quorumWatermark(this.#core.configuration, (voter) =>
       voter === this.#core.id ? own : this.#isForked(voter) ? 0 : this.of(voter).readContext,
@@ -139,7 +139,7 @@ export class Peers {
     return nowMs - Math.max(heardMs, quiescence.endMs) <= timeouts * timing.electionMs;
   }
 
-  /** When the first peer's agreed pause in heartbeats ends. In the past if any peer is not paused, and infinity if there are no peers. */
+  /** The earliest time at which a peer's heartbeat pause ends. It is in the past if any peer is not paused, and infinity without peers. */
   get pauseEndMs(): number {
     let endMs = Number.POSITIVE_INFINITY;
     for (const [, { quiescence }] of this.others()) endMs = Math.min(endMs, quiescence.endMs);
@@ -150,7 +150,7 @@ export class Peers {
     for (const [, { quiescence }] of this.others()) quiescence.end(this.#core.nowMs);
   }
 
-  /** Returns the other voters of the incoming configuration, with the best successor first. */
+  /** Returns the voters that could take over as leader, best first. In a joint configuration, only the new voter set counts. */
   successors(): readonly MemberId[] {
     const { configuration, id } = this.#core;
     const rank = (voter: MemberId) => (this.isActive(voter) ? this.of(voter).match : -1);
@@ -212,8 +212,8 @@ export class Replicator {
   }
 
   /**
-   * Resends to a peer that responds to heartbeats but lags, since an append may have been lost. Retries are rate-limited, because
-   * reads cause many heartbeat responses and a follower with a slow disk must not be flooded.
+   * Resends to a peer that responds to heartbeats but lags, since an append may have been lost. Retries are rate-limited, because reads
+   * cause many heartbeat responses, and a retry for each one would flood a follower that has a slow disk.
    */
   maybeRetry(to: MemberId, progress: Progress): void {
     const { log, nowMs, timing } = this.#core;

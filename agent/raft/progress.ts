@@ -19,8 +19,8 @@ export type ProgressState = "probe" | "replicate" | "snapshot" | "forked";
  *     match < next      entries up to `match` are durable on the peer; `next` is the first entry to send
  *
  * - probe: the leader does not know where the logs match. It sends one append at a time until one is accepted.
- * - replicate: the logs match up to next - 1, unless a datagram was lost. Appends are pipelined within the window.
- * - snapshot: the peer needs compacted entries. It gets no appends until it has fetched a snapshot that reaches the log.
+ * - replicate: the logs match up to next - 1, unless a datagram was lost. Appends are pipelined, up to the in-flight limits.
+ * - snapshot: the peer needs compacted entries. It gets no appends until it has fetched a snapshot that covers them.
  * - forked: the peer has committed entries that this leader lacks, so some disk has lost synced data. For the rest of this term
  *   the peer stores none of the leader's entries and does not count for commits, reads or the quorum check.
  */
@@ -149,7 +149,7 @@ export class Progress {
     this.#restart("forked", 1);
   }
 
-  /** Allows another probe, since an append may have been lost. Returns false if the last retry was less than `intervalMs` ago. */
+  /** Permits a retry, since an append may have been lost. Returns false instead if the last retry was less than `intervalMs` ago. */
   maybeRetry(nowMs: number, intervalMs: number): boolean {
     if (nowMs - this.#retriedMs < intervalMs) return false;
     this.#retriedMs = nowMs;

@@ -40,7 +40,7 @@ export function quorumWatermark(
   );
 }
 
-/** Returns the voter sets that each need a majority. An empty `voters` is included too, so that it never yields a quorum. */
+/** Returns the voter sets that each need a majority. `voters` is returned even if empty, so that having no voters means no quorum. */
 function decidingSets(configuration: Configuration): readonly (readonly MemberId[])[] {
   return configuration.outgoing.length > 0
     ? [configuration.voters, configuration.outgoing]

@@ -16,8 +16,8 @@ const NOT_LEADER = { kind: "refused", reason: "not-leader" } as const;
 /** The work that the caller must do now, like etcd's `Ready`. Every field must be handled, in any order. */
 interface Effects {
   /**
-   * Make this write durable, then call `persisted(sequence)`. Writes must reach the disk in order, except while entries cannot be written:
-   * the newest term and vote (`hardStatePersisted`) and a snapshot (`LogWrite.restored`) may then go ahead of those entries.
+   * Make this write durable, then call `persisted(sequence)`. Writes must reach the disk in order. But if entries cannot be written, two
+   * things may be stored ahead of them: the newest term and vote (`hardStatePersisted`), and a snapshot's position (`LogWrite.restored`).
    */
   readonly write: LogWrite | null;
   /** Send these now. Messages that depend on a write are returned later, after `persisted` or `hardStatePersisted`. */
@@ -36,10 +36,10 @@ interface Effects {
  *
  *     step / tick / propose / read / persisted   ->  takeEffects()
  *
- * Call `advance` with the current time before any input, and `tick` and `takeEffects` after each batch of inputs. This order
- * ensures that responses that have arrived are counted before timeouts fire.
+ * Before any input, call `advance` with the current time. After each batch of inputs, call `tick` and then `takeEffects`. In this order,
+ * Raft counts the responses that have already arrived before it fires any timeout.
  *
- * "Raft 5.2" cites Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm". "Raft thesis" is Ongaro's, 2014.
+ * "Raft 5.2" cites Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm". "Raft thesis" cites Ongaro's 2014 thesis.
  */
 export class Raft {
   readonly #core: Core;
@@ -108,8 +108,8 @@ export class Raft {
   }
 
   /**
-   * Whether this member durably holds all entries up to the given position. The position must be committed, though this member
-   * need not know that yet. Compacted entries are assumed to match unless this member is known to be forked.
+   * Whether this member durably holds all entries up to the given position. Pass only a position that the cluster has committed, even if
+   * this member does not know that yet. Compacted entries are assumed to match, unless this member is known to be forked.
    */
   holds({ index, term }: LogPosition): boolean {
     const { persisted, log } = this.#core;
@@ -124,7 +124,7 @@ export class Raft {
     return this.#core.forkedTerm !== null;
   }
 
-  /** Marks this member as forked. Call when the leader's snapshot lacks entries committed here, which its compacted log cannot show. */
+  /** Marks this member as forked. Call if the leader's snapshot lacks entries committed here. Raft cannot see that in a compacted log. */
   foundForked(): void {
     this.#core.forkedTerm = this.#core.term;
   }
@@ -275,8 +275,8 @@ export class Raft {
   }
 
   /**
-   * Call when the term and vote of the writes up to `sequence` are durable, but their entries cannot be written yet. This lets votes be
-   * sent. Call `persisted` later, when the entries are durable too.
+   * Call when the term and vote of the writes up to `sequence` are durable, but their entries cannot be written yet. This member can then
+   * still send its votes. Call `persisted` later, when the entries are durable too.
    */
   hardStatePersisted(sequence: number): void {
     this.#core.outbox.hardStateDurable(sequence);
@@ -291,7 +291,7 @@ export class Raft {
   /** Returns the effects of all inputs since the last call. Each effect is returned once. */
   takeEffects(): Effects {
     const messages: Message[] = [];
-    // A member's own votes are delivered to it like any other. They may change its role, which produces more messages.
+    // Deliver this member's votes for itself like any other message. They may change its role and produce more messages, so loop.
     for (let isSettled = false; !isSettled; ) {
       this.#roles.current.flush();
       isSettled = true;

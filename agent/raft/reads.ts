@@ -8,7 +8,7 @@ export interface ReadResult {
 /**
  * Queues reads until a quorum confirms that this member was still the leader when they arrived.
  *
- * A read waits for the first heartbeat round that starts after it, so all reads that arrive during one round share the next. Each
+ * A read waits for the first heartbeat round that starts after it, so all reads that arrive during one round share the next round. Each
  * round is identified by a context number that only increases within a term.
  */
 export class Reads {

@@ -15,7 +15,7 @@ export interface Role {
   readonly deadlineMs: number;
   /** Called when the deadline has passed. */
   tick(): void;
-  /** Handles a message of the current term, or a pre-vote message. Only a `Campaign` gets vote requests, after `Roles` has answered. */
+  /** Handles a message of the current term, or a pre-vote message. `Roles` answers vote requests, then passes them only to a `Campaign`. */
   step(message: Message): void;
   /** Sends any batched messages. Called before the effects are taken. */
   flush(): void;

@@ -51,7 +51,7 @@ export class Roles {
   }
 
   step(message: Message): void {
-    // The sender of a pre-vote request knows no leader, perhaps after a restart. If heartbeats to that member are paused, resume them.
+    // A member that requests pre-votes knows of no leader, perhaps because it restarted. So resume any paused heartbeats to that member.
     if (message.kind === "pre-vote-request") this.leader?.wake(message.from);
     if (message.term > this.#core.term && !this.#meetHigherTerm(message)) return;
     if (message.term < this.#core.term) {
@@ -96,7 +96,7 @@ export class Roles {
   #meetHigherTerm(message: Message): boolean {
     switch (message.kind) {
       case "pre-vote-request":
-        // A pre-vote does not change the local term. Ignore it while the leader is known to be alive.
+        // A pre-vote request never changes the local term. Ignore the request while the leader is known to be alive.
         return !this.#current.protectsLeader;
       case "pre-vote-response":
         // A granted pre-vote only echoes the term of the request. A rejection carries the sender's real term, which this member must adopt.
@@ -117,15 +117,15 @@ export class Roles {
 }
 
 /**
- * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). A member responds even if its own configuration does not list it or the
- * candidate as a voter, because only the candidate's configuration counts.
+ * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). This member responds even if its own configuration says that it or the
+ * candidate is not a voter, because only the candidate's configuration counts.
  *
  * Returns true if a real vote was granted. A pre-vote is not binding, so a later request is evaluated from scratch.
  */
 function handleVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
   const { from: to } = request;
   const isFree = core.vote === to || (core.vote === null && !hasLeader);
-  // Also refuse a candidate that lacks entries committed here. Such a candidate passes `isCoveredBy` only if a disk has lost synced data.
+  // Also refuse a candidate that lacks entries this member has committed. `isCoveredBy` misses that only if a disk has lost synced data.
   const isComplete =
     core.log.isCoveredBy(request.lastTerm, request.lastIndex) &&
     request.lastIndex >= core.commit &&
@@ -150,7 +150,7 @@ function handleLowerTerm({ id, term, outbox }: Core, message: Message): void {
   switch (message.kind) {
     case "append-request":
     case "snapshot-request":
-      // Tell the old leader about the newer term, so that it steps down. This member can never follow a leader of an older term.
+      // Notify the old leader of the newer term, so that it steps down. This member can never follow a leader of an older term.
       outbox.sendAfterHardState({
         ...response,
         kind: "append-response",

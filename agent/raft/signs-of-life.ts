@@ -17,8 +17,8 @@ export class SignsOfLife {
   }
 
   /**
-   * Returns true for a new heartbeat, or an append with entries that this member's `log` lacks. Until the first heartbeat of a term, it
-   * also returns true for duplicates. That is harmless, because a leader that died so early has sent few messages.
+   * Returns true if `message` counts as fresh: a new heartbeat, or an append with entries that this member's `log` lacks. Before the first
+   * heartbeat of a term, duplicates count too. That is harmless, because a leader that died so early has sent few messages.
    */
   take(message: LeaderMessage, log: EntryLog, commit: number): boolean {
     switch (message.kind) {

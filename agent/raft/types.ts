@@ -56,7 +56,7 @@ export interface CommandEntry extends EntryPosition {
 
 export type Entry = NoopEntry | ConfigurationEntry | CommandEntry;
 
-/** The state besides entries that must survive a crash (Raft figure 2, persistent state). */
+/** The state that must survive a crash, apart from the entries (Raft figure 2, persistent state). */
 export interface HardState {
   readonly term: number;
   /** The candidate that this member voted for in `term`. */

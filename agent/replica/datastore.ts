@@ -72,7 +72,7 @@ export interface WatchFilter {
 }
 
 export interface WatchOptions {
-  /** The latest time to wait for a change. */
+  /** The time at which to stop waiting for a change. */
   readonly deadline: Deadline;
   readonly signal: AbortSignal;
 }
@@ -88,7 +88,7 @@ export interface Servers {
   readonly reader: Datastore;
 }
 
-/** Routes each call through `whenServed`, which must wait until this node is in a cluster or reject at the deadline, but never throw. */
+/** Routes each call through `whenServed`. That callback must wait for a cluster or reject at the deadline, never throw synchronously. */
 export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Promise<Servers>): Datastore {
   const route = <T>(deadline: Deadline, call: (servers: Servers) => Promise<T>): Promise<T> => {
     const servers = whenServed(deadline);

@@ -25,8 +25,8 @@ export class Deadline {
   }
 
   /**
-   * Settles like `promise`, unless the deadline passes (rejects with `onTimeout()`) or `signal` aborts (rejects with its reason). `promise`
-   * is not cancelled.
+   * Settles like `promise`. But if the deadline passes first, rejects with `onTimeout()`, and if `signal` aborts first, rejects with the
+   * signal's reason. `promise` is not cancelled in either case.
    */
   race<T>(promise: Promise<T>, onTimeout: () => TrivetError, signal?: AbortSignal): Promise<T> {
     return new Promise((resolve, reject) => {

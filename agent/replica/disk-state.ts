@@ -7,9 +7,9 @@ import { Deadline } from "./deadline.ts";
  * A node's behaviour depends on its free disk space:
  *
  * - `ok`: no restrictions.
- * - `low`: the node leads only if no other node can, and accepts only writes that free space. It uses the remaining space to keep
- *   following.
- * - `critical`: the node neither appends nor applies entries. It still votes and serves reads.
+ * - `low` (below the `disk-watermark` setting): the node leads only if no other node can, and then accepts only writes that free up space.
+ *   As a follower, it keeps storing entries in the remaining space.
+ * - `critical` (below `RESERVE_PART` of the watermark): the node neither appends nor applies entries. It still votes and serves reads.
  */
 export const DISK_STATES = ["ok", "low", "critical"] as const;
 export type DiskState = (typeof DISK_STATES)[number];
@@ -44,7 +44,7 @@ export function describeShortfall(bytes: number): string {
 
 /** The polling interval. Even at full write speed, using up the space below the watermark takes longer than this. */
 const POLL_MS = 1_000;
-/** Polling slows down when there is this much space above the watermark. A small device cannot fill that much between two polls. */
+/** Polling slows down while free space exceeds the watermark by this much. A small device cannot write that much between two polls. */
 const SLOW_POLL_BYTES = 1024 ** 3;
 const SLOW_POLL_MS = 5_000;
 

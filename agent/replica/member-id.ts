@@ -8,7 +8,7 @@ import type { MemberId } from "../raft/types.ts";
 const MEMBER_ID = /^[0-9a-f]{32}\.[0-9a-f]{8}$/;
 const NODE_ID_LENGTH = 32;
 
-/** Throws `malformed-message`. */
+/** Builds a member ID. Throws `malformed-message` if either part is invalid. */
 export function memberIdOf(nodeId: string, incarnation: string): MemberId {
   const member = `${nodeId}.${incarnation}`;
   if (MEMBER_ID.test(member)) return member;

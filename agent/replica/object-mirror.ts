@@ -10,7 +10,7 @@ const WAIT_MS = 20_000;
 const RETRY_MS = 1_000;
 
 interface ObjectMirrorOptions<T> extends Pick<Context, "scope" | "logger"> {
-  /** The mirror holds up to `limit` objects of this kind that have no namespace. */
+  /** The kind of object to mirror. Only objects without a namespace are mirrored, and at most `limit` are loaded at first. */
   readonly kind: string;
   readonly limit: number;
   readonly read: (object: StoredObject) => T;

@@ -32,7 +32,7 @@ export interface ObjectFound {
 
 export interface ObjectsWritten {
   readonly revision: number;
-  /** The UID of each put's object, in request order. */
+  /** The UID of the object that each `put` wrote, in request order. */
   readonly uids: readonly string[];
 }
 
@@ -64,7 +64,7 @@ export interface ObjectChangesOptions {
   readonly filter: ObjectFilter;
   /** How long to wait if there are no changes yet. On timeout the page is empty, and its `revision` is this node's applied index. */
   readonly waitMs: number;
-  /** Cancels the wait, which also returns an empty page. */
+  /** Cancels the wait. The call then returns an empty page, as it does on timeout. */
   readonly signal: AbortSignal;
 }
 
@@ -81,8 +81,8 @@ export interface ObjectsService {
   write(writes: readonly ObjectWrite[], options: ObjectWriteOptions): Promise<ObjectsWritten>;
   /**
    * Returns the revision at which a watch starts: `from`, or by default the newest applied revision. If this node has not reached `from`,
-   * it asks the leader and catches up, and can reject like `get`. Rejects with `revision-unknown` if the cluster has not reached `from`
-   * either, which means that the revision belongs to another cluster.
+   * it first catches up with the leader. If even the leader has not reached `from`, the revision belongs to another cluster, and the call
+   * rejects with `revision-unknown`. Can also reject like `get`.
    */
   watchFrom(options: { readonly from?: number; readonly timeoutMs: number }): Promise<number>;
   /**
@@ -93,7 +93,7 @@ export interface ObjectsService {
   changes(options: ObjectChangesOptions): Promise<ObjectChanges>;
 }
 
-/** The number of attempts. It lets as many nodes update one object at once, for example when they all join with the same token. */
+/** The limit on attempts. This many nodes can update one object at once, for example when they all join with the same token. */
 const TRIES_MAX = 20;
 
 /** Retries `write` after a `conflict`. `write` must read the objects again on each attempt. */

@@ -20,7 +20,7 @@ export class ParseQueue {
     this.#clock = clock;
   }
 
-  /** Resolves when the caller may check `statements`, which it must do at once. The limit on incoming requests keeps this queue bounded. */
+  /** Resolves when the caller may check `statements`. The check must start at once. The limit on incoming requests bounds this queue. */
   wait(statements: readonly { readonly sql: string }[]): Promise<void> {
     if (isShortSql(statements)) return Promise.resolve();
     const turn = this.#next;

@@ -6,8 +6,8 @@ import type { LogPosition } from "../store/data/types.ts";
 /** The interface that the replica needs from the durable log. */
 export interface ReplicaLog {
   /**
-   * Resolves once the batch is durable, in call order. After `log-full` or `log-busy`, neither this batch nor later ones were written, and
-   * they can be retried. Any other error means that the disk has failed permanently.
+   * Resolves once the batch is durable. Calls resolve in order. If a call rejects with `log-full` or `log-busy`, neither its batch nor any
+   * later batch was written, and all of them can be retried. Any other error means that the disk has failed permanently.
    *
    * If `base` is set, the entries up to it are dropped first. If the log does not contain `base`, all entries are dropped.
    */
@@ -21,7 +21,7 @@ export interface ReplicaLog {
 }
 
 interface RequestContext {
-  /** When the sender gives up, on the monotonic clock. The timeout starts when the request arrives, even if it is a late duplicate. */
+  /** The deadline on this node's monotonic clock: the request's arrival time plus the sender's timeout, even for a late duplicate. */
   readonly deadlineMs: number;
 }
 
@@ -31,13 +31,13 @@ export interface Transport {
   send(toNode: string, kind: string, body: Uint8Array, options?: SendOptions): boolean;
   onDatagram(kind: string, handler: (fromNode: string, body: Uint8Array) => void): () => void;
   /**
-   * Rejects with `no-route` (not sent), `request-timeout`, `request-aborted` or `peer-down` (outcome unknown), or with
-   * the code that the handler threw.
+   * Sends a request and resolves with the response. Rejects with `no-route` if the request was not sent. Rejects with `request-timeout`,
+   * `request-aborted` or `peer-down` if the outcome is unknown. If the remote handler throws, rejects with the handler's error code.
    */
   request(toNode: string, method: string, body: Uint8Array, options: RequestOptions): Promise<Uint8Array>;
   /**
-   * A process receives each request at most once. After a restart, the new process may receive it again, possibly much later. An action
-   * that must not repeat has to be tied to something that ends with the process, such as its term as the leader.
+   * Registers the handler for `method`. A process receives each request at most once, but after a restart the new process may receive it
+   * again, even much later. So tie an action that must not repeat to something that ends with the process, such as its term as leader.
    */
   handle(
     method: string,

@@ -16,8 +16,8 @@ export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 type SentSql = Extract<UnstampedCommand, { kind: "sql" }>;
 
 /**
- * A command that this node has validated, with the results of that validation, which are never sent to other nodes. The leader adds the
- * timestamp and the random seed. It also validates SQL again, because the sender may run a different version.
+ * A command that this node has validated, plus the results of that validation. The results are never sent to other nodes: the leader
+ * validates SQL again, because the sender may run a different version. The leader also adds the timestamp and the random seed.
  */
 export type Proposal = SqlProposal | Exclude<UnstampedCommand, SentSql>;
 
@@ -37,13 +37,13 @@ export function isBarrier(proposal: Proposal): boolean {
   return proposal.kind === "sql" && proposal.statements.length === 0;
 }
 
-/** The request that a follower sends. Only the leader of `term` may accept it. */
+/** The request with which a follower forwards a command. Only the leader of `term` may accept it. */
 export const PROPOSE_REQUEST = struct<{ readonly term: number; readonly proposal: UnstampedCommand }>({
   term: uint,
   proposal: UNSTAMPED_COMMAND,
 });
 
-/** Validates a command. Throws if it is invalid, so that it never enters the log, where every node would have to process it. */
+/** Throws if the command is invalid. This keeps invalid commands out of the log, where every node would have to process them. */
 export function checkProposal(proposal: UnstampedCommand): Proposal {
   switch (proposal.kind) {
     case "sql": {
@@ -52,7 +52,7 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
         const refusal = statementRefusal(check);
         if (refusal !== null) throw new TrivetError(refusal.code, refusal.message);
       }
-      // SQLite would ignore scoped PRAGMAs if the statements did not run as one transaction.
+      // A scoped PRAGMA (see `SCOPED_PRAGMAS`) forces a transaction, because SQLite would ignore the PRAGMA otherwise.
       const transaction = proposal.transaction || checks.some((check) => check.ok && check.isScopedPragma);
       return { ...proposal, transaction, traits: collectTraits(checks) };
     }
@@ -88,7 +88,7 @@ export function statementRefusal(check: SqlCheck): ErrorResult | null {
 
 /**
  * Returns the error for a command while the etcd key space is over its quota, or null if the command is allowed. Quotas and file sizes can
- * differ between nodes. The leader therefore decides before appending, so that no entry's result depends on them.
+ * differ between nodes, so an entry's result must not depend on them. The leader therefore checks the quota before appending.
  */
 export function refusalOverQuota(proposal: Proposal): TrivetError | null {
   if (proposal.kind !== "kv" || !mayAddData(proposal.method, proposal.request)) return null;
@@ -96,7 +96,7 @@ export function refusalOverQuota(proposal: Proposal): TrivetError | null {
   return new TrivetError(code, message);
 }
 
-/** False for requests that only delete, compact or renew. */
+/** False for requests that only delete keys, compact the history or renew leases. */
 export function mayAddData(method: KvMethod, request: Uint8Array): boolean {
   return method === "txn"
     ? mayPut(TXN_REQUEST.decode(request))

@@ -36,7 +36,7 @@ export interface RequestingMember {
   readonly hasDamage: boolean;
 }
 
-/** False once the member has recovered without a snapshot. For example, a new leader may have entries that the old one had dropped. */
+/** False once the member has recovered without a snapshot. For example, a new leader may have entries that the old leader had dropped. */
 export function isNeeded(request: SnapshotRequest, member: RequestingMember): boolean {
   if (member.fault === "forked") return false;
   switch (request.reason) {
@@ -60,7 +60,7 @@ export function minSnapshotIndex(
   return Math.max(member.baseIndex, member.appliedIndex);
 }
 
-/** Returns the nodes to ask for a snapshot, leader first. A diverged follower asks only the leader, because others may be wrong too. */
+/** Returns the nodes to ask for a snapshot, leader first. A diverged follower asks only the leader, as others may have diverged too. */
 export function snapshotSources(request: SnapshotRequest, member: RequestingMember): readonly string[] {
   const leader = request.reason === "behind" ? request.leader : member.leader;
   const others =
@@ -77,7 +77,7 @@ function referenceSources(reference: MemberId | null, { id, leader }: Requesting
   return leader === id && reference !== null ? [reference] : [];
 }
 
-/** Picks the source after `failures` failed attempts. Alternates between the first source and each of the others, since any may be down. */
+/** Picks the source after `failures` failed attempts. Any source may be down, so the order of indexes is 0, 1, 0, 2, 0, 3 and so on. */
 export function chooseSource(sources: readonly string[], failures: number): string | undefined {
   const others = sources.length - 1;
   if (failures % 2 === 0 || others <= 0) return sources[0];

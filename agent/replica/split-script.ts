@@ -50,7 +50,7 @@ export function splitScript(script: string): readonly string[] {
       "The script has a BEGIN without a COMMIT and may be truncated. Nothing was changed.",
     );
   }
-  // If the script sets a PRAGMA to a non-default value, keep BEGIN and COMMIT: the effect depends on whether it is between them.
+  // Keep BEGIN and COMMIT if the script sets a PRAGMA to a non-default value, because a PRAGMA can act differently inside a transaction.
   if (statements.some((sql) => parseScopedPragma(sql)?.isDefault === false)) return statements;
   // Otherwise drop BEGIN and COMMIT, because the whole script is one transaction anyway.
   return statements.filter((sql) => !isFrame(sql));
@@ -60,8 +60,8 @@ export function splitScript(script: string): readonly string[] {
 const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
 
 /**
- * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Long SQL always gives
- * false, because it may only be parsed through the `ParseQueue`. A false result is safe, since the write path can also run reads.
+ * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Returns false for long
+ * SQL, which must not be parsed outside the `ParseQueue`. That is safe, because the write path can also run reads.
  */
 export function areReads(statements: readonly SqlStatement[]): boolean {
   if (statements.some(({ sql }) => WRITE.test(sql)) || !isShortSql(statements)) return false;
@@ -71,13 +71,13 @@ export function areReads(statements: readonly SqlStatement[]): boolean {
   });
 }
 
-/** The length limit for a merged INSERT, because SQLite compiles each statement as a whole. */
+/** The length limit for a merged INSERT. A limit is needed because SQLite compiles each statement as a whole. */
 const JOINED_LENGTH_MAX = 64 * 1024;
 
 /** The keywords and functions that dumps use in values, as in `char(10)` or `CAST(X'00' AS TEXT)`. None of them reads a table. */
 const PLAIN_WORDS = /^(?:as|cast|char|false|null|replace|text|true|unistr)$/i;
 
-/** Merges consecutive INSERTs into the same table. A dump has one statement per row, which can exceed the limit for a request. */
+/** Merges consecutive INSERTs that target the same table. A dump has one INSERT per row, so it can exceed `STATEMENTS_MAX`. */
 export function joinInserts(statements: readonly string[]): string[] {
   const joined: string[] = [];
   let last = "";
@@ -92,7 +92,7 @@ export function joinInserts(statements: readonly string[]): string[] {
   return joined;
 }
 
-/** True for an INSERT of constant values, which do not depend on concurrent writes. */
+/** True for an INSERT of constant values. The inserted values cannot depend on concurrent writes. */
 export function isPlainInsert(sql: string): boolean {
   return readInsert(sql) !== null;
 }

@@ -15,14 +15,14 @@ export interface ExecuteOptions extends SqlOptions {
 
 export interface QueryOptions extends SqlOptions {
   readonly level: ReadLevel;
-  /** Aborts when the caller no longer needs the result. This cancels the query. */
+  /** Abort this signal to cancel the query when the result is no longer needed. */
   readonly signal?: AbortSignal | undefined;
 }
 
 /** Runs SQL against the cluster, from any node. */
 export interface SqlService {
   /**
-   * Replicates and applies a write. Errors in a statement (syntax, constraint, refusal) are returned as results. Otherwise rejects with:
+   * Replicates and applies a write. Errors in a statement (syntax, constraint, refusal) are returned as results. The call rejects with:
    *
    * - Not applied: `no-leader`, `overloaded`, `too-large`, `too-expensive`, `store-busy`, `query-failed`, `stopping`, `disk-full`,
    *   `store-stuck`.
@@ -30,8 +30,8 @@ export interface SqlService {
    * - Applied, but the response was lost and was too large to keep: `answer-too-large`.
    *
    * After a lost response, the write is retried until the deadline and applies at most once. A caller with a session can also retry after
-   * `outcome-unknown` or `timeout`, by sending the same statements, session and sequence to any node. Such a call can reject with
-   * `session-expired` or `session-stale`: it changed nothing, and the outcome of earlier attempts is unknown.
+   * `outcome-unknown` or `timeout`, by sending the same statements, session and sequence to any node. If the retry rejects with
+   * `session-expired` or `session-stale`, it changed nothing, but the outcome of earlier attempts is unknown.
    */
   execute(statements: readonly SqlStatement[], options: ExecuteOptions): Promise<CommandResult>;
   /** Never changes data. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or like `Store.query`. */
@@ -40,11 +40,11 @@ export interface SqlService {
   openSession(options: SqlOptions): Promise<number>;
 }
 
-/** The same levels as in rqlite. docs/sql.md explains the cost of each. */
+/** The read consistency levels, which match rqlite's. docs/sql.md explains the cost of each. */
 export const READ_LEVELS = ["none", "weak", "linearizable", "strong"] as const;
 /**
- * `applied` is for internal use. It reads the databases immediately, even while the log is being replayed after startup. `none` waits for
- * that replay.
+ * The extra level `applied` is for internal use. It reads the databases immediately, even while the log is being replayed after startup. In
+ * contrast, `none` waits for that replay.
  */
 export type ReadLevel = (typeof READ_LEVELS)[number] | "applied";
 
@@ -53,7 +53,7 @@ export type BackupRequest = Omit<BackupOptions, "leaveBytes"> & QueryOptions;
 export interface LoadRequest {
   /** Adds the file's tables to the existing tables instead of replacing them. Fails if any name is in both. */
   readonly isAdded: boolean;
-  /** If omitted, all parts in the file are loaded. Parts that the file lacks are left unchanged. */
+  /** The one part to load. If omitted, all parts in the file are loaded. Parts that the file lacks are left unchanged. */
   readonly only?: BackupPart | undefined;
   /** Called before the key space is restored. It can throw to cancel the load. */
   readonly admitKeys: () => void;
@@ -74,7 +74,7 @@ export interface DatabaseService {
   backUp(path: string, request: BackupRequest): Promise<void>;
   /** Opens the files that `backUp` would read. The caller must close the snapshot. */
   openSnapshot(options: QueryOptions): Promise<StoreSnapshot>;
-  /** Returns the free pages of this node to the file system. Rejects with `store-busy` while a snapshot or a backup reads the files. */
+  /** Shrinks this node's database files by releasing free pages. Rejects with `store-busy` while a snapshot or a backup reads the files. */
   vacuum(options: SqlOptions): Promise<void>;
   /**
    * Atomically replaces the data on every node with the database at `path`. The file at `path` is rewritten, and then sent through the log.

@@ -20,29 +20,29 @@ export interface StreamMessage extends MessageBody {
 
 export interface StepResult {
   readonly outcome: (typeof STEP_OUTCOMES)[number];
-  /** See `ReaderUpdate`. Only `open` sets it. */
+  /** Identifies the caller as the reader's owner: see `ReaderUpdate.owner`. Only an `open` step sets it. */
   readonly owner: number;
 }
 
 export interface StreamPage {
-  /** Consecutive messages. Empty if the wait has timed out, or if some were lost. */
+  /** Consecutive messages. Empty if the wait timed out. Also empty if `lost` is above 0, because such a page only reports the gap. */
   readonly messages: readonly StreamMessage[];
   /** The number of messages that were trimmed before this reader got them. */
   readonly lost: number;
-  /** The `after` for the next page. */
+  /** The value to pass as `after` to get the next page. */
   readonly last: number;
 }
 
-/** The name of head office's reader. */
+/** The name of the stream reader that sends data to head office. */
 export const HEAD_OFFICE = "head office";
-/** The topic of a message that stands for messages that a reader has lost. Its payload is from `describeLoss`. */
+/** The topic of the placeholder that a reader gets in place of lost messages. `describeLoss` creates its payload. */
 export const LOST_TOPIC = "$lost";
 
 export function describeLoss(first: number, last: number): string {
   return JSON.stringify({ first, last, count: last - first + 1 });
 }
 
-/** The results of more steps would not fit into the response that a session keeps for a retry. */
+/** The limit on steps per command. With more steps, the results would not fit in the response that a session stores for a retry. */
 export const STEPS_MAX = 400;
 
 /** Gives any node access to the stream. */
@@ -62,7 +62,7 @@ export interface StreamService {
   ): Promise<{ readonly messages: readonly StreamMessage[]; readonly isCut: boolean }>;
   /**
    * Returns the messages that follow the id `after`, and waits up to `waitMs` if there are none. No state is kept between calls, so a slow
-   * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve it: continue on another node.
+   * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve the read: continue on another node.
    */
   read(options: {
     readonly after: number;

@@ -1,6 +1,6 @@
 /** Topic filters, as in section 4.7 of MQTT 3.1.1 and 5. */
 
-/** True if `#` is only the last level [MQTT-4.7.1-2], `+` is only a whole level [MQTT-4.7.1-3], and the filter is not empty [MQTT-4.7.3-1]. */
+/** True if non-empty [MQTT-4.7.3-1], with `#` only as the last level [MQTT-4.7.1-2] and `+` only as a whole level [MQTT-4.7.1-3]. */
 export function isTopicFilter(filter: string): boolean {
   const isValid = (level: string, nth: number, all: readonly string[]): boolean =>
     level === "+" || (level === "#" && nth === all.length - 1) || !/[+#\0]/.test(level);

@@ -6,7 +6,7 @@ import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { isTopicFilter } from "../replica/topic-filter.ts";
 
-/** Each valid access token is stored as an object `access//NAME` with a JSON body. */
+/** Each valid access token is stored as an object of this kind, under the token's name, with an empty namespace and a JSON body. */
 const KIND = "access";
 const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
@@ -55,7 +55,7 @@ export class AccessTokens {
     return record && !record.topics ? record.role : null;
   }
 
-  /** Returns null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
+  /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   find(token: string): RecordedAccess | null {
     const name = parseTokenName(token);
     if (name === undefined) return null;
@@ -81,7 +81,7 @@ export class AccessTokens {
     return found.objects.map(readAccess);
   }
 
-  /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
+  /** Resolves with the token. Only its hash is stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
   async create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
     const token = newAccessToken(name);
     if (parseTokenName(token) !== name) {
@@ -126,7 +126,7 @@ function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
   return { kind: KIND, namespace: NAMESPACE, name };
 }
 
-/** A record that cannot be read matches no token. It is still listed, so that it can be revoked. */
+/** Decodes a stored token. An unreadable record gets an empty hash, so it matches no token but can still be listed and revoked. */
 function readAccess({ name, body }: StoredObject): RecordedAccess {
   return { name, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
 }
@@ -189,7 +189,7 @@ const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
 
 /**
  * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
- * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients send the latter.
+ * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients use Basic authentication.
  */
 export function parseAuthorization(authorization: string | undefined): string | null {
   if (authorization === undefined) return null;

@@ -30,7 +30,7 @@ type Purpose = "authority" | "client authority";
  * The cluster's certificate authority. Its key is derived from the cluster key, so every node can sign its own certificate and
  * verify the others. There is no CA service to run and no CA key to lose. A new cluster key yields a new CA.
  *
- * Anyone with the cluster key can therefore sign a certificate for any name. Such a certificate cannot fool an agent, because a node id is
+ * Anyone with the cluster key can sign a certificate for any name. Such a certificate cannot fool an agent, because a node id is
  * derived from the node's own key and `authenticate` checks this. Other programs rely on the name alone, so they must trust every holder of
  * the cluster key.
  */
@@ -74,11 +74,10 @@ export class Authority {
   }
 
   /**
-   * Returns the id of the node that a certificate belongs to. Returns null if this CA did not sign it or its name does not match
-   * its key.
+   * Returns the id of the node that a certificate belongs to, or null if this CA did not sign it or its name does not match its key.
    *
-   * Validity dates are ignored, because a board with a missing or stopped clock must still be able to connect. Access is revoked
-   * by rotating the cluster key instead. The dates exist only for other programs.
+   * Validity dates are ignored, because a board with a missing or stopped clock must still be able to connect. Access is revoked by
+   * rotating the cluster key instead. The dates exist only for other programs.
    */
   authenticate(certificate: X509Certificate): string | null {
     const { publicKey } = certificate;

@@ -55,7 +55,7 @@ export class NodeCertificate {
     return this.#credentials;
   }
 
-  /** The CAs for clients of the etcd API. Use `onRenewed` to learn of changes, since each change also renews the node's certificate. */
+  /** The CAs for clients of the etcd API. Every change to them also renews the node's certificate, so `onRenewed` reports it. */
   get clientAuthorities(): readonly Authority[] {
     return this.#clientAuthorities;
   }
@@ -67,8 +67,8 @@ export class NodeCertificate {
   }
 
   /**
-   * Returns the id of the node that a certificate belongs to, or null if it is not from this cluster. If a newer cluster key
-   * signed it, this node switches to that key too, because the other nodes may already have stopped trusting the older key.
+   * Returns the id of the node that a certificate belongs to, or null if it is not from this cluster. If the certificate comes from a newer
+   * cluster key, this node switches to that key too, because the other nodes may already have stopped trusting the older key.
    */
   authenticate(certificate: X509Certificate): string | null {
     for (const { number, authority } of this.#authorities) {
@@ -163,7 +163,7 @@ export function createMemberServer(
     ...PROTOCOL,
     ...certificate.credentials,
     requestCert: true,
-    // OpenSSL's date check would fail on a board without a clock. `authenticate` verifies the certificate without the dates.
+    // OpenSSL's date check would fail on a board without a clock. Instead, `authenticate` verifies the certificate and ignores dates.
     rejectUnauthorized: false,
   });
   server.on("secureConnection", (socket) => {
@@ -171,7 +171,7 @@ export function createMemberServer(
     const nodeId = peer === undefined ? null : certificate.authenticate(peer);
     accept(socket, peer === undefined || nodeId === null ? null : { nodeId, certificate: peer });
   });
-  // Node does not close a silent connection after the handshake timeout.
+  // Destroy the socket, because Node does not close a connection whose handshake has timed out.
   server.on("tlsClientError", (error, socket) => {
     socket.destroy();
     logger.log("debug", "TLS handshake with an MQTT client failed.", {

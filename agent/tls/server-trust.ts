@@ -23,7 +23,7 @@ const NAME_CONSTRAINTS = "0603551d1e";
 const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
 
-/** Returns the certificates in a PEM text. Returns null if there are none or one is corrupt, which OpenSSL would skip silently. */
+/** Parses the certificates in a PEM text. Returns null if there are none or any is corrupt. OpenSSL would silently skip a corrupt one. */
 export function parseCertificates(pem: string): readonly X509Certificate[] | null {
   const blocks = pem.split(/(?=-----BEGIN )/).filter((block) => /^-----BEGIN .*CERTIFICATE-/.test(block));
   try {
@@ -34,9 +34,8 @@ export function parseCertificates(pem: string): readonly X509Certificate[] | nul
 }
 
 /**
- * Resolves with the reason why the server must not be trusted, or with null if it is trusted. Never rejects. Call it on
- * `secureConnect` of a socket with `rejectUnauthorized: false`, and write nothing until it resolves. `authorities` is PEM, or
- * null for Node's built-in CAs.
+ * Resolves with null if the server is trusted, and otherwise with the reason. Never rejects. Call it on `secureConnect` of a socket with
+ * `rejectUnauthorized: false`, and write nothing until it resolves. `authorities` is PEM, or null for Node's built-in CAs.
  */
 export async function whyUntrusted(
   socket: TLSSocket,

@@ -21,12 +21,12 @@ function sequence(...parts: readonly Uint8Array[]): Buffer {
   return element(TAG.sequence, Buffer.concat(parts));
 }
 
-/** Supports only one element, because DER requires a larger set to be sorted. */
+/** Encodes a SET of one element. Larger sets are not supported, because DER requires them to be sorted. */
 function setOf(part: Uint8Array): Buffer {
   return element(TAG.set, part);
 }
 
-/** `bytes` is big-endian, without leading zeros. */
+/** `bytes` must be big-endian, without leading zeros. */
 function unsignedInteger(bytes: Uint8Array): Buffer {
   const hasSign = (bytes[0] ?? 0) >= 0x80;
   return element(TAG.integer, hasSign ? [0, ...bytes] : bytes);
@@ -102,7 +102,7 @@ export interface Validity {
 export interface CertificateContent extends Validity {
   readonly subject: CertificateName;
   readonly publicKey: KeyObject;
-  /** `authority` may sign leaf certificates, and `chain` may also sign CAs. `node` is a TLS server and client, `client` only a client. */
+  /** `authority` may sign leaf certificates, and `chain` may also sign CAs. `node` is a TLS server and client. `client` is client-only. */
   readonly use: "authority" | "chain" | "node" | "client";
   /** The subject alternative names: host names and IP addresses. */
   readonly names?: readonly string[];
@@ -134,8 +134,8 @@ const SERIAL_BYTES = 16;
 const KEY_ID_BYTES = 20;
 
 /**
- * Creates an X.509 certificate in DER (RFC 5280 4.1). Any library for this would add at least a tenth to the program's size. The
- * hard parts, parsing and verification, are left to OpenSSL.
+ * Creates an X.509 certificate in DER (RFC 5280 4.1). This is handwritten because any library would add at least a tenth to the program's
+ * size. The hard parts, parsing and verification, are left to OpenSSL.
  */
 export function signCertificate(content: CertificateContent, signer: CertificateSigner): Buffer {
   const serial = randomBytes(SERIAL_BYTES);

@@ -15,8 +15,8 @@ const NO_CERTIFICATE = [
 ] as const;
 
 /**
- * Resolves with a function that runs the server's side of a TLS handshake on an accepted socket, and then calls `onSecure`. `certificate` is
- * polled for the current certificate. `protocols` are the ALPN protocols to offer.
+ * Resolves with a function that performs the server side of a TLS handshake on an accepted socket, and then calls `onSecure`. The
+ * `certificate` callback is polled for the current certificate. `protocols` are the ALPN protocols to offer.
  */
 export async function createTlsAcceptor(
   { scope, logger }: Pick<Context, "scope" | "logger">,

@@ -9,8 +9,8 @@ import { whyUntrusted } from "./server-trust.ts";
 const KEEP_ALIVE_MS = 10_000;
 
 /**
- * Connects to brokers over TLS. Another node's broker needs a certificate from this cluster, at any address. A site broker needs
- * a valid certificate for the requested host.
+ * Connects to brokers over TLS. Another node's broker must present a certificate from this cluster, and its address is not checked. The
+ * site's own MQTT broker must present a valid certificate for the requested host.
  */
 export class TlsClient {
   /** Null if this node has no certificate, in which case other nodes cannot authenticate it. */

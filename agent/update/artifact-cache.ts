@@ -13,7 +13,7 @@ import { unlessMissing } from "../platform/files/directory.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { downloadFailed, openUrl, PROGRESS_BYTES, showUrl, type WebOptions } from "./web.ts";
 
-/** What a box announces about one artifact. A `queued` box offers to download it. */
+/** What a box announces about one artifact. `queued` means that the box wants the artifact and offers to download it. */
 export interface CachedFile {
   readonly sha256: string;
   readonly bytes: number;
@@ -31,22 +31,22 @@ interface CacheOptions extends Context {
 
 const METHOD = "update/artifact";
 const PARTIAL = ".part";
-/** How long a box stays `queued` before it downloads, so that it hears of the other boxes that want the file. */
+/** How long a box stays `queued` before it downloads, so that it has time to learn which other boxes want the file. */
 const QUEUE_MS = 3_000;
 const POLL_MS = 500;
-/** A download is resumed until this many attempts in a row have brought next to nothing. Then another box gets a chance. */
+/** A download fails after this many consecutive attempts with almost no progress. Another box can then take it over. */
 const TRIES_MAX = 5;
 const RESUME_MS = { min: 1_000, max: 30_000 };
 
 /**
  * Keeps artifacts on disk, named by their SHA-256. One box of the site downloads an artifact, and the others copy it from that box. A box
- * that takes over a download first copies what the previous one has received.
+ * that takes over a download first copies the bytes that the previous box received.
  */
 export class ArtifactCache {
   readonly #options: CacheOptions;
   readonly #transfers: Transfers<{ readonly sha256: string; readonly offset: number }>;
   readonly #files = new Map<string, CachedFile>();
-  /** The artifacts for which this box has used another box's bytes without success. The next attempt uses only the web server. */
+  /** The hashes of unverified artifacts that this box has tried to copy from another box. A retry uses only the web server. */
   readonly #suspect = new Set<string>();
 
   constructor(options: CacheOptions) {
@@ -63,7 +63,7 @@ export class ArtifactCache {
     return [...this.#files.values()];
   }
 
-  /** Deletes all artifacts but these, and finds those that an earlier process has left. Do not call it during a `fetch`. */
+  /** Deletes all artifacts except `hashes`, and registers the kept files that are already on disk. Do not call it during a `fetch`. */
   async keep(hashes: readonly string[]): Promise<void> {
     const { directory } = this.#options;
     for (const sha256 of this.#files.keys()) if (!hashes.includes(sha256)) this.#files.delete(sha256);
@@ -88,7 +88,7 @@ export class ArtifactCache {
     if ((await unlessMissing(hashFile(path))) !== sha256) {
       this.#files.delete(sha256);
       await rm(path, { force: true });
-      // Blame the server only if every byte has just come from there. A power cut or another box may have damaged the file.
+      // Report a mismatch only if this attempt got every byte from the server. Otherwise a power cut or another box may be the cause.
       if (before.bytes > 0 || this.#suspect.has(sha256))
         throw new TrivetError("download-failed", "the file was damaged, and is fetched again");
       throw new TrivetError(
@@ -107,7 +107,7 @@ export class ArtifactCache {
     const { directory, clock } = this.#options;
     const { sha256, bytes } = entry;
     await mkdir(directory, { recursive: true });
-    // Unlike `diskSpaceAt`, this leaves out the reserved blocks, which are for the cluster's data.
+    // Do not use `diskSpaceAt`, because it may count the file system's reserved blocks, which are for the cluster's data.
     const { bavail, bsize } = await statfs(directory);
     const needed = bytes - this.#change(sha256, { state: "queued" }).bytes + LEFT_FREE_BYTES;
     if (bavail * bsize < needed)
@@ -134,7 +134,7 @@ export class ArtifactCache {
     if (this.#get(sha256).bytes < bytes) await this.#download(entry, web);
   }
 
-  /** Returns what the other boxes have of an artifact, the most first. */
+  /** Returns the other boxes' copies of an artifact, the most complete first. */
   #peersWith(sha256: string) {
     const all = [...this.#options.peers()].flatMap(([nodeId, { files }]) =>
       files.map((file) => ({ ...file, nodeId })),
@@ -171,7 +171,7 @@ export class ArtifactCache {
     const length = at + Number(response.headers["content-length"] ?? bytes - at);
     try {
       if (length > bytes) throw wrongLength(from, bytes);
-      // Unlike a longer file, a shorter one is retried, because it may still be on its way to the server.
+      // A file that is too short causes a retry, because its upload to the server may still be in progress.
       if (length < bytes) throw new Error(`the server has only ${length} of ${bytes} bytes`);
       for await (const chunk of response) {
         if (at + chunk.length > offset) yield chunk.subarray(Math.max(0, offset - at));
@@ -186,7 +186,7 @@ export class ArtifactCache {
     }
   }
 
-  /** Appends to the partial file. Nothing is synced, since the hash reveals what a power cut has damaged. */
+  /** Appends to the partial file. It does not sync, because the hash check detects any damage from a power cut. */
   async #append({ from, sha256, bytes }: SoftwareEntry, chunks: AsyncIterable<Uint8Array>): Promise<void> {
     const file = await open(this.#pathOf({ sha256, state: "partial" }), "a");
     try {

@@ -12,8 +12,8 @@ interface ChannelOptions extends WebContext {
 }
 
 /**
- * Downloads the file of this box's `update-channel`, and stores it if it is new. The whole site then follows it, until a box's setting is
- * `off`. Rejects with `download-failed`, `channel-untrusted` or `document-refused`, or as the store does.
+ * Downloads the document at this box's `update-channel` URL, and stores it if it is new. The whole site then follows that channel, until
+ * any box has the setting `off`. Rejects with `download-failed`, `channel-untrusted`, `document-refused` or an error of the store.
  */
 export async function pollChannel({
   objects,
@@ -36,7 +36,8 @@ export async function pollChannel({
   verifySigned("channel", signed, signatures, keys);
   await changeState(objects, (state) => {
     const stored = state.channel && parseChannel(state.channel);
-    // As with a fleet's documents, a version binds the site only while its signer is trusted. A stolen key could sign the highest version.
+    // The stored version blocks older ones only while its signer is still trusted, as with a fleet's documents. Otherwise a stolen key
+    // could sign the highest possible version and block updates for good.
     const isBinding =
       stored?.document.fleet === document.fleet &&
       findSigners("channel", stored.signed, stored.signatures, keys).length > 0;

@@ -14,7 +14,7 @@ import type { Job, Staged } from "./staging.ts";
 import type { Candidate } from "./turn.ts";
 import type { WorkloadTarget } from "./workloads.ts";
 
-/** What the documents and the store say. */
+/** The input to planning that comes from the fleet's documents, the channel and the stored `SiteState`. */
 export interface Goal {
   readonly state: SiteState;
   /** The software for this box. */
@@ -44,24 +44,24 @@ export interface Situation extends Goal {
   readonly files: readonly CachedFile[];
   /** The boxes that run Kubernetes. Empty if this box does not. */
   readonly boxes: readonly BoxReport[];
-  /** Why this box cannot install packages now, apart from the turn. */
+  /** Why this box cannot install packages now, or null. Waiting for the turn does not count as an obstacle. */
   readonly obstacle: string | null;
 }
 
 export interface Plan {
   readonly installed: Installed;
-  /** The artifacts to stage, and the hashes of the files to keep. */
+  /** `needed` lists the artifacts to stage. `kept` lists the hashes of the files to keep. */
   readonly needed: readonly Wanted[];
   readonly kept: readonly string[];
   /** The packages that are ready, in the order in which they were built. Empty while another artifact is still being downloaded. */
   readonly candidates: readonly Candidate[];
-  /** True if this box has packages to install, or may have once its downloads end, and no obstacle. */
+  /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
   readonly isQueued: boolean;
   readonly workloads: readonly WorkloadTarget[];
   readonly notes: readonly FleetNote[];
 }
 
-/** How far this box is with an entry. `staged` is set once the artifact is ready and acceptable. */
+/** This box's progress with one software entry. `staged` is set once the artifact is ready and acceptable. */
 type Progress = Omit<FleetNote, "what"> & { readonly staged?: Staged };
 
 /** Decides what this box does next, and what it reports. Pure. */
@@ -78,7 +78,7 @@ export function planUpdates(situation: Situation): Plan {
   const names = new Set([...fresh, ...Object.keys(state.workloads)]);
   const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
   ready.sort((one, other) => one.release.number - other.release.number);
-  // The report has a note for the turn, so its holder adds one only if something is wrong.
+  // `buildUpdateReport` already adds a note for the turn, so the box that has the turn keeps its own note only if there is an obstacle.
   if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
   const notes = [...progress].map(([name, { staged: _, ...note }]) => ({
     what: `software/${name}`,
@@ -105,7 +105,7 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
   const failure = findFailure(state, wanted);
   if (failure) return noteOn(failure, "failed");
   const { staged, fault } = jobOf(wanted) ?? {};
-  // The steps are coarse, because each change of a note is reported to the operator.
+  // Show progress in steps of 10 %, because each change of a note is reported to the operator.
   const tenths = Math.floor((10 * (files.find((file) => file.sha256 === sha256)?.bytes ?? 0)) / wanted.bytes);
   if (!staged)
     return { is: fault?.is ?? "updating", node, why: fault?.why ?? `downloading, ${10 * tenths} %` };
@@ -131,7 +131,7 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
 
 function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
   const ready = boxes.filter(({ isReady }) => isReady);
-  // A box whose own node is not ready cannot be drained, and the update may be what repairs it.
+  // Drain only if this box and another are ready. A Kubernetes node that is not ready cannot be drained, and the update may repair it.
   if (ready.length < 2 || !ready.some(({ nodeId }) => nodeId === node.id)) return false;
   return (
     manifest.drain || manifest.kind === "system" || planMinorUpgrade(manifest, boxes, node.id).needsDrain
@@ -139,7 +139,7 @@ function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
 }
 
 function targetOf(name: string, { state, site, jobOf }: Situation, progress?: Progress): WorkloadTarget {
-  // After a restart, a box verifies the artifact again. The goal stays `update` meanwhile, so a half-applied update is not rolled back.
+  // The goal is `update` even while a restarted box verifies the artifact again. Otherwise a half-applied update would be rolled back.
   if (progress?.is === "updating") return { name, goal: "update", staged: progress.staged };
   const { good, isMixed } = state.workloads[name] ?? {};
   if (!good || !site?.software.has(name)) return { name, goal: "remove", staged: undefined };

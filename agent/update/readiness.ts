@@ -12,10 +12,10 @@ import { TrivetError } from "../platform/trivet-error.ts";
 
 type Peers = ReadonlyMap<string, Peer>;
 
-/** By time zone. Creating a formatter every second would cost the agent tens of megabytes. */
+/** Caches the formatters by time zone, because creating one every second would cost the agent tens of megabytes. */
 const FORMATS = new Map<string | undefined, Intl.DateTimeFormat>();
 
-/** Returns why the time is wrong for an update, or null if the window is open. */
+/** Returns a message if `wallMs` is outside the update window, and null if updates are allowed at that time. */
 export function whyOutsideWindow(
   { updateWindow, timeZone }: Pick<Settings, "updateWindow" | "timeZone">,
   wallMs: number,
@@ -30,7 +30,7 @@ export function whyOutsideWindow(
   return isOpen ? null : `waiting for the update window, ${updateWindow}`;
 }
 
-/** Returns why the cluster cannot do without this box now, or null. The box's own problems do not count, since the update may cure them. */
+/** Returns why the cluster needs this box to stay up now, or null. This box's own problems are ignored, since the update may fix them. */
 export function whyNeeded({ node, raft, members }: AgentStatus, peers: Peers): string | null {
   if (raft.leader === null) return "waiting for a leader";
   for (const { nodeId, name, role, reachable } of members) {
@@ -55,8 +55,8 @@ export function mustMoveVote({ node, members }: AgentStatus, peers: Peers): bool
 export const KUBERNETES_PACKAGE = "trivet-kubernetes";
 
 /**
- * Returns what an artifact needs because it is a new minor version of Kubernetes. Throws `wrong-release` for a step that upstream does not
- * support (kubernetes.io/releases/version-skew-policy).
+ * Returns whether installing an artifact needs a drain or a backup, which is the case only for a new minor version of Kubernetes. Throws
+ * `wrong-release` for a version change that Kubernetes does not support (kubernetes.io/releases/version-skew-policy).
  */
 export function planMinorUpgrade(
   { name, version }: Pick<Manifest, "name" | "version">,

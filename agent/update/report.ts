@@ -5,7 +5,7 @@ import type { MetricsText } from "../platform/metrics-text.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import type { Failure, SiteState } from "./site-state.ts";
 
-/** The state of updates that a box announces in its presence. */
+/** A box's update status, which it announces in its presence. */
 export interface NodeUpdates {
   readonly installed: readonly (Pick<Installed[string], "version" | "number"> & { readonly name: string })[];
   readonly files: readonly CachedFile[];
@@ -18,7 +18,7 @@ export interface NodeUpdates {
 
 export const NO_UPDATES: NodeUpdates = { installed: [], files: [], imported: [], isQueued: false, notes: [] };
 
-/** Updates as one agent sees them: a part of `/status` and `/overview`. */
+/** The site's update status as one agent sees it. It is part of `/status` and `/overview`. */
 export interface UpdateReport extends SoftwareReport {
   /** The name of the box that has the turn. */
   readonly turn: string | null;
@@ -39,7 +39,7 @@ export function buildUpdateReport(
   const releasesOf = (name: string) => installed.filter((each) => each.name === name);
   const versionsOf = (name: string): string =>
     [...new Set(releasesOf(name).map(({ version }) => version))].join(", ");
-  // Several boxes report the same failure or the same workload.
+  // Remove duplicates, because several boxes may report the same failure or workload.
   const notes = new Map(
     nodes
       .flatMap((node) => node.notes)
@@ -50,7 +50,7 @@ export function buildUpdateReport(
     .filter(({ release }) => releasesOf(release.name).every(({ number }) => number < release.number))
     .map((failure) => noteOn(failure, "rolled back"))
     .filter(({ what }) => ![...notes.values()].some((note) => note.what === what && note.is === "failed"));
-  // The holder's note comes from the store, because the holder may be restarting.
+  // Build the note about the turn from the stored state, because the box that has the turn may be restarting.
   const holding = turn ? [noteOn({ ...turn, why: `${turn.step} in its turn` }, "updating")] : [];
   const software = Object.fromEntries(installed.map(({ name }) => [name, versionsOf(name)]).sort());
   return { turn: turn?.node ?? null, software, notes: [...holding, ...notes.values(), ...history] };

@@ -4,7 +4,7 @@ import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
 import { parseJsonObject } from "../platform/codec.ts";
 import { type ObjectsService, retryConflict } from "../replica/objects-service.ts";
 
-/** All that a site knows about its updates. It is one object in the store, which boxes change by compare-and-swap. */
+/** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
 export interface SiteState {
   /** Null while no box has the turn. */
   readonly turn: Turn | null;
@@ -15,32 +15,32 @@ export interface SiteState {
   readonly channel: { readonly url: string; readonly file: string } | null;
 }
 
-/** A document's entry, with the entry's name. */
+/** A software entry from a fleet, site or channel document, together with its name. */
 export interface Wanted extends SoftwareEntry {
   readonly name: string;
 }
 
-/** An entry whose artifact has been read. */
+/** A software entry, with the version and release number from its artifact's manifest. */
 export interface Release extends Wanted {
   readonly version: string;
   readonly number: number;
 }
 
 export interface Turn {
-  /** Also the id of the installer's transaction. */
+  /** Identifies the turn. The installer's transaction gets the same id. */
   readonly id: string;
   readonly nodeId: string;
-  /** The holder's name. */
+  /** The name of the box that has the turn. */
   readonly node: string;
   readonly release: Release;
-  /** True if the holder's Kubernetes node is cordoned for as long as the turn lasts. */
+  /** True if the box's Kubernetes node must be drained. The node then stays cordoned until the turn ends. */
   readonly drain: boolean;
   readonly step: "preparing" | "installing";
 }
 
 export interface Failure {
   readonly release: Release;
-  /** The name of the box on which it failed. Absent for a workload. */
+  /** The name of the box on which the release failed. Absent for a workload. */
   readonly node?: string;
   readonly why: string;
 }
@@ -48,7 +48,7 @@ export interface Failure {
 export interface Workload {
   /** The last release that became ready. */
   readonly good: (Release & InstalledRelease) | null;
-  /** True if Kubernetes may have objects of another release than `good`. */
+  /** True if Kubernetes may have objects from a release other than `good`. */
   readonly isMixed: boolean;
   /** The API paths of all objects that the workload may have created, except those that are never deleted. */
   readonly objects: readonly string[];
@@ -58,10 +58,10 @@ export type StateStore = Pick<ObjectsService, "get" | "write">;
 
 const KEY = { kind: "update", namespace: "", name: "state" };
 const TIMEOUT_MS = 10_000;
-/** Older failures are forgotten. A site that still wants such a release tries it again. */
+/** Only the newest `FAILURES_MAX` failures are kept. Once a failure is dropped, its release is tried again if it is still wanted. */
 const [FAILURES_MAX, WHY_LENGTH_MAX] = [20, 400];
 
-/** Keeps unknown fields, unlike a codec. During an update, old and new agents write this object in turns. */
+/** Parses the stored state. Unlike a codec, it keeps unknown fields, because old and new agents both write the state during an update. */
 export function parseState(body: Uint8Array | undefined): SiteState {
   return { turn: null, failures: [], workloads: {}, channel: null, ...parseJsonObject(body ?? "") };
 }
@@ -78,7 +78,7 @@ export async function writeState(objects: StateStore, state: SiteState, revision
   return (await objects.write([write], { timeoutMs: TIMEOUT_MS })).revision;
 }
 
-/** Writes what `change` returns for the current state, unless that is the same. */
+/** Applies `change` to the current state, and writes the result if it differs. Retries after a conflict. */
 export function changeState(objects: StateStore, change: (state: SiteState) => SiteState): Promise<void> {
   return retryConflict(async () => {
     const { state, revision } = await readState(objects);

@@ -20,7 +20,7 @@ export interface Job {
   readonly wanted: Wanted;
   readonly cancel: AbortController;
   staged?: Staged;
-  /** Why the last attempt failed. It is `failed` if the operator must act, and `pending` if the cause may pass. */
+  /** Why the last attempt failed. `failed` means that the operator must act, and `pending` that the cause may be temporary. */
   fault?: {
     readonly is: "failed" | "pending";
     readonly why: string;
@@ -35,7 +35,7 @@ interface StagingOptions extends WebContext {
 }
 
 const [RETRY_MS, DAY_MS] = [60_000, 86_400_000];
-/** An invalid artifact is retried too, since the operator may replace the file. Those retries are infrequent, because each may download it all. */
+/** A `failed` job is retried too, since the operator may replace the file. Its delay grows faster, since a retry may be a full download. */
 const BACKOFF = { pending: { factor: 2, maxMs: 3_600_000 }, failed: { factor: 10, maxMs: DAY_MS } };
 
 /** Fetches and verifies the artifacts that this box needs, one at a time. */
@@ -49,13 +49,13 @@ export class Staging {
   constructor(options: StagingOptions) {
     this.#options = options;
     this.#task = options.scope.every(RETRY_MS, () => this.#run());
-    // A workload's artifact stays in use for years.
+    // Check the staged files for damage daily, because a workload's artifact may stay in use for years.
     options.scope.every(DAY_MS, async () => {
       for (const { wanted } of this.#jobs) await this.isIntact(wanted);
     });
   }
 
-  /** Stages `needed`, and deletes all files except those in `kept`. Other boxes may need those, even if this box has installed them. */
+  /** Stages `needed`, and deletes all files not listed in `kept`. That list includes installed artifacts, which other boxes may need. */
   want(needed: readonly Wanted[], kept: readonly string[]): void {
     const isNew = kept.join() !== this.#kept?.join() || needed.some((wanted) => !this.jobOf(wanted));
     const jobs = needed.map((wanted) => this.jobOf(wanted) ?? { wanted, cancel: new AbortController() });
@@ -64,13 +64,13 @@ export class Staging {
     if (isNew) this.#task.wake();
   }
 
-  /** Any change to an entry makes it a new job, which is attempted at once. */
+  /** Returns the job for an entry. An entry that has changed no longer matches its job, so it gets a new job that starts at once. */
   jobOf(wanted: Wanted): Job | undefined {
     const fields = ["name", "from", "sha256", "bytes", "attempt"] as const;
     return this.#jobs.find((job) => fields.every((field) => job.wanted[field] === wanted[field]));
   }
 
-  /** Checks a staged file's hash again. If the file has been damaged or deleted, it is fetched again. */
+  /** Resolves with true if the staged file still has the right hash. If the file has been damaged or deleted, it is fetched again. */
   async isIntact(wanted: Wanted): Promise<boolean> {
     const job = this.jobOf(wanted);
     if (job?.staged && (await hashFile(job.staged.path).catch(() => null)) === wanted.sha256) return true;

@@ -18,14 +18,14 @@ import {
 } from "./site-state.ts";
 
 /**
- * The turn lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in
- * Zincati's FleetLock. No leader is involved, and a box keeps nothing about its turn in memory: the installation restarts the agent.
+ * The turn lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in Zincati's FleetLock.
+ * No leader is involved. A box keeps nothing about its turn in memory, because the installation restarts the agent.
  *
- * 1. A box starts the installer only after writing `installing` to a turn that it holds. That write also defeats any write that would give
- *    the turn back and is still in flight, such as one from the agent's previous process.
- * 2. It gives the turn back only when the installer says that the installation has ended, or has never begun.
- * 3. A turn never expires, since its holder may have been broken by the update. Another box frees it only after the holder has been
- *    removed from the cluster, and records a failure.
+ * 1. A box starts the installer only after it has set its turn's step to `installing`. That write changes the revision, so an earlier write
+ *    that would give the turn back, such as one from the agent's previous process, fails if it is still in flight.
+ * 2. A box gives the turn back only when the installer reports that the installation has ended or has never begun.
+ * 3. A turn never expires, because the update may have broken the box that holds it. Another box frees the turn only after the holder has
+ *    been removed from the cluster, and then records a failure.
  */
 
 export interface Candidate extends Pick<Turn, "release" | "drain"> {
@@ -44,12 +44,12 @@ export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"
   readonly isNext: () => boolean;
   /** Why this box must not restart now, or null. */
   readonly obstacle: () => string | null;
-  /** Moves the box's vote and pods away, as far as needed. A rejection postpones the installation. */
+  /** Moves the vote and the pods off this box, where necessary. A rejection postpones the installation. */
   readonly prepare: (turn: Turn) => Promise<void>;
   readonly isMember: (nodeId: string) => Promise<boolean>;
 }
 
-/** The delays after which a postponed installation is tried again. */
+/** The backoff range for retrying a postponed installation. */
 const POSTPONE_MS = { min: 60_000, max: 1_800_000 };
 
 type Outcome =
@@ -59,7 +59,7 @@ const REMOVED: Outcome = { kind: "failed", why: "the box was removed from the cl
 type Stored = Awaited<ReturnType<typeof readState>>;
 
 export class Turns {
-  /** What the installer has last reported. */
+  /** The installed releases, as last reported by the installer. */
   installed: Installed = {};
   readonly #options: TurnOptions;
   readonly #backoff: Backoff;
@@ -70,7 +70,7 @@ export class Turns {
     this.#backoff = new Backoff(POSTPONE_MS.min, POSTPONE_MS.max, options.random);
   }
 
-  /** Why the last attempt was postponed. Null once the next one is due. */
+  /** Why the last attempt was postponed. Null once the next attempt is due. */
   get postponement(): string | null {
     return this.#options.clock.nowMs() < this.#postponed.untilMs ? this.#postponed.why : null;
   }
@@ -82,7 +82,7 @@ export class Turns {
     return transaction;
   }
 
-  /** Takes one step with the turn. Call it repeatedly, and never concurrently. Rejects as the store and the installer do. */
+  /** Performs the next step of the turn protocol. Call it repeatedly, but never concurrently. Passes on store and installer errors. */
   async advance(): Promise<void> {
     const { nodeId, objects, isMember } = this.#options;
     const stored = await readState(objects);
@@ -115,7 +115,7 @@ export class Turns {
     const candidate = this.#wanted(stored.state).find(({ release }) => release.sha256 === sha256);
     if (candidate === undefined) return this.#giveBack(stored, turn, { kind: "cancelled" });
     const { objects, installer, obstacle, prepare, logger } = this.#options;
-    // Check for obstacles after the drain as well, since it can take minutes.
+    // Check for obstacles again after `prepare`, because draining the box can take minutes.
     const why = this.postponement ?? obstacle() ?? (await prepare(turn).then(obstacle, messageOf));
     if (why !== null) return this.#giveBack(stored, turn, { kind: "postponed", why });
     const state = { ...stored.state, turn: { ...turn, step: "installing" } } as const;
@@ -124,7 +124,7 @@ export class Turns {
     try {
       await installer.install(candidate.path, { id: turn.id, sha256 });
     } catch (error) {
-      // After any other error, the installation may have begun. The next step asks the installer, and gives the turn back if it has not.
+      // Only a refusal proves that the installation has not begun. After any other error, keep the turn until `advance` asks the installer.
       const isRefused = isTrivetError(error) && errorTraits(error.code).outcome === "refused";
       if (!isRefused) return this.#postpone(messageOf(error));
       await this.#giveBack({ state, revision }, turn, { kind: "failed", why: messageOf(error) });

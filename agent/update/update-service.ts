@@ -14,15 +14,15 @@ const OBJECTS = { kind: "update", limit: 1 } as const;
 type UpdateServiceOptions = Omit<UpdaterOptions, "kubernetes">;
 
 /**
- * The only part of the updates' code that every agent loads. It loads `Updater` when a document names software, when the box has a channel,
- * or when the store has a record of an update.
+ * The only update code that every agent loads. It loads `Updater` on demand: when a document names software, when the box has an update
+ * channel, or when the store has a `SiteState`.
  */
 export class UpdateService implements Service {
   /** Null if this box does not run Kubernetes. */
   kubernetes: KubernetesBox | null = null;
   readonly #options: UpdateServiceOptions;
   readonly #records: ObjectMirror<Uint8Array>;
-  /** Undefined until it is known whether the site has a fleet, whose documents could override the channel. */
+  /** Null if the site has no fleet. While this is undefined, updates wait, because a fleet's documents could override the channel. */
   #fleet: SiteFleet | null | undefined;
   #updater: Updater | null = null;
 
@@ -32,7 +32,7 @@ export class UpdateService implements Service {
     this.#records.onChanged(() => options.scope.spawn(this.#refresh()));
   }
 
-  /** True while this box has a turn that keeps pods off it. Null until that is known. */
+  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
     return this.#records.all?.size === 0 ? false : (this.#updater?.isCordoned ?? null);
   }

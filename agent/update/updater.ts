@@ -44,11 +44,11 @@ export interface UpdaterOptions extends Context {
 
 const TICK_MS = 2_000;
 const DAY_MS = 86_400_000;
-/** A box takes the turn only after nothing has stood in its way for this long, which lets the cluster settle after the previous box. */
+/** A box takes the turn only after it has had no obstacle for this long, so that the cluster can settle after the previous update. */
 const CALM_MS = 10_000;
-/** How long to wait for the vote to move. The planner needs a minute, and longer if the standby has just restarted. */
+/** How long to wait for the vote to move to a standby. The placement planner needs a minute, or longer if the standby just restarted. */
 const VOTE_MS = 300_000;
-/** The first wait before the installer or the channel is asked again after a failure. */
+/** The initial delay before a failed poll of the installer or the channel is retried. */
 const RETRY_MS = 10_000;
 /** Limits on the notes that a box announces, because its presence message has a maximum size. */
 const [NOTES_MAX, NOTE_LENGTH_MAX] = [6, 400];
@@ -56,8 +56,8 @@ const BACKUP = { format: "database", level: "linearizable", timeoutMs: 30_000 } 
 const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
 /**
- * Brings this box to the software that the site's documents and its channel ask for. `planUpdates` decides on each status. `Staging` fetches
- * and verifies each artifact. Then `Turns` has the installer install it, or `Workloads` applies it to Kubernetes.
+ * Updates this box to the software that the site's documents and channel specify. `planUpdates` makes a new plan on each status update.
+ * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer, or `Workloads` applies it to Kubernetes.
  */
 export class Updater {
   presence = NO_UPDATES;
@@ -74,9 +74,9 @@ export class Updater {
   #goal: Goal | null = null;
   #plan: Plan | null = null;
   #channelUrl: string | null = null;
-  /** The error of the last attempt, or null if it succeeded. Undefined before the first has ended. */
+  /** The error of the last poll of the installer and of the channel. Null after a success, and undefined until the first poll has ended. */
   readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
-  /** Since when this box could have taken the turn. */
+  /** The time since which this box has been able to take the turn without interruption. Infinity while it cannot. */
   #calmSinceMs = Number.POSITIVE_INFINITY;
 
   constructor(options: UpdaterOptions) {
@@ -99,14 +99,14 @@ export class Updater {
         (await new ClusterNodes(objects).get(id)) !== null,
     });
     this.#channelPolls = this.#daily("channel", () => pollChannel(context));
-    // The daily repetition notices what root has installed by hand.
+    // Poll the installer daily, to detect packages that an administrator has installed by hand.
     this.#installerPolls = this.#daily("installer", () => this.#turns.askInstaller());
     this.#installerPolls.wake();
     scope.every(TICK_MS, () => this.#tendTurn());
     scope.every(TICK_MS, () => this.#tendWorkloads());
   }
 
-  /** True while this box has a turn that keeps pods off it. Null until that is known. */
+  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
     const turn = this.#goal?.state.turn;
     return turn === undefined ? null : turn?.nodeId === this.#options.nodeId && turn.drain;
@@ -132,7 +132,7 @@ export class Updater {
     addUpdateMetrics(text, this.#options.settings.name, this.presence, this.report);
   }
 
-  /** A broken release on another box may store or announce anything. That must stop the updates, but not this agent. */
+  /** Catches errors from `act`, because a broken release on another box may send bad data. That must stop updates, but not the agent. */
   #guarded(act: () => unknown): void {
     try {
       act();
@@ -158,9 +158,9 @@ export class Updater {
       obstacle: installer ? messageOf(installer) : (this.#turns.postponement ?? this.#obstacle(status)),
     });
     this.#plan = plan;
-    // Until the installer has responded, it is unknown what the box lacks.
+    // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
     if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
-    // In a site of two, a standby that has the turn must not become the voter either.
+    // `isUpdating` keeps the vote off the box that has the turn. This applies to a sole voter, and also to the standby in a two-box site.
     scoreCard.isUpdating =
       turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
     const isCalm = turn === null && plan.isQueued && plan.candidates.length > 0;
@@ -211,7 +211,7 @@ export class Updater {
     return whyOutsideWindow(settings, clock.wallMs()) ?? whyNeeded(status, bus.peers());
   }
 
-  /** The leader goes last, so that leadership has to move only once. */
+  /** True if this box may take the turn now. The leader goes last, so that leadership has to move only once. */
   #isNext(): boolean {
     const { clock, status } = this.#options;
     if (clock.nowMs() < this.#calmSinceMs + CALM_MS) return false;
@@ -232,7 +232,7 @@ export class Updater {
     });
   }
 
-  /** An idle box asks neither the store nor the installer. */
+  /** Advances the turn if this box holds it, may take it, or cannot reach its holder. An idle box queries neither store nor installer. */
   async #tendTurn(): Promise<void> {
     const { nodeId, bus, logger } = this.#options;
     const turn = this.#goal?.state.turn;
@@ -276,7 +276,7 @@ export class Updater {
   }
 }
 
-/** A workload's record also has its URL, which may be secret. */
+/** Picks the fields to announce. A workload's record also contains its URL, which may be secret. */
 function toAnnounced([name, { version, number }]: [string, InstalledRelease]) {
   return { name, version, number };
 }

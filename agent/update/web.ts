@@ -8,11 +8,11 @@ import type { Context } from "../platform/async/context.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 const REDIRECTS_MAX = 5;
-/** A response has stalled if fewer bytes than this arrive in this time. */
+/** A response has stalled if fewer than `PROGRESS_BYTES` arrive within `STALL_MS`. */
 export const [PROGRESS_BYTES, STALL_MS] = [1_024, 90_000];
 
 export interface WebOptions {
-  /** A site reaches web servers through the proxy of its broker, and also trusts the broker's CA. Null for a site without a fleet. */
+  /** The proxy and CA of the connection to the fleet's broker. Downloads use that proxy and also trust that CA. Null without a fleet. */
   readonly access: Pick<BrokerAccess, "proxy" | "authorities"> | null;
   readonly signal: AbortSignal;
 }
@@ -40,7 +40,7 @@ export async function openUrl(
       const get = target.protocol === "https:" ? https.request : http.request;
       const sent = get(target, { headers, signal, createConnection: () => socket });
       abortIfStalled(socket);
-      // After the headers, errors are reported by the response.
+      // The empty listener ignores request errors that occur after the headers, because the response reports those too.
       const [response] = await once(sent.on("error", () => undefined).end(), "response");
       const [statusCode, location] = [response.statusCode, response.headers.location];
       if (statusCode === 200 || statusCode === 206) return response;

@@ -15,7 +15,7 @@ export function isFoundation({ kind }: Manifest): boolean {
   return kind === "Namespace" || kind === "CustomResourceDefinition";
 }
 
-/** Returns the objects. Throws `workload-failed` if one is malformed or is a Helm hook. */
+/** Validates and returns a workload's Kubernetes objects. Throws `workload-failed` if one is malformed or is a Helm hook. */
 export function checkObjects(found: readonly unknown[]): readonly Manifest[] {
   return found.map((each, nth) => {
     const { apiVersion, kind, metadata } = Object(each);
@@ -27,7 +27,7 @@ export function checkObjects(found: readonly unknown[]): readonly Manifest[] {
   });
 }
 
-/** Resolves with the result of `use` for the content of one of an artifact's files. */
+/** Passes the content of the file `name` in the artifact at `path` to `use`, and resolves with the result. */
 export async function readFile<T>(
   path: string,
   name: string,
@@ -81,7 +81,7 @@ export async function place(
       throw new TrivetError("not-found", `Kubernetes has no kind ${kind} in ${apiVersion}`);
     const collection = `${base}/${resource.namespaced ? `namespaces/${namespace}/` : ""}${resource.name}`;
     const present = await client.get<KubeObject>(pathOf({ object, collection }));
-    // An object that someone has created by other means gets no label, so that a rollback cannot delete it.
+    // Do not label an existing object that no workload created, so that a rollback cannot delete it.
     const isOwn = present === null || present.metadata.labels?.[WORKLOAD_LABEL] !== undefined;
     const labels = { ...Object(metadata["labels"]), ...(isOwn && { [WORKLOAD_LABEL]: workload }) };
     const labelled = { ...metadata, ...(resource.namespaced && { namespace }), labels };
@@ -91,8 +91,8 @@ export async function place(
 }
 
 /**
- * Returns a Secret `trivet-app-NAME` for each of the fleet's apps that an object refers to, in that object's namespace. It has the app's
- * JSON as `config.json`, and each top-level string, number and boolean under its own key, for use as environment variables.
+ * Returns a Secret `trivet-app-NAME` for each fleet app that an object refers to, in that object's namespace. The Secret holds the app's
+ * JSON as `config.json`. It also has a key for each top-level string, number and boolean, for use as an environment variable.
  */
 export function appSecrets(objects: readonly Manifest[], apps: JsonObject): readonly Manifest[] {
   return Object.entries(apps).flatMap(([app, config]) => {
@@ -115,7 +115,7 @@ function pathOf({ collection, object }: Placed): string {
   return `${collection}/${encodeURIComponent(object.metadata.name)}`;
 }
 
-/** Returns the objects' paths, without those of volumes and claims, whose deletion would destroy data. */
+/** Returns the API paths of the objects that may be deleted. Volumes and claims are left out, because deleting them would destroy data. */
 export function prunablePaths(placed: readonly Placed[]): readonly string[] {
   return placed.filter(({ object }) => !object.kind.startsWith("PersistentVolume")).map(pathOf);
 }
@@ -127,7 +127,7 @@ export async function deleteOthers(
   paths: readonly string[],
   kept: readonly string[],
 ): Promise<void> {
-  // An object has one path for each version of its API, so compare the paths without that.
+  // An object has one path for each version of its API, so compare the paths without the version.
   const identify = (path: string): string => path.replace(/\/v\d\w*\//, "/");
   const staying = new Set(kept.map(identify));
   for (const path of paths.filter((each) => !staying.has(identify(each))))
@@ -146,7 +146,7 @@ export async function checkReady(client: KubeClient, placed: readonly Placed[]):
   }
 }
 
-/** A StatefulSet waits forever for an outdated pod that never became ready (kubernetes#67250). */
+/** Deletes a StatefulSet's outdated pods that are not ready, because its rollout would wait for them forever (kubernetes#67250). */
 async function deleteStuckPods(client: KubeClient, statefulSet: string): Promise<void> {
   const { metadata, status: own } = JSON.parse(statefulSet);
   if (own?.observedGeneration !== metadata.generation) return;

@@ -17,7 +17,7 @@ import * as objects from "./workload-objects.ts";
 
 export interface WorkloadTarget {
   readonly name: string;
-  /** `update` tries a new release. `roll back` and `keep` apply the last good one, the latter to correct drift. */
+  /** `update` tries a new release. `roll back` returns to the last good release. `keep` applies that release again to correct drift. */
   readonly goal: "update" | "roll back" | "keep" | "remove";
   /** Undefined for `remove`, and while the artifact is being fetched. */
   readonly staged: Staged | undefined;
@@ -34,7 +34,7 @@ interface WorkloadsOptions extends Context {
 const STEP_MS = { images: 3_600_000, kinds: 30_000, apply: 600_000 };
 const POLL_MS = 1_000;
 
-/** Every box imports the images of the site's workloads. The box that runs Kubernetes' controllers applies their objects, and repeats that hourly. */
+/** Every box imports the workloads' images. The box that runs Kubernetes' controllers applies their objects, and reapplies them hourly. */
 export class Workloads {
   /** The hashes of the artifacts whose images this box has. */
   imported: readonly string[] = [];
@@ -51,7 +51,7 @@ export class Workloads {
     return this.#reconciler.problems;
   }
 
-  /** `apps` is the site's app configuration, which only `fleet` can decrypt. */
+  /** Starts the work needed to reach `targets`. `apps` is the site's app configuration, which is decrypted with `fleet.enrolment`. */
   reconcile(targets: readonly WorkloadTarget[], apps: JsonObject, fleet: SiteFleet | null): void {
     const [reconciler, client] = [this.#reconciler, this.#options.box.controlling];
     const known = targets.filter(({ goal, staged }) => staged || goal === "remove");
@@ -83,7 +83,7 @@ export class Workloads {
     reconciler.sweep();
   }
 
-  /** If the release is at fault, records its failure. The last good release is then the target again. */
+  /** Rolls out a new release. If that fails with `workload-failed`, records the failure, so the last good release becomes the target. */
   async #update(client: KubeClient, staged: Staged, all: readonly Manifest[]): Promise<void> {
     const { nodeId, box, peers, logger } = this.#options;
     const { release, manifest } = staged;
@@ -110,7 +110,10 @@ export class Workloads {
     }
   }
 
-  /** Applies the objects. Apart from namespaces and custom resource definitions, an update changes none unless the API server accepts all. */
+  /**
+   * Applies the objects, starting with namespaces and custom resource definitions. An update checks the other objects with a Kubernetes
+   * dry run, and applies them only if the API server accepts them all.
+   */
   async #apply(client: KubeClient, staged: Staged, all: readonly Manifest[], isUpdate: boolean) {
     const { name } = staged.release;
     const place = (some: readonly Manifest[]) =>

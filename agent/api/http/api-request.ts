@@ -48,12 +48,12 @@ export type ListenerKind = "loopback" | "socket" | "network";
 /** A client that fails over between nodes sends its cluster's id in this header. A node of any other cluster refuses the request. */
 export const CLUSTER_HEADER = "trivet-cluster";
 
-/** A host with an optional port, as in a URL. The host may be empty (RFC 9110 7.2). */
+/** Matches a host with an optional port, as in a URL. The host may be empty (RFC 9110 7.2). */
 const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
 
 /**
- * Returns the host that the request is addressed to (RFC 9112 3.2), or undefined if it names none, which HTTP/1.0 allows. Throws
- * `bad-request` if the host is invalid or appears more than once.
+ * Returns the host that the request is addressed to (RFC 9112 3.2), or undefined for an HTTP/1.0 request that names no host. Throws
+ * `bad-request` if the host is invalid, appears more than once, or is missing from an HTTP/1.1 request.
  */
 export function parseHost({ incoming, target }: ApiRequest): string | undefined {
   if (!("body" in incoming)) {
@@ -71,7 +71,7 @@ export function parseHost({ incoming, target }: ApiRequest): string | undefined 
 
 /** The target of a request (RFC 9112 3.2). It is parsed once, so that the router, the host check and the handlers all see the same path. */
 export interface RequestTarget {
-  /** The host and port of an absolute-form target, which override the Host header (RFC 9112 3.2.2). Null for other targets. */
+  /** If the target is a full URL, its host and port, which override the Host header (RFC 9112 3.2.2). Otherwise null. */
   readonly authority: string | null;
   /** The decoded path segments. */
   readonly segments: readonly string[];
@@ -93,7 +93,7 @@ export function parseRequestTarget(text: string): RequestTarget {
     return { authority: null, segments: plain.slice(1).split("/"), path: plain, query: plainQuery };
   if (!/^[!-~]*$/.test(text)) throw badTarget("special characters must be percent-encoded");
   const { authority, path, query = "" } = SHAPE.exec(text)?.groups ?? {};
-  // An absolute-form target may omit the path, which then means the root (RFC 9110 4.2.3).
+  // A full URL without a path refers to the root (RFC 9110 4.2.3).
   if (path === undefined && authority === undefined) {
     throw badTarget("expected a path such as /status, or a full URL, with no #fragment");
   }
@@ -108,7 +108,7 @@ export function parseRequestTarget(text: string): RequestTarget {
 
 function decodeSegment(text: string): string {
   const segment = decodePathPart(text);
-  // Clients and proxies resolve dot segments even if they are encoded (WHATWG URL), so they cannot serve as names.
+  // "." and ".." cannot serve as names, because clients and proxies resolve them even when they are percent-encoded (WHATWG URL).
   if (segment === "." || segment === "..") {
     throw new TrivetError("bad-parameter", 'The path must not contain "." or ".." segments.');
   }

@@ -3,7 +3,7 @@ import type { TextPieces } from "../../platform/json/write-json.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 
-/** The value of Retry-After. It is about the length of an election, so clients retry sooner than they would with their own backoff. */
+/** The value of Retry-After: about the length of an election. Without the header, clients would use their own, longer backoff. */
 const RETRY_AFTER_SECONDS = 1;
 
 export const JSON_HEADERS = {
@@ -17,13 +17,13 @@ export interface ApiResponse {
   readonly headers: Readonly<Record<string, string>>;
   /** The body: in one piece, as a queue of ready chunks, or as chunks that are generated while they are sent. */
   readonly body: string | Uint8Array | TextPieces | AsyncIterable<Uint8Array>;
-  /** The approximate size of a generated body. If it is set, the client has a time limit for reading the body. */
+  /** The approximate size of a generated body. If set, it determines how long the client may take to read the body. */
   readonly generatedBytes?: number;
 }
 
 export type ErrorResponse = Omit<ApiResponse, "body"> & { readonly body: string };
 
-/** The response for `error`: `{"code", "error"}`. Errors with status 500 are logged. The client never sees the message of a bug. */
+/** Turns any thrown value into an error response, and logs it if the status is 500. An unexpected exception gets a generic message. */
 export function errorResponse(error: unknown, logger: Logger): ErrorResponse {
   const response = isTrivetError(error)
     ? describeError(error.code, error.message)

@@ -20,7 +20,7 @@ interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
   readonly loopbackRole: Role;
   /** Null if access tokens are disabled. */
   readonly access: AccessTokens | null;
-  /** The node's private key, used to verify an `operatorToken`. If null, all operator tokens are rejected. */
+  /** The node's private key. It verifies the tokens of local administrators (see `operatorToken`). If null, those tokens are rejected. */
   readonly identity: KeyObject | null;
 }
 
@@ -31,8 +31,9 @@ interface Caller {
 }
 
 /**
- * The rate of invalid tokens that an address may send. Above it, the client gets `too-many-failures` and a warning is logged. Valid tokens
- * are still accepted: tokens cannot be guessed (see `newAccessToken`), and one client must not lock out others that share its address.
+ * The rate at which one address may send invalid tokens. Above this rate, invalid tokens get `too-many-failures` and a warning is logged.
+ * Valid tokens are still accepted, so that one client cannot lock out others that share its address. This is safe because tokens cannot be
+ * guessed (see `newAccessToken`).
  */
 export const FAILURE_RATE = { burst: 20, intervalMs: 3_000 };
 /** The minimum interval between warnings about invalid tokens. */
@@ -44,7 +45,7 @@ export class Authorizer {
   readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: RateLimiter;
   readonly #startedMs: number;
-  /** The caller of each audited request. It is remembered because an operator token may expire before a handler calls `admit` again. */
+  /** Caches the caller of each audited request, because an operator token may expire before the handler calls `admit` a second time. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
   #warnedMs = Number.NEGATIVE_INFINITY;
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
@@ -186,11 +187,11 @@ interface RequestOrigin {
 }
 
 /**
- * Returns a check that blocks requests from other sites' web pages by throwing `foreign-host` or `foreign-origin`. `host` is the address
- * that the API listens on, and `origins` lists the allowed origins.
+ * Returns a function that rejects requests made by the pages of other websites, by throwing `foreign-host` or `foreign-origin`. `host` is
+ * the address that the API listens on, and `origins` lists the allowed origins.
  *
- * The API trusts local clients, and browsers resend a login. A foreign page can send requests to 127.0.0.1, and with DNS rebinding it can
- * even read the responses. Three headers give such a page away:
+ * The check is needed because the API trusts local clients, and because browsers resend saved credentials. A foreign page can send requests
+ * to 127.0.0.1, and with DNS rebinding it can even read the responses. Three headers identify such a page:
  *
  * - Host shows the foreign name after DNS rebinding, whereas programs send the address that they connect to. Host is checked only on
  *   loopback. On the network, a node does not know all its own names, and a foreign name would not match the TLS certificate anyway.
@@ -203,7 +204,7 @@ export function createRequestGuard(
 ): (request: RequestOrigin) => void {
   const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
   return ({ listener, host, path, headers }) => {
-    // Only HTTP/1.0 may omit Host, and no browser uses it.
+    // A request without Host is safe to allow: only HTTP/1.0 may omit the header, and no browser uses HTTP/1.0.
     if (listener === "loopback" && host !== undefined && !hosts.has(hostName(host))) {
       const names = [...hosts].join(", ");
       throw new TrivetError(

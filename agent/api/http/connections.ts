@@ -58,7 +58,7 @@ export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, ru
   endWithResponse(socket, describeParserError(error.code));
 }
 
-/** Rejects a CONNECT request and closes the socket, because Node no longer times it out or finishes a `running` response on it. */
+/** Rejects a CONNECT request. Also closes the socket, because Node will no longer time it out or finish a `running` response on it. */
 export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {
@@ -101,7 +101,7 @@ const waitingCounts = new WeakMap<Socket, number>();
  * - When a connection ends, Node emits "close" only on the current response, not on queued ones. A request that has not started holds no
  *   resources that could leak.
  *
- * Calls `take` when the response is assigned the socket, unless the connection ends first. After that, `outgoing` will emit "close".
+ * Calls `take` once `outgoing` gets the socket, unless the connection ends first. If `take` is called, `outgoing` is sure to emit "close".
  */
 export function runInOrder(incoming: IncomingMessage, outgoing: ServerResponse, take: () => void): void {
   const { socket } = incoming;
@@ -119,7 +119,7 @@ export function runInOrder(incoming: IncomingMessage, outgoing: ServerResponse, 
   });
 }
 
-/** Rejects the request and closes the connection. Queues the response at once, because pending output stops Node from reading more. */
+/** Rejects the request and closes the connection. The response is queued at once, because pending output makes Node stop reading. */
 function refusePipelined(outgoing: ServerResponse): void {
   const message = `Overloaded: ${WAITING_MAX} requests are already queued on this connection. Nothing was changed. Try again.`;
   const { status, headers, body } = describeError("overloaded", message);

@@ -9,7 +9,7 @@ import type { ListenerKind } from "./api-request.ts";
 /** The connection limit per remote address. */
 const CONNECTIONS_MAX_EACH = 200;
 
-/** What is needed to open an additional listener. `server` handles that listener's connections like its own. */
+/** The dependencies of an additional listener. The listener accepts connections and passes them to `server`, which speaks HTTP on them. */
 interface ExtraListeners extends Pick<Context, "scope" | "logger"> {
   readonly server: HttpServer;
   readonly group: ListenerGroup;
@@ -28,7 +28,7 @@ function handOver(server: HttpServer, socket: Socket, kind: ListenerKind): void 
 
 /** Listens on a Unix socket. Rejects as `listenOnPath` does. */
 export function openSocket({ server, group }: ExtraListeners, path: string): Promise<void> {
-  // A client may half-close after sending its request and still expect the response, as on the server's own listener.
+  // As on the main listener, allow a client to half-close the connection after its request and still wait for the response.
   const listener = group.add({ allowHalfOpen: true }, Infinity, (socket) =>
     handOver(server, socket, "socket"),
   );

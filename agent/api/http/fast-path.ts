@@ -7,10 +7,10 @@ import type { FastRequest, Outgoing } from "./api-request.ts";
 import { refuseMalformed } from "./connections.ts";
 
 /**
- * The HTTP fast path bypasses `node:http`, whose streams cost more than all the rest of a write. Every connection starts here and stays as
- * long as its requests are simple: small, not pipelined, for a hot route, and conventionally formatted. The first request that is not
- * simple is passed unread to `node:http`, which keeps the connection from then on. This parser therefore never rejects a request, and the
- * two parsers cannot disagree about where a request ends. Both call the same request handler.
+ * The HTTP fast path bypasses `node:http`, whose streams cost more than all the other work of a database write. Every connection starts on
+ * the fast path and stays there while its requests are simple: small, not pipelined, conventionally formatted, and for a URL that `isHot`
+ * accepts. At the first request that is not simple, `node:http` gets that whole request and takes over the connection for good. So the fast
+ * parser never rejects a request, and the two parsers cannot disagree about where a request ends. Both call the same request handler.
  */
 
 const HEAD_BYTES_MAX = 4 * 1024;
@@ -67,7 +67,7 @@ export class HttpFastPath {
     return this.#usualFields.text;
   }
 
-  /** The equivalent of the server's `closeIdleConnections` and `closeAllConnections`. */
+  /** Closes fast path connections, like the server's `closeIdleConnections` and `closeAllConnections`. */
   close(which: "idle" | "all"): void {
     for (const { socket, isIdle } of this.#connections) if (isIdle || which === "all") socket.destroy();
   }
@@ -79,7 +79,7 @@ class FastConnection {
   readonly #onLeft: (isOpen: boolean) => void;
   #unread: Buffer = NOTHING;
   #running: FastResponse | null = null;
-  /** Runs while waiting for the first request or for the rest of a partial request. */
+  /** Hands the connection over to `node:http` if the first request, or the rest of a partial request, does not arrive in time. */
   #handOverTimer: Timer | null = null;
 
   /** `onLeft` is called when the connection closes or is handed over to `node:http`. */
@@ -147,7 +147,7 @@ class FastConnection {
   #awaitMore(): void {
     const { clock } = this.#fastPath.options;
     this.#handOverTimer ??= clock.setTimer(HAND_OVER_MS, () => {
-      // Hand over one turn later: if this process was stalled, the rest of the request may already be waiting to be read.
+      // Wait one more event loop turn: if this process was stalled, the rest of the request may have arrived but not been read yet.
       const handOverTimer = this.#handOverTimer;
       clock.defer(() => handOverTimer === this.#handOverTimer && this.#handOver());
     });
@@ -170,7 +170,7 @@ class FastConnection {
   }
 }
 
-/** Parses `bytes` as exactly one simple request. Returns "incomplete" if only part of the body is missing, and null for anything else. */
+/** Parses `bytes` as exactly one simple request. Returns "incomplete" if the body has not fully arrived, or null for any other input. */
 function parseRequest(
   bytes: Buffer,
   socket: Socket,

@@ -68,7 +68,7 @@ function checkRequest(
   );
 }
 
-/** Some clients read the response only after sending the whole body. The server discards the body for this long, then disconnects. */
+/** Some clients read the response only after sending their whole body, so the server discards it for this long before disconnecting. */
 const DISCARD_MS = 500;
 
 /** Discards the unread body of a request after its response, so that the connection can be reused. */
@@ -79,9 +79,9 @@ function discardRest(incoming: IncomingMessage, clock: Clock): void {
   incoming.resume();
 }
 
-/** Returns a promise if the body is sent in pieces. */
+/** Sends the response. Returns a promise only if the body is sent in pieces. */
 function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): Promise<void> | undefined {
-  // If the client has already disconnected, no "close" event would clean up what the code below sets up.
+  // Stop if the client has already disconnected. The code below relies on the "close" event for cleanup, and it may have fired already.
   if (outgoing.destroyed) return;
   const { status, headers, body } = response;
   if (typeof body !== "string" && !(body instanceof Uint8Array))
@@ -95,7 +95,7 @@ function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): 
   return;
 }
 
-/** Respects backpressure. Resolves when the socket has accepted the whole body or the client has disconnected. */
+/** Sends a body in pieces, with backpressure. Resolves when the socket has accepted the whole body or the client has disconnected. */
 async function sendPieces(
   outgoing: Outgoing,
   { status, headers, generatedBytes }: ApiResponse,
@@ -120,7 +120,7 @@ async function sendPieces(
   outgoing.end();
 }
 
-/** Resolves when the socket can accept more data or the client has disconnected. */
+/** Writes one piece. Resolves when the socket can accept more data or the client has disconnected. */
 async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
   if (outgoing.destroyed || outgoing.write(piece)) return;
   await new Promise<void>((resolve) => {

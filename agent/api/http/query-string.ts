@@ -3,8 +3,8 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SessionGuard } from "../../store/data/types.ts";
 
 /**
- * A strictly parsed query string. A parameter that is undecodable, repeated or has an invalid value throws `bad-parameter`. Parsing starts
- * with the first use, so a route without parameters ignores its query string.
+ * A strictly parsed query string. Its methods throw `bad-parameter` if a parameter cannot be decoded, is repeated or has an invalid value.
+ * The string is parsed on first use, so a route that takes no parameters ignores its query string.
  */
 export class QueryString {
   readonly #query: string;
@@ -37,7 +37,7 @@ export class QueryString {
     return word;
   }
 
-  /** Parses a Go duration between 1 ms and `maxMs`, and returns milliseconds. */
+  /** Parses a duration in Go's syntax, such as `5s`, and returns milliseconds. The duration must be between 1 ms and `maxMs`. */
   durationMs(name: string, otherwiseMs: number, maxMs: number): number {
     const value = this.text(name);
     if (value === undefined) return otherwiseMs;

@@ -25,7 +25,7 @@ export class Router {
     this.paths.add(path.replace(/\/:.*/, ""));
   }
 
-  /** Calls `onAdmitted` once the request is authorized, before its body is read. */
+  /** Authorizes the request and runs its route's handler. Calls `onAdmitted` between these two steps, before the body is read. */
   dispatch(request: ApiRequest, onAdmitted?: () => void): ApiResponse | Promise<ApiResponse> {
     const { segments, path } = request.target;
     const { method = "" } = request.incoming;

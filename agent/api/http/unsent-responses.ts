@@ -48,7 +48,7 @@ export class UnsentResponses {
     return sum;
   }
 
-  /** Throws `overloaded` if too much is unsent. */
+  /** Throws `overloaded` if unsent responses hold too much memory to serve another read. */
   assertCapacityForRead(): void {
     if (this.bytes < READ_BYTES_MAX) return;
     throw new TrivetError(
@@ -69,17 +69,17 @@ export class UnsentResponses {
 
 /** The slowest rate at which a client may read its response. */
 export interface ReadingPace {
-  /** Extra time that the client gets on top of the time that the rate allows. */
+  /** The time that the client gets in addition to the transfer time at `bytesPerSecondMin`. */
   readonly graceMs: number;
   readonly bytesPerSecondMin: number;
 }
 
-/** Any real network is faster than this minimum rate. */
+/** The default pace. The minimum rate is low enough for any real network. */
 export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 16 * 1024 };
 
 /**
- * Closes the connection if the client does not read its response of `bytes` in time. An idle timeout would not catch a client that reads
- * byte by byte, and that client could tie up its share of the memory for unsent responses indefinitely.
+ * Closes the connection if the client reads a response of size `bytes` more slowly than `pace` allows. An idle timeout is not enough,
+ * because a client that reads one byte at a time is never idle, and could keep its response in memory indefinitely.
  */
 export function limitReading(
   outgoing: Outgoing,

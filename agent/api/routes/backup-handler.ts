@@ -29,14 +29,14 @@ export class BackupHandler {
   }
 
   /**
-   * `GET /db/backup` returns a vacuumed database, or an SQL dump with `fmt=sql`. `compress` gzips it. `noleader` backs up this node's local
-   * data, which works even without a quorum.
+   * `GET /db/backup` returns a vacuumed database, or an SQL dump with `fmt=sql`. The `compress` parameter gzips the response. The
+   * `noleader` parameter backs up this node's local data, which works even without a quorum.
    *
-   * A database backup includes etcd's key space if the caller may read those keys and did not pass `only=sql`. If existing keys are left
-   * out, the response has a `trivet-left-out` header.
+   * A database backup includes the etcd keys if the caller may read them and did not pass `only=sql`. If etcd has keys that the backup
+   * omits, the response has a `trivet-left-out` header.
    *
-   * `fmt=raw` streams `app.db` unchanged, which needs no free space on this node: `trivet backup` turns it into a backup on its own disk.
-   * It is restricted to administrators because the file contains deleted rows and the stored responses of sessions.
+   * `fmt=raw` streams `app.db` unchanged, so this node needs no free space. `trivet backup` then builds the backup on the client's disk.
+   * This format is restricted to administrators, because the file contains deleted rows and the stored responses of sessions.
    */
   async download(request: ApiRequest): Promise<ApiResponse> {
     const { incoming, outgoing, parameters } = request;
@@ -56,7 +56,7 @@ export class BackupHandler {
     if (this.#isCreating || this.#downloads >= DOWNLOADS_MAX) throw busy();
     this.#isCreating = true;
     try {
-      // Disable the socket's idle timeout, because creating the backup can take long. That step has its own deadline.
+      // Disable the socket's idle timeout, because creating the backup can take a long time and has its own deadline.
       incoming.socket.setTimeout(0);
       const { content, size } = await (fmt === "raw" ? this.#openRaw(backup) : this.#createFile(backup));
       const headers = {

@@ -22,13 +22,13 @@ export interface ClusterControl {
   ): Promise<{ readonly nodeId: string; readonly name: string }>;
   /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
-  /** Null without a cluster key. */
+  /** Null if the cluster has no cluster key. */
   readonly keys: KeyControl | null;
 }
 
 /** The administrative operations on the cluster key and on join tokens. */
 interface KeyControl {
-  /** Resolves with the number of the key that is about to be replaced. */
+  /** Requests a rotation of the cluster key. Resolves with the number of the key that will be replaced. */
   rotate(): Promise<number>;
   createToken(limits: {
     readonly uses: number;
@@ -36,7 +36,7 @@ interface KeyControl {
   }): Promise<{ readonly id: string; readonly token: string }>;
   readonly tokens: {
     list(): Promise<readonly Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>>[]>;
-    /** Takes an id or a prefix of one, and resolves with the full id. */
+    /** Revokes the token with this id or id prefix. Resolves with the full id. */
     revoke(id: string): Promise<string>;
   };
 }

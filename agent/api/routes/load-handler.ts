@@ -30,7 +30,10 @@ export class LoadHandler {
     this.#api = api;
   }
 
-  /** `only=sql` or `only=etcd` loads one part of a backup. The response includes `loaded` if keys were loaded or etcd already has data. */
+  /**
+   * Receives an upload and loads it. `only=sql` or `only=etcd` selects one part of a backup. If etcd keys were loaded or etcd already has
+   * data, the response to a database upload has an extra `loaded` field.
+   */
   async load(request: ApiRequest, kind: LoadKind): Promise<ApiResponse> {
     const { incoming, parameters } = request;
     const { database, scratch, limits, clock, status } = this.#api;
@@ -45,7 +48,7 @@ export class LoadHandler {
       path = await scratch.nextPath();
       invariant(!("body" in incoming), "a load never takes the fast path");
       const size = await scratch.write(path, this.#readBody(incoming));
-      // Disable the idle timeout, since the socket is idle while the nodes install the database. Each step has its own deadline.
+      // Disable the idle timeout, since the socket is idle while the nodes install the database. Each step of a load has its own deadline.
       incoming.socket.setTimeout(0);
       const isDatabase =
         (await scratch.read(path, DATABASE_HEAD.length)).toString("latin1") === DATABASE_HEAD;
@@ -94,7 +97,7 @@ export class LoadHandler {
   }
 }
 
-/** Returns the body, decompressed if it is gzipped. Stopping early leaves the connection open, so the client still gets a response. */
+/** Returns the body, decompressed if it is gzipped. If the caller stops reading early, the connection stays open for the response. */
 async function gunzip(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Array>> {
   const sent = (): AsyncIterable<Uint8Array> => incoming.iterator({ destroyOnReturn: false });
   for await (const piece of sent()) {

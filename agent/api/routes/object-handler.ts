@@ -39,7 +39,7 @@ export async function getObject(api: RouteContext, { target, parameters }: ApiRe
   return { status: 200, headers, body } satisfies ApiResponse;
 }
 
-/** `GET /objects/KIND[/NAMESPACE]` returns `{"revision", "objects", "after"}`. `after` is the cursor for the next page, if there may be one. */
+/** `GET /objects/KIND[/NAMESPACE]` returns `{"revision", "objects", "after"}`. If more pages may follow, `after` is the next cursor. */
 export async function listObjects(
   api: RouteContext,
   { target, parameters }: ApiRequest,
@@ -135,7 +135,6 @@ function parsePrecondition(headers: IncomingHttpHeaders, parameters: QueryString
   return 0;
 }
 
-/** Formats a revision as `If-Match` expects it. */
 function formatEtag(revision: number): string {
   return `"${revision}"`;
 }
@@ -144,7 +143,7 @@ function badPrecondition(reason: string): TrivetError {
   return new TrivetError("bad-parameter", `Invalid precondition: ${reason}.`);
 }
 
-/** A path uses this for the empty namespace, to avoid two slashes in a row. */
+/** Stands for the empty namespace in a URL path, to avoid two slashes in a row. */
 const NO_NAMESPACE = "-";
 
 /** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */
@@ -180,7 +179,7 @@ function formatAfter({ namespace, name }: ObjectKey): string {
   return `${first}/${encodeURIComponent(name)}`;
 }
 
-/** The body is arbitrary bytes, so it is encoded as base64. A deleted object has no body. */
+/** Converts an object to JSON. Its body is arbitrary bytes, so it is encoded as base64. A deleted object has no body. */
 export function objectToJson(object: StoredObject | ObjectHead): JsonValue {
   const { kind, namespace, name, uid, revision, createdRevision } = object;
   const body = "body" in object ? Buffer.from(object.body).toString("base64") : undefined;

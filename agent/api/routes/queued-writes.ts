@@ -49,8 +49,8 @@ export class QueuedWrites {
   }
 
   /**
-   * Queues a write, or throws `overloaded`. Returns the write's sequence `number`, which increases even across restarts unless the clock is
-   * set back, and `done`, which resolves once the write has been executed or dropped.
+   * Queues a write, or throws `overloaded`. In the result, `done` resolves once the write has been executed or dropped. `number` is the
+   * write's sequence number, which keeps increasing across restarts unless the clock is set back.
    */
   add(
     statements: readonly SqlStatement[],
@@ -185,7 +185,7 @@ export class QueuedWrites {
   }
 }
 
-/** Wraps the last attempt's error for the case that an earlier attempt may have been applied. That error alone would suggest otherwise. */
+/** Wraps the last attempt's error when an earlier attempt may have been applied. Unwrapped, it could suggest that nothing was written. */
 function outcomeUnknown(cause: unknown): TrivetError {
   const message = `The queued writes may or may not have been applied: ${messageOf(cause)}`;
   return new TrivetError("outcome-unknown", message, { cause });

@@ -56,10 +56,10 @@ export function admitToKeySpace({ isEtcdOpen }: RouteContext, { admit }: ApiRequ
   admit(isEtcdOpen ? "local" : "admin");
 }
 
-/** A wait with several steps gets this much extra time, so that a step that times out can report its own, more precise error. */
+/** `withDeadline` waits this much longer than the timeout, so that a step that times out can report its own, more precise error first. */
 const GRACE_MS = 1_000;
 
-/** Settles like `response`, or rejects with `timeout`. A single call of a service needs no such limit, since it enforces its own timeout. */
+/** Settles like `response`, or rejects with `timeout`. Use it for waits with several steps: a single service call has its own timeout. */
 export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promise<T>): Promise<T> {
   return new Deadline(clock, timeoutMs + GRACE_MS).race(response, () => {
     const message = `Timed out after ${timeoutMs} ms. The request may or may not have been applied.`;
@@ -67,7 +67,7 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, response: Promi
   });
 }
 
-/** Checks the memory held by unsent responses before and after a read, since other reads may add to it meanwhile. */
+/** Runs `read`, but throws `overloaded` if unsent responses hold too much memory. Checks before and after, as other reads may add more. */
 export async function runRead<T>(api: RouteContext, read: () => Promise<T>): Promise<T> {
   api.unsent.assertCapacityForRead();
   const found = await read();

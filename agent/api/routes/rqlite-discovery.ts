@@ -4,7 +4,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiRequest, parseHost } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 
-/** A node as rqlite's clients expect it for discovery. It is built from local knowledge, without contacting other nodes. */
+/** A node in the format that rqlite's clients use for discovery. It is built from this node's status, without contacting other nodes. */
 interface RqliteNode {
   readonly id: string;
   /** The node's API URL. As in rqlite, it is omitted if the client would not be able to reach it. */
@@ -14,12 +14,12 @@ interface RqliteNode {
   readonly voter: boolean;
   readonly reachable: boolean;
   readonly leader: boolean;
-  /** The round-trip time in seconds. Only the leader knows it. */
+  /** The round-trip time to the node, in seconds. Only the leader measures it, so other nodes report 0. */
   readonly time: number;
   readonly error?: string;
 }
 
-/** Serves `/nodes`: the voters by id, or as a list with `ver=2`. `nonvoters` adds the learners. */
+/** Serves `/nodes`. Returns the voters as an object keyed by id, or as a list with `ver=2`. The `nonvoters` parameter adds the learners. */
 export function listNodes(status: AgentStatus, request: ApiRequest): object {
   const { parameters } = request;
   const hasAll = parameters.flag("nonvoters");
@@ -29,7 +29,7 @@ export function listNodes(status: AgentStatus, request: ApiRequest): object {
   return Object.fromEntries(nodes.map((node) => [node.id, node]));
 }
 
-/** `/leader`. Throws `no-leader`. */
+/** Serves `/leader`. Throws `no-leader`. */
 export function findLeader(status: AgentStatus, request: ApiRequest): RqliteNode {
   const leader = status.members.find(({ nodeId }) => nodeId === status.raft.leader?.nodeId);
   if (leader === undefined)
@@ -73,8 +73,8 @@ function toNode(member: MemberStatus, request: ApiRequest, status: AgentStatus):
 }
 
 /**
- * Redirects a request with the `redirect` parameter to the leader. Returns null if this node should serve the request itself, because it is
- * the leader or knows no leader address that the client can reach.
+ * Returns a redirect to the leader if the request has the `redirect` parameter. Returns null if this node should serve the request itself,
+ * for example because it is the leader, or because it knows no leader address that the client can reach.
  */
 export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): ApiResponse | null {
   const { target, parameters, listener } = request;

@@ -12,7 +12,7 @@ import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./rout
 
 /** The SQL routes, which are compatible with rqlite. */
 
-/** Handles `/db/execute`, `/db/query`, and `/db/request`, which runs a read-only request as a query. Only a query may use GET. */
+/** Handles `/db/execute`, `/db/query` and `/db/request`. A `/db/request` that only reads is run as a query. Only `/db/query` allows GET. */
 export function run(
   api: RouteContext,
   { incoming, parameters }: ApiRequest,
@@ -36,14 +36,14 @@ export function run(
   };
   const timings = parameters.flag("timings");
   return budget.run(async (claim) => {
-    // Check before reading the body too, so that a rejected request uses no memory.
+    // `runRead` checks this too, but checking before the body is read means that a rejected request uses no memory.
     if (route === "query") unsent.assertCapacityForRead();
     const json =
       incoming.method === "POST"
         ? decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim))
         : queryInUrl(parameters);
     const statements = route === "query" ? null : parseStatements(json);
-    // The store cannot know how long the whole request took, so a response with timings is encoded here.
+    // Normally the store encodes a query's results. With `timings` they are encoded here, because the store does not know the total time.
     const query = { json, format: timings ? null : format };
     const results = await (statements === null || (route === "request" && areReads(statements))
       ? runRead(api, () => sql.query(query, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }))
@@ -93,7 +93,7 @@ export function catchUp(api: RouteContext, parameters: QueryString): Promise<str
   );
 }
 
-/** One signal is kept per connection, since creating one costs more than a small query. */
+/** Caches one disconnect signal per connection, because creating a signal costs more than running a small query. */
 const disconnectSignals = new WeakMap<Socket, AbortSignal>();
 
 function disconnectSignal(client: Socket): AbortSignal {
@@ -105,7 +105,7 @@ function disconnectSignal(client: Socket): AbortSignal {
   return gone.signal;
 }
 
-/** Queues a write. With `wait`, responds once it has been executed or dropped. An empty request with `wait` flushes the queue. */
+/** Queues a write. With `wait`, responds only once the write has been executed or dropped, so an empty write flushes the queue. */
 function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<ApiResponse> {
   const timeoutMs = parseTimeoutMs(parameters, api.limits, "requestTimeoutMs");
   parameters.refuse("session", "sessions cannot be combined with the queue parameter");
@@ -126,8 +126,8 @@ function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString)
 }
 
 /**
- * Rejects the unimplemented rqlite parameters that would change the response. The remaining ones have no effect here and are ignored:
- * `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
+ * Rejects the unimplemented rqlite parameters that would change the response. These other rqlite parameters have no effect in Trivet and
+ * are ignored: `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
  */
 function refuseUnsupported(parameters: QueryString): void {
   parameters.refuse("qualify_columns", "name the columns with AS");
@@ -145,7 +145,7 @@ function parseDbTimeoutMs(parameters: QueryString): number {
     : parameters.durationMs("db_timeout", none, none);
 }
 
-/** The default is linearizable, unlike in rqlite, where it is weak. */
+/** Parses the read consistency level. The default is linearizable, whereas rqlite's default is weak. */
 function parseLevel(parameters: QueryString): ReadLevel {
   const level = parameters.choice("level", [...READ_LEVELS, "auto"], "linearizable");
   // A weak read goes to the leader, so it satisfies any `freshness` bound.

@@ -51,7 +51,7 @@ export function followStream(
 }
 
 function parseFilter(text: string): string {
-  // In a query string, an unescaped `+` arrives as a space, and an unescaped `#` cuts off the rest.
+  // An unescaped `+` arrives as a space, so restore it. An unescaped `#` cuts off the URL and leaves a trailing "/", so reject that.
   const filter = text.replace(/(?<=^|\/) (?=\/|$)/g, "+");
   if (isTopicFilter(filter) && !filter.endsWith("/")) return filter;
   throw new TrivetError(
@@ -68,7 +68,7 @@ async function* readTexts(
   const { from, filters, timeoutMs, format } = reader;
   const notice = (type: "position" | "lost", id: number, lost?: number | null): string =>
     format(type, id, JSON.stringify({ id, lost }));
-  // Only the leader can tell what "from now on" means, and whether an id that this node lacks exists at all.
+  // The local state is enough if this node already has the id `from`. Otherwise ask the leader, because only it knows the newest id.
   const applied = await stream.state({ level: "applied", timeoutMs });
   const isKnown = from !== undefined && from <= applied.revision;
   const { revision } = isKnown ? applied : await stream.state({ level: "linearizable", timeoutMs });
@@ -86,7 +86,7 @@ async function* readTexts(
     else if (wanted.length > 0) yield wanted.map((each) => format("message", each.id, toJson(each))).join("");
     else if (clock.nowMs() < sentMs + PROGRESS_MS) continue;
     else {
-      // This fails on a node that is cut off, whose readers would otherwise take the silence for a quiet site.
+      // Check with the leader, so that a partitioned node reports an error. Otherwise its clients would assume that nothing is happening.
       await stream.state({ level: "linearizable", timeoutMs });
       yield notice("position", after);
     }
@@ -94,7 +94,7 @@ async function* readTexts(
   }
 }
 
-/** Reports an error as an event, because a browser never reconnects after an error status such as 503. */
+/** Wraps `texts` for server-sent events. Errors become events, because a browser never reconnects after an error status such as 503. */
 async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>): AsyncGenerator<string> {
   yield `retry: ${RECONNECT_MS}\n\n`;
   try {
@@ -105,19 +105,19 @@ async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>)
 }
 
 function toJson({ id, atMs, topic, payload, details }: StreamMessage): string {
-  // A row change has no details, and is always JSON. JSON is copied as text, because parsing would round its 64-bit integers.
+  // A message without details is a row change, which is always JSON. Copy it as text, because parsing would round 64-bit integers.
   const field =
     details.length === 0 ? `"payload":${Buffer.from(payload)}` : payloadField(Buffer.from(payload));
   return `{"id":${id},"at":${atMs},"topic":${JSON.stringify(topic)},${field}}`;
 }
 
-/** A device may publish anything: JSON becomes `payload`, other text becomes `text`, and the rest becomes `hex`. */
+/** Encodes a device's payload, which can be any bytes. The field is `payload` for JSON, `text` for other UTF-8, and otherwise `hex`. */
 function payloadField(bytes: Buffer): string {
   if (!isUtf8(bytes)) return `"hex":"${bytes.toString("hex")}"`;
   const text = bytes.toString();
   try {
     JSON.parse(text);
-    // JSON can have line breaks only between values.
+    // The output must be one line. Replacing line breaks is safe, because JSON allows them only as whitespace between tokens.
     return `"payload":${text.replace(/[\r\n]/g, " ")}`;
   } catch {
     return `"text":${JSON.stringify(text)}`;

@@ -12,9 +12,9 @@ import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context
 const WATCH_PIECE_BYTES = 64 * 1024;
 /** The memory limit for all unread chunks. Above it, the client that has been stalled longest is disconnected. */
 const UNREAD_BYTES_MAX = 16 * 1024 * 1024;
-/** Over HTTP/1.1 each watch holds one of a listener's 1,000 connections. Some must stay free for other requests. */
+/** Each watch occupies one of a listener's 1,000 HTTP/1.1 connections, so this limit leaves some free for other requests. */
 const WATCHES_MAX = 900;
-/** The size of the cache of `WatchPage`s that all watches share. A page rarely exceeds 2.8 MB, the largest log entry in base64. */
+/** The size of the shared `WatchPage` cache. A page rarely exceeds 2.8 MB, which is the size of the largest log entry in base64. */
 const PAGES_BYTES_MAX = 8 * 1024 * 1024;
 const PAGES_MAX = 1024;
 /** The estimated memory overhead of a page. */
@@ -56,7 +56,7 @@ export class WatchHandler {
     });
   }
 
-  /** Resolves once the watch that `open` returns has its first chunk. An error until then becomes the response. */
+  /** Serves the watch that `open` returns. Resolves once the first chunk is ready, so an early error gets a normal error response. */
   async serve(
     { incoming, outgoing, parameters }: ApiRequest,
     headers: ApiResponse["headers"],
@@ -102,9 +102,9 @@ export class WatchHandler {
   }
 
   /**
-   * Streams a watch as a response body. Nothing is prefetched, so the backlog of a slow client stays in the store. On an error the stream
-   * ends with a `{"code", "error"}` line, or the connection is closed if a line is half sent. The client can then resume on any node from the
-   * last revision that it saw.
+   * Streams a watch as a response body. Nothing is prefetched, so the backlog of a slow client stays in the store. After an error, the last
+   * line is `{"code", "error"}`. If the watch ends in the middle of a line, the connection is closed instead. Either way, the client can
+   * resume on any node from the last revision that it saw.
    */
   async *#stream(watch: Watch, first: Uint8Array, outgoing: Outgoing): AsyncGenerator<Uint8Array, void> {
     let lastLine = "";
@@ -146,7 +146,7 @@ interface ObjectWatchOptions {
   readonly signal: AbortSignal;
 }
 
-/** How often an idle watch gets the current revision. This keeps the client's resume point recent and detects dead clients. */
+/** How often an idle watch sends the current revision. This keeps the client's resume point recent and detects dead clients. */
 export const PROGRESS_MS = 10_000;
 const NEWLINE = 0x0a;
 
@@ -181,7 +181,7 @@ class ObjectWatch implements Watch {
       const piece = Uint8Array.prototype.slice.call(page.bytes, this.#taken, this.#taken + WATCH_PIECE_BYTES);
       this.#taken += piece.length;
       if (this.#taken >= page.bytes.length) {
-        // Carry any excess offset over to the next page. A page that was evicted and reread has the same first lines, but may end earlier.
+        // `#taken` can be past the end, because a page that was evicted and reread may be shorter. Carry the excess over to the next page.
         this.#taken -= page.bytes.length;
         this.#after = page.end;
       }
@@ -225,7 +225,7 @@ function withoutSecrets({ revision, events }: ObjectChange): readonly ObjectChan
   return shown.length > 0 ? [{ revision, events: shown }] : [];
 }
 
-/** A run of complete lines of a watch's output, with one line per log entry. */
+/** A sequence of complete lines of a watch's output, with one line per log entry. */
 interface WatchPage {
   readonly bytes: Uint8Array;
   /** The log position that the page ends at. */

@@ -29,27 +29,27 @@ interface BrokerAccessOptions {
 const CLIENT_ID_LENGTH_MAX = 128;
 
 /**
- * The access rules of the embedded broker. It serves only the bus, so it refuses anything that could accumulate: persistent sessions,
- * QoS 2, retained messages other than presence, and foreign topics. MQTT 3.1.1 cannot deny a PUBLISH, so the connection is closed instead
- * [MQTT-3.3.5-2]. Each `refuse` method returns the reason to refuse, or null to accept.
+ * The access rules of the embedded broker. The broker serves only the bus, so it refuses anything that could accumulate: persistent
+ * sessions, QoS 2, retained messages other than presence, and topics outside the bus. MQTT 3.1.1 cannot deny a PUBLISH, so the broker
+ * closes the connection instead [MQTT-3.3.5-2]. Each `refuse` method returns the reason to refuse, or null to accept.
  *
- * A client ID starts with the client's node ID. With TLS, the certificate proves that ID. Without TLS, the check only prevents accidents.
+ * A client ID must start with its node's ID. With TLS, the certificate proves the node ID. Otherwise the rule only catches mistakes.
  *
  * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
  * the broker's identity, send one request to the broker's node, and receive responses (see `requestUnauthenticated`).
  */
 export class BrokerAccess {
   readonly #options: BrokerAccessOptions;
-  /** Each connection's certificate, or null for a guest. Entries are kept after a close, because packets may still be processed then. */
+  /** Each connection's certificate, or null for a guest. Entries are kept after a connection closes, as packets may still be pending. */
   readonly #certificates = new WeakMap<object, MemberCertificate | null>();
   /** The connected guests, oldest first. */
   readonly #guests = new Map<
     object,
     { readonly socket: Socket; readonly address: string; hasSent: boolean }
   >();
-  /** The address that first published each retained presence, by topic, so that one address cannot fill the broker. */
+  /** Maps each retained presence topic to the address that first published it. Used to stop one address from filling the broker. */
   readonly #retained = new Map<string, string>();
-  /** Counts each connection's subscriptions, because each one makes the broker send all matching retained messages. */
+  /** Counts each connection's subscriptions. They are limited because each one makes the broker send all matching retained messages. */
   readonly #subscriptions = new WeakMap<object, number>();
 
   constructor(options: BrokerAccessOptions) {
@@ -88,7 +88,7 @@ export class BrokerAccess {
       );
     if (member !== undefined && !clientId.startsWith(member))
       return denied(`Client id "${clientId}" does not match its certificate, which is for node ${member}.`);
-    // Refuse a guest that sets a last will (it would outlive the guest) or uses a node's client ID (it would disconnect that node).
+    // A guest may not set a last will, which would outlive the guest. Nor may it use a node's client ID, which would disconnect that node.
     if (this.isGuest(connection) && (will !== undefined || !isRequesterId(clientId)))
       return denied(`Client "${clientId}" has no certificate from this cluster.`);
     return will === undefined ? null : this.refusePublish(connection, clientId, will);
@@ -131,7 +131,7 @@ export class BrokerAccess {
     else if (!this.#retained.has(topic)) this.#retained.set(topic, address);
   }
 
-  /** A client may subscribe to the broker's ID, its own inbox and, unless it is a guest, presence. Each attempt counts toward its limit. */
+  /** Allows subscriptions to the broker's ID, the client's own inbox and (except for guests) presence. Each try counts toward the limit. */
   maySubscribe(connection: object, clientId: string, filter: string): boolean {
     const count = (this.#subscriptions.get(connection) ?? 0) + 1;
     this.#subscriptions.set(connection, count);
@@ -144,14 +144,14 @@ export class BrokerAccess {
 
   /** True if the client may receive this message, regardless of its subscriptions. */
   mayReceive(connection: object, { topic, payload }: Message): boolean {
-    // A direct datagram is not encrypted, and is meant only for this process.
+    // Never forward a direct datagram: it relies on TLS instead of its own encryption, and is meant only for the broker's node.
     if (payload[0] === DIRECT_DATAGRAM) return false;
     return !this.isGuest(connection) || topic === BROKER_ID_TOPIC || payload[0] === UNAUTHENTICATED_RESPONSE;
   }
 
   /**
-   * Registers a guest, and disconnects it after a time limit. If there are too many guests, this finds the address with the most guests and
-   * disconnects its oldest one. An attacker therefore cannot lock others out by staying connected or by reconnecting.
+   * Registers a guest, and disconnects it after a time limit. If there are too many guests, disconnects the oldest guest of the address
+   * that has the most. An attacker therefore cannot lock others out by staying connected or by reconnecting.
    */
   #addGuest(socket: Socket): void {
     const { clock, limits } = this.#options;

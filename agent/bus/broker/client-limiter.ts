@@ -11,9 +11,9 @@ const PACKETS_AT_ONCE = 128;
 const CONNECTION_COST = 50;
 /** A useless datagram, such as one that fails to decrypt, counts as this many packets. */
 export const WASTED_COST = 10;
-/** The number of member addresses to remember. */
+/** The maximum number of addresses that are remembered as having shown a member's certificate. */
 const FAMILIAR_MAX = 512;
-/** An idle address can save up this many milliseconds' worth of its packet rate, and spend them in a burst. */
+/** The burst allowance. After being idle, an address may send at once as many packets as its rate allows in this time. */
 const BURST_MS = 100;
 /** An address may not open new connections while its rate limit would make it wait this long or longer. */
 const DEBT_MS_MAX = 1_000;
@@ -21,14 +21,15 @@ const DEBT_MS_MAX = 1_000;
 const ADDRESSES_MAX = 1_024;
 
 /**
- * Sits between the broker's port and aedes, which would otherwise read and process all available data at once. It limits connections and
- * packets per address, and lets connections take turns.
+ * Sits between the broker's port and aedes, the MQTT broker library, which would otherwise process all available data at once. This class
+ * limits connections and packets per address, and makes connections take turns.
  *
- * The broker shares its thread with Raft, so a flood must leave time for Raft and for other clients. An address that exceeds its packet
- * rate has to wait, which holds its average to the limit.
+ * The broker shares its thread with Raft, so a flood of packets must not starve Raft or other clients. When an address exceeds its packet
+ * rate, reading from it pauses until its average rate is back within the limit.
  *
- * If certificates are required, a connection counts against a separate quota until it shows one, so strangers cannot use up the members'
- * quota. A connection from an address that a member has used before goes straight to the members' quota, so strangers cannot lock it out.
+ * If certificates are required, a connection counts against a separate quota until it shows a certificate, so that strangers cannot use up
+ * the members' quota. The exception is a connection from an address that a member has used before. It counts against the members' quota
+ * from the start, so that strangers cannot lock that member out by filling the separate quota.
  */
 export class ClientLimiter {
   readonly #clock: Clock;
@@ -39,7 +40,7 @@ export class ClientLimiter {
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #packetsPerMs: number;
-  /** For each address, the time at which it is back within its rate limit. Every packet moves that time forward. In LRU order. */
+  /** For each address, the time at which it will be back within its rate limit. Each packet delays that time. The map is in LRU order. */
   readonly #usedUntilMs = new Map<string, number>();
 
   constructor(
@@ -71,7 +72,7 @@ export class ClientLimiter {
     return true;
   }
 
-  /** Call this when a client has shown a member's certificate. `tls` wraps a connection that was admitted. */
+  /** Moves a client to the members' quota once it has shown a member's certificate. `tls` is the TLS socket over an admitted connection. */
   promote(tls: Socket): void {
     const address = addressOf(tls);
     const socket = this.#sockets.get(formatEndpoint(address, tls.remotePort));
@@ -124,7 +125,7 @@ interface FairReaderOptions {
   readonly shortcut: Shortcut;
 }
 
-/** Passes a socket's data to its reader in batches of a limited number of packets. */
+/** Replaces a socket's `read` method, so that aedes gets the data in batches of at most `PACKETS_AT_ONCE` packets. */
 class FairReader {
   readonly #options: FairReaderOptions;
   readonly #guard: FrameGuard;
@@ -138,7 +139,7 @@ class FairReader {
     this.#options = options;
     this.#guard = new FrameGuard(packetBytesMax);
     this.#readAll = socket.read.bind(socket);
-    // Node itself calls `read(0)` to refill the buffer.
+    // Pass `read(0)` through, because Node itself calls it to refill the socket's buffer.
     socket.read = (bytes) => (bytes === 0 ? this.#readAll(0) : this.#read());
   }
 
@@ -179,7 +180,7 @@ class FairReader {
 
   #resume(): void {
     this.#isPaused = false;
-    // This tells the reader that more data is available.
+    // Make aedes read again.
     this.#options.socket.emit("readable");
   }
 }
@@ -187,9 +188,9 @@ class FairReader {
 type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPerAddressMax">;
 
 /**
- * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit.
- * When the broker is full, a new connection evicts the newest connection of the address that has the most. If that would not even out
- * the counts, the new connection is refused instead. `alwaysEvicts` never refuses it, so that idle connections cannot lock clients out.
+ * Decides which connections the embedded broker keeps. Anyone who can reach the port can connect, so each address has its own limit. When
+ * the broker is full, the address with the most connections loses its newest one. But if that would not make the counts more even, the new
+ * connection is refused instead. With `alwaysEvicts`, a full broker always evicts, so that idle connections cannot lock clients out.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: QuotaLimits;
@@ -217,7 +218,7 @@ export class ConnectionQuota<Connection> {
     return loser;
   }
 
-  /** Returns false if the connection was not counted. */
+  /** Removes a connection. Returns false if it was not in this quota. */
   delete(address: string, connection: Connection): boolean {
     const held = this.#held.get(address);
     if (held?.delete(connection) !== true) return false;

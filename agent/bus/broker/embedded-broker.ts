@@ -18,7 +18,10 @@ import { addressOf, ClientLimiter, WASTED_COST } from "./client-limiter.ts";
 import { TopicFanout } from "./topic-fanout.ts";
 
 type AedesClient = ReturnType<Aedes["handle"]>;
-/** `payload` may be a view, so copy it to keep it. Returns false for a useless message, which then counts against its publisher's rate. */
+/**
+ * Receives a message in process. `payload` may be a view of a larger buffer, so the receiver must copy it before storing it. Returns false
+ * if the message is useless, which adds `WASTED_COST` to the publisher's packet count.
+ */
 type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 
 interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
@@ -34,21 +37,22 @@ const FORWARD_FREELY_BYTES = 64 * 1024;
 /** The SUBACK return code for a refused subscription (MQTT 3.1.1, 3.9.3). */
 const SUBSCRIPTION_REFUSED = 0x80;
 
-/** A client with aedes's private timer, which disconnects the client when it has been silent for too long [MQTT-3.1.2-24]. */
+/** Exposes the private timer with which aedes disconnects a client that has been silent for too long [MQTT-3.1.2-24]. */
 type TimedClient = AedesClient & { readonly _keepaliveTimer?: NodeJS.Timeout | null };
 
 /**
- * The longest heartbeat interval that aedes can multiply by four and still pass to `setInterval`. Every four heartbeats, aedes publishes
- * the last wills of the clients of any broker that has been silent for three. It uses the wall clock for that, so with a normal interval a
- * clock step (such as the first NTP sync on a box without an RTC) would publish the wills of our own live clients.
+ * A very long heartbeat interval, which in effect disables a check in aedes. Every four heartbeats, aedes looks for brokers that have been
+ * silent for three heartbeats, and publishes the last wills of their clients. The check uses the wall clock, so a clock step (such as the
+ * first NTP sync on a box without an RTC) would publish the wills of this broker's live clients. The value is the largest that still fits
+ * `setInterval` when multiplied by four.
  */
 const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 
 /**
  * This node's own broker: aedes on a TCP server. The node itself uses it in process, without a socket.
  *
- * Memory use is bounded regardless of what clients do; see `BusLimits` and `BrokerAccess`. A client that does not read first loses
- * datagrams, and then its connection.
+ * Memory use is bounded regardless of what clients do; see `BusLimits` and `BrokerAccess`. If a client stops reading, the broker drops its
+ * datagrams, and eventually disconnects it.
  */
 export class EmbeddedBroker implements Route {
   readonly path = OWN_BROKER_PATH;
@@ -61,7 +65,7 @@ export class EmbeddedBroker implements Route {
   readonly #sockets = new Set<Socket>();
   /** The underlying TCP connections, including those that have not finished the TLS handshake. */
   readonly #connections = new Set<Socket>();
-  /** The subscribers of each inbox, newest last. Older ones are stale connections, or belong to a clone of the node. */
+  /** The subscribers of each inbox (a node's topic for datagrams), newest last. Older subscribers are stale, or are clones of the node. */
   readonly #inboxes = new Map<string, readonly AedesClient[]>();
   /** The address of the client whose message is being forwarded. */
   #publisher: string | null = null;
@@ -71,7 +75,10 @@ export class EmbeddedBroker implements Route {
   readonly #ownInboxes = new Map<string, Receiver>();
   /** Tracks which member published a payload while it passes through aedes. */
   readonly #authors = new WeakMap<Buffer, string>();
-  /** For each connection, the inbox for which aedes has accepted a datagram. The access rules never change, so later ones bypass aedes. */
+  /**
+   * The inbox of this node that each connection has already published to through aedes. Later datagrams from that connection to that inbox
+   * bypass aedes, which is safe because the access rules never change.
+   */
   readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly client: TimedClient }>();
   #droppedSlow = 0;
   #url = "";
@@ -193,8 +200,8 @@ export class EmbeddedBroker implements Route {
   }
 
   /**
-   * Disconnects nodes whose certificate comes from a retired cluster key. Connections of `members` stay open: each has proved its identity
-   * with its own key, and closing all of them at once would partition the cluster.
+   * Disconnects nodes whose certificate comes from a retired cluster key, except for the nodes in `members`. Each of those has proved its
+   * identity with its own key, and disconnecting all of them at once would partition the cluster.
    */
   disconnectOutdated(members: readonly string[]): void {
     for (const socket of this.#sockets) {
@@ -242,7 +249,7 @@ export class EmbeddedBroker implements Route {
   }
 
   #accept(socket: Socket): void {
-    // `admit` has closed the socket because it exceeded a limit.
+    // `#admit` may already have closed the socket for exceeding a limit.
     if (socket.destroyed) return;
     const { packetBytesMax, brokerGuestPacketBytesMax } = this.#options.limits;
     if (this.#access.isGuest(socket)) this.#limiter.watch(socket, brokerGuestPacketBytesMax);
@@ -252,7 +259,7 @@ export class EmbeddedBroker implements Route {
     this.#aedes.handle(socket);
   }
 
-  /** Delivers the first packet in `bytes` directly if it is a datagram that may bypass aedes. Returns its length, or 0 if it may not. */
+  /** Delivers the first packet in `bytes` if it is a datagram that may bypass aedes. Returns the packet's length, or 0 if not delivered. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
     if (shortcut === undefined || socket.destroyed) return 0;
@@ -303,7 +310,10 @@ export class EmbeddedBroker implements Route {
     };
   }
 
-  /** A slow client loses datagrams. It must not lose a presence, so it is disconnected instead, and gets the presence on reconnecting. */
+  /**
+   * Decides whether aedes may forward `packet` to `client`. If the client is too slow, a datagram is simply dropped. But a presence must
+   * not be lost, so the client is disconnected, and it gets the retained presence when it reconnects.
+   */
   #mayForward(client: AedesClient, packet: Message): boolean {
     if (!this.#access.mayReceive(client.conn, packet)) return false;
     if (!this.#hasCapacity(client)) {
@@ -311,7 +321,7 @@ export class EmbeddedBroker implements Route {
       if (packet.qos !== 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
     }
-    // aedes writes to the socket only after this turn of the event loop. Up to 2 MiB can pile up by then, so count it as backlog now.
+    // Count the payload as backlog now, because aedes writes it only after this event loop turn, and up to 2 MiB can pile up by then.
     if (this.#pendingBytes.size === 0) this.#options.clock.defer(() => this.#pendingBytes.clear());
     this.#pendingBytes.set(client, (this.#pendingBytes.get(client) ?? 0) + packet.payload.length);
     return true;
@@ -332,7 +342,7 @@ export class EmbeddedBroker implements Route {
 
   #listenToClients(): void {
     this.#aedes.on("subscribe", (subscriptions, client) => {
-      // A client of `requestUnauthenticated` receives only responses, not datagrams.
+      // Do not register the inbox of a `requestUnauthenticated` client, because that client receives only responses, not datagrams.
       if (isRequesterId(client.id)) return;
       for (const { topic, qos } of subscriptions) {
         if (qos >= SUBSCRIPTION_REFUSED || parseNodeTopic(topic)?.kind !== "inbox") continue;

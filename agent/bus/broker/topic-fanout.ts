@@ -14,7 +14,7 @@ export type Deliver = (packet: FanoutPacket, done: () => void) => void;
  * then. One peer with a full socket would therefore block everyone. This class never waits, and `EmbeddedBroker` limits the backlog of slow
  * clients.
  *
- * It supports only the filters that can occur: a topic, `a/b/+` (see `BrokerAccess.maySubscribe`), and aedes's own `$SYS/+/a/b`.
+ * This class supports only the filters in use: an exact topic, `a/b/+` (see `BrokerAccess.maySubscribe`), and aedes's own `$SYS/+/a/b`.
  */
 export class TopicFanout {
   readonly #subscribers = new Map<string, Set<Deliver>>();
@@ -47,7 +47,7 @@ export class TopicFanout {
   }
 }
 
-/** Returns the wildcard filter that matches `topic` (MQTT 3.1.1, 4.7). Of the filters that `TopicFanout` supports, only one can match. */
+/** Returns the only supported wildcard filter that matches `topic` (MQTT 3.1.1, 4.7). `TopicFanout` lists the supported forms. */
 function wildcardFilter(topic: string): string {
   if (topic.startsWith("$SYS/")) return topic.replace(/\/[^/]*/, "/+");
   return `${topic.slice(0, topic.lastIndexOf("/") + 1)}+`;

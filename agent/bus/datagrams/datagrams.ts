@@ -16,7 +16,7 @@ import { FragmentAssembler, FragmentSender } from "./fragments.ts";
 import { type Choice, chooseRoutes, PathConfirmations, type PathHealth, type Route } from "./paths.ts";
 import { ReplayGuard } from "./replay-window.ts";
 
-/** `body` may be a view of the receive buffer, so copy it to keep it. `epoch` is the sender's epoch. */
+/** Handles a datagram. `epoch` is the sender's epoch. `body` may be a view of the receive buffer, so copy it if you keep it. */
 export type DatagramHandler = (from: string, body: Uint8Array, epoch: number) => void;
 
 interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
@@ -30,17 +30,17 @@ interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cipher: ClusterCipher;
   /** Called when a packet cannot be decrypted. */
   readonly onDecryptFailed: (fault: DecryptFailure) => void;
-  /** Called for each fresh datagram, which proves that this epoch of the node is running. */
+  /** Called for each fresh datagram (not a duplicate, and not from an old epoch). It proves that the node is running in `epoch`. */
   readonly onHeard: (nodeId: string, epoch: number) => void;
 }
 
-/** A datagram that carries only path confirmations. It is not confirmed itself. */
+/** The kind of a datagram that only confirms paths (see `PathConfirmations`). The receiver does not confirm it in turn. */
 const CONFIRM_KIND = "$confirm";
-/** A datagram that asks for an immediate confirmation. */
+/** The kind of a probe, which asks the receiver for an immediate confirmation. */
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
 
-/** Limits on buffered `EarlyDatagram`s. The oldest are dropped first. The time limit covers a presence that comes via a slower broker. */
+/** Limits on buffered `EarlyDatagram`s; the oldest are dropped first. The time limit lets a presence arrive through a slower broker. */
 const EARLY_COUNT_MAX = 64;
 const EARLY_BYTES_MAX = 256 * 1024;
 const EARLY_MS_MAX = 1_000;
@@ -54,9 +54,9 @@ interface EarlyDatagram {
 
 export interface SendOptions {
   /**
-   * True for a response that ends an exchange. To save a datagram, the receiver does not confirm the response's path, unless the shortest
-   * route is silent. If the response is lost, the receiver must repeat its request. Leave this false when answering a repeated request, or
-   * a dead path would go unnoticed.
+   * True for a response that ends an exchange. To save a datagram, the receiver then sends no confirmation. If the response is lost, the
+   * receiver must repeat its request. Leave this false when answering a repeated request, or a dead path would go unnoticed. The flag is
+   * ignored while the shortest route is silent (see `PathState`).
    */
   readonly isLast: boolean;
 }
@@ -67,8 +67,8 @@ export type SendResult = "sent" | "no-route" | "congested";
  * Delivers datagrams of any size up to the limit, at most once, to the handler for their kind. Every Raft message passes through here,
  * synchronously from the socket to the handler.
  *
- * Each datagram also confirms the paths on which the receiver's own datagrams arrived. A dead path is therefore detected and avoided long
- * before its connection times out.
+ * Each datagram to a peer also confirms the paths (brokers) over which that peer's datagrams have arrived here. A dead path is therefore
+ * detected and avoided long before its connection times out.
  */
 export class Datagrams {
   readonly #options: DatagramsOptions;
@@ -115,7 +115,7 @@ export class Datagrams {
     return "congested";
   }
 
-  /** Probes a node over this route, even if the node is not known to be on it. */
+  /** Asks a node for an immediate confirmation over `route`, even if the node is not known to be connected to that route's broker. */
   probe(to: string, route: Route): void {
     const { cipher, cluster, epoch } = this.#options;
     const header = { epoch: epoch.current, seq: this.#seq++, path: route.path, heard: [] };
@@ -126,7 +126,7 @@ export class Datagrams {
     if (packet !== null) route.send(inboxTopic(cluster, to), packet);
   }
 
-  /** Handles a packet from the inbox, and never throws on bad input. Returns false if the packet cost a decryption attempt that failed. */
+  /** Handles a packet from the inbox, and never throws on bad input. Returns false only if decryption fails with `wrong-key`. */
   receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
     const { cipher, clock, onDecryptFailed } = this.#options;
     const result = cipher.decryptDatagram(payload, tlsPeer);
@@ -139,7 +139,7 @@ export class Datagrams {
     return true;
   }
 
-  /** Call this when a presence arrives. Retries the datagrams that could not be decrypted yet, and keeps those that are still too early. */
+  /** Call this when a presence arrives. Retries the buffered datagrams, and keeps those whose sender's presence is still missing. */
   retryEarly(): void {
     const { cipher, clock } = this.#options;
     const oldestMs = clock.nowMs() - EARLY_MS_MAX;
@@ -195,7 +195,7 @@ export class Datagrams {
   ): SendResult {
     const { counters, cluster, clock, health, limits, cipher } = this.#options;
     const { routes: all, isDetour } = this.#choose(to);
-    // Send a large datagram over one route only: duplicates would add load to slow nodes, and heartbeats will soon show which route works.
+    // Send a large datagram over one route only, because copies would add load to slow nodes. Heartbeats will soon show which route works.
     const routes = body.byteLength > limits.copyBytesMax ? all.slice(-1) : all;
     if (routes.length === 0) {
       counters.droppedNoRoute += 1;
@@ -226,7 +226,7 @@ export class Datagrams {
     return result;
   }
 
-  /** Sends a datagram that carries only confirmations. Without a route it does nothing, which is harmless: no caller waits for it. */
+  /** Sends a datagram that carries only confirmations. Does nothing if there is no route, which is harmless because no caller waits. */
   #confirm(to: string): void {
     if (this.#choose(to).routes.length > 0) this.#sendOne(to, CONFIRM_KIND, NOTHING, null);
   }

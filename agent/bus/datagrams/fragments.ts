@@ -20,8 +20,8 @@ type AssemblyLimits = Pick<
 const PART_BYTES_MIN = 1024;
 
 /**
- * Reassembles bodies from fragments, which may arrive out of order, interleaved, or not at all. The first fragment reserves the whole
- * body's size against the limits. An incomplete body is dropped `assemblyTimeoutMs` after its latest fragment.
+ * Reassembles bodies from fragments, which may arrive out of order, interleaved, or not at all. The whole body counts against the limits as
+ * soon as its first fragment arrives. An incomplete body is dropped `assemblyTimeoutMs` after its latest fragment.
  */
 export class FragmentAssembler {
   readonly #limits: AssemblyLimits;
@@ -43,7 +43,6 @@ export class FragmentAssembler {
     return this.#dropped;
   }
 
-  /** Bytes reserved for incomplete bodies. */
   get reservedBytes(): number {
     return this.#bytes;
   }
@@ -147,7 +146,7 @@ interface Outgoing {
 
 interface Queue {
   readonly bodies: Outgoing[];
-  /** The queue is dropped if no fragment could be sent by this time. The receiver will have discarded the incomplete body by then. */
+  /** If no further fragment has been sent by this time, the queue is dropped, because the receiver has discarded the incomplete body. */
   deadlineMs: number;
 }
 
@@ -155,8 +154,8 @@ interface Queue {
 const POLL_MS = 2;
 
 /**
- * Sends large bodies in fragments, one body at a time per receiver, and only as fast as the route drains. A 16 MiB burst in the socket
- * would delay heartbeats for longer than an election timeout.
+ * Sends large bodies in fragments, one body at a time per receiver, and only as fast as the route drains. Writing a 16 MiB body to the
+ * socket at once would delay heartbeats for longer than an election timeout.
  */
 export class FragmentSender {
   readonly #options: FragmentSenderOptions;
@@ -170,7 +169,7 @@ export class FragmentSender {
     this.#nextPump = options.scope.timeout();
   }
 
-  /** The total size of the bodies that are not fully sent. */
+  /** The total size of the queued bodies, including those that are partly sent. */
   get queuedBytes(): number {
     return this.#queuedBytes;
   }

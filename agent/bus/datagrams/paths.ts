@@ -3,7 +3,7 @@ import type { Timeout } from "../../platform/async/scope.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 
-/** The path number of this node's own broker. Links to other brokers get higher numbers. */
+/** A path is the number that this node gives to a broker. Its own broker has path 0, and links to other brokers get higher numbers. */
 export const OWN_BROKER_PATH = 0;
 
 /** A route for datagrams to one node, through one broker. */
@@ -21,22 +21,22 @@ export interface Route {
 export interface Choice {
   /** The routes on which to send the datagram. A route that is known to work (`proven`) comes last. Empty if there is no route. */
   readonly routes: readonly Route[];
-  /** True if the shortest route is silent. */
+  /** True if the shortest route is silent, which means that a confirmation on it is overdue. */
   readonly isDetour: boolean;
 }
 
 /**
- * Chooses the routes for a datagram from `candidates`, which is sorted shortest first. Normally that is just the first route. If that route
- * is silent, the datagram is sent over each following route, up to and including the first proven one. Silent routes are skipped, except
- * for an occasional retry. The receiver keeps whichever copy arrives first.
- *
- * If all routes are silent, they are tried in turn, because the node may come back on any of them.
+ * Chooses the routes for a datagram from `candidates`, which is sorted shortest first. See `PathState` for the states of a route.
+ * - Normally, only the first route is chosen.
+ * - If the first route is silent, the following routes are chosen, up to and including the first proven one. Silent routes are skipped,
+ *   except for an occasional retry. The receiver keeps whichever copy arrives first.
+ * - If all routes are silent, they are tried in turn, because the node may come back on any of them.
  */
 export function chooseRoutes(
   candidates: Iterable<Route>,
   health: {
     readonly state: (route: Route) => PathState;
-    /** Returns when this route was last used. */
+    /** Returns the time at which this route was last used. */
     readonly sentMs: (route: Route) => number;
   },
 ): Choice {
@@ -68,11 +68,11 @@ export type PathState =
   | "due";
 
 interface PathRecord {
-  /** When the oldest unconfirmed datagram was sent; null if all are confirmed. */
+  /** The time at which the oldest unconfirmed datagram was sent; null if all are confirmed. */
   unconfirmedMs: number | null;
   sentMs: number;
   confirmedMs: number;
-  /** The slowest recent confirmation time. */
+  /** The longest that a recent confirmation took to arrive. */
   slowestMs: number;
 }
 
@@ -105,12 +105,12 @@ export class PathHealth {
     return nowMs - record.confirmedMs < this.#limits.probeMs ? "proven" : "untried";
   }
 
-  /** Returns when this path was last used, or negative infinity if never. */
+  /** Returns the time at which this path was last used, or negative infinity if it never was. */
   sentMs(nodeId: string, path: number): number {
     return this.#nodes.get(nodeId)?.get(path)?.sentMs ?? Number.NEGATIVE_INFINITY;
   }
 
-  /** Records that a datagram that needs confirmation was sent on this path. */
+  /** Records that a datagram was sent on this path, and that a confirmation is expected. */
   sent(nodeId: string, path: number, nowMs: number): void {
     const paths = this.#nodes.get(nodeId) ?? new Map<number, PathRecord>();
     this.#nodes.set(nodeId, paths);
@@ -206,7 +206,7 @@ export class PathConfirmations {
         return;
       }
       confirm(nodeId);
-      // If there was no route, `confirm` has not removed the entry.
+      // `confirm` normally removes the entry through `take`, but not if there was no route to the node.
       this.#heard.delete(nodeId);
     }
   }

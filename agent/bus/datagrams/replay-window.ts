@@ -4,8 +4,8 @@ import { isNewerEpoch } from "../presence.ts";
 
 /**
  * Detects duplicates with a sliding bit window over sequence numbers (RFC 6479). A number above the window advances it, a number inside is
- * accepted once, and a number below is rejected because it may be a duplicate. MQTT duplicates and reorders messages, so the window must be
- * wider than the reordering.
+ * accepted once, and a number below is rejected because it may be a duplicate. MQTT can duplicate and reorder messages, so the window must
+ * be wide enough that a late message still falls inside it.
  *
  * The bits form a ring of 32-bit words. One extra word lets the window advance by clearing whole words without losing a needed bit.
  */
@@ -20,7 +20,7 @@ export class ReplayWindow {
     this.#words = new Uint32Array(windowSize / 32 + 1);
   }
 
-  /** True the first time for each `seq` that is not too old; false otherwise. */
+  /** Records `seq`, and returns true if it is new. Returns false if it is a duplicate or below the window. */
   accept(seq: number): boolean {
     if (seq > this.#highest) this.#advance(seq);
     else if (seq <= this.#highest - this.#windowSize) return false;
@@ -42,7 +42,7 @@ export class ReplayWindow {
   }
 }
 
-/** Keeps one window per sender, for its newest epoch. At the limit, the least recently active sender is evicted. */
+/** Keeps a `ReplayWindow` for each sender's newest epoch. Beyond `sendersMax` senders, the least recently active one is evicted. */
 export class ReplayGuard {
   readonly #windowSize: number;
   readonly #senders: LruCache<{ readonly epoch: number; readonly window: ReplayWindow }>;

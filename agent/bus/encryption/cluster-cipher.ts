@@ -29,7 +29,7 @@ import {
  * - `sender-keyless`: the sender has no cluster key (it uses `KEYLESS_RING`), and this node has one;
  * - `receiver-keyless`: the sender has a cluster key, and this node has none;
  * - `wrong-key`: the packet uses another cluster key, or is corrupt or forged;
- * - `misdirected`: the packet is for a channel that this process does not have, for example one of this node's previous process;
+ * - `misdirected`: the packet is for a channel that this process does not have, such as a channel to this node's previous process;
  * - `malformed`: the bytes are not a packet.
  */
 export const DECRYPT_FAILURES = [
@@ -43,7 +43,7 @@ export type DecryptFailure = (typeof DECRYPT_FAILURES)[number];
 
 export interface DecryptedDatagram {
   readonly plain: Buffer;
-  /** The sender's node ID, as the channel proves it. */
+  /** The sender's node ID. It is authentic, because only that node can send on the packet's channel. */
   readonly from: string;
 }
 
@@ -57,10 +57,10 @@ export type TlsPeer = string | null;
 export const ENCRYPTED_DATAGRAM = 1;
 export const ENCRYPTED_PRESENCE = 2;
 export const SIGNED_WILL = 3;
-/** 4 and 5 are `UNAUTHENTICATED_REQUEST` and `UNAUTHENTICATED_RESPONSE`. */
+/** The values 4 and 5 are taken by `UNAUTHENTICATED_REQUEST` and `UNAUTHENTICATED_RESPONSE`. */
 export const DIRECT_DATAGRAM = 6;
 
-/** This prefix of a key's ID is enough to distinguish the few keys in a ring. */
+/** The number of leading bytes of a key's ID that a presence header carries. That is enough to distinguish the few keys in a ring. */
 const SHORT_ID_BYTES = 4;
 export const CHANNEL_ID_BYTES = 8;
 const PROCESS_BYTES = 32;
@@ -104,19 +104,21 @@ export interface ClusterCipherOptions {
 }
 
 /**
- * Encrypts with keys derived from the cluster key and from a key agreement between two processes. The packet formats are:
- * - datagram: [1, channel (8), number (12), envelope, tag (16)]
- * - presence: [2, cluster key (4), process (32), number (12), encrypted [node's public key (32), signature (64), message], tag (16)]
+ * Encrypts and decrypts the packets of the bus. Keys are derived from the cluster key and from a key agreement between two processes. For
+ * that agreement, each process has its own public key, the process key. The packet formats are, with sizes in bytes:
+ * - datagram: [1, channel ID (8), nonce (12), encrypted envelope, tag (16)]
+ * - presence: [2, cluster key ID (4), process key (32), nonce (12), encrypted [node's public key (32), signature (64), message], tag (16)]
  * - last will: [3, node's public key (32), signature (64), message]
- * - direct: [6, channel (8), envelope]
+ * - direct datagram: [6, channel ID (8), envelope]
  *
- * Every part of an encrypted packet is authenticated: the header selects the key, the number is the nonce, and the tag covers the rest.
+ * Every part of an encrypted packet is authenticated: the header selects the key, and the tag depends on the nonce and the ciphertext.
  *
- * A direct datagram travels over TLS from sender to receiver, so it needs no second encryption. It is accepted only if the certificate
- * belongs to the channel's sender. The channel ID is not secret. It only filters out other processes, revoked nodes and retired keys.
+ * A direct datagram travels over one TLS connection from sender to receiver, so it needs no second encryption. It is accepted only if the
+ * TLS certificate belongs to the channel's sender. Its channel ID is not a secret. The ID only serves to reject packets that come from
+ * other processes or revoked nodes, or that use a retired key.
  *
- * A node signs its process key in its presence, so no member can impersonate another. A last will is signed but not encrypted: the broker
- * stores it at connect time, and the cluster key may be retired before it is published. It reveals only which connection ended.
+ * A node signs its process key in its presence, so no member can impersonate another. A last will is signed but not encrypted, because the
+ * cluster key may be retired while the broker still holds the will. A will reveals only which connection ended.
  */
 export class ClusterCipher {
   readonly #encryptor = new Encryptor();
@@ -137,7 +139,7 @@ export class ClusterCipher {
     this.#inUse = this.#install(options.ring);
   }
 
-  /** Encrypts for the current process of the node `to`. Null until that node's presence has arrived. */
+  /** Encrypts a datagram for the current process of the node `to`. Returns null until that node's presence has arrived. */
   encryptDatagram(to: string, plain: Buffer, tlsPeer: TlsPeer = null): Buffer | null {
     const channel = this.#peers.get(to)?.channels.get(this.#inUse.number);
     if (channel === undefined) return null;
@@ -175,8 +177,8 @@ export class ClusterCipher {
   /**
    * Decrypts a presence, and checks that the node `nodeId` signed it. Then opens the channels to that node's process.
    *
-   * Every broker delivers each presence, and checking a signature is expensive. So a message of a known process is dropped as `redundant`,
-   * without that check, if `isRedundant` says that accepting it would change nothing.
+   * Each presence arrives once from every broker, and checking a signature is expensive. So if the process is already known and
+   * `isRedundant` says that the message would change nothing, this skips the check and returns `redundant`.
    */
   decryptPresence(
     nodeId: string,
@@ -206,12 +208,12 @@ export class ClusterCipher {
     return message;
   }
 
-  /** The number of the cluster key that encrypts. */
+  /** The number of the cluster key that is used for encryption. */
   get inUse(): number {
     return this.#inUse.number;
   }
 
-  /** Null until the node's presence has arrived. */
+  /** Returns a node's public identity key, or null until the node's presence has arrived. */
   publicKeyOf(nodeId: string): Uint8Array | null {
     return nodeId === this.#nodeId ? this.#publicKey : (this.#peers.get(nodeId)?.publicKey ?? null);
   }
@@ -234,7 +236,7 @@ export class ClusterCipher {
     return found;
   }
 
-  /** Verifies a last will. It may only report that a connection has ended, because anyone can sign one without the cluster key. */
+  /** Verifies a last will. Signing a will needs no cluster key, so a will is rejected if it says that the node is up or has a body. */
   #verifyWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     const message = this.#verify(nodeId, "last will", [], packet.subarray(1));
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;
@@ -335,8 +337,8 @@ interface Channel {
 }
 
 /**
- * Derives a channel from the secret that only the two processes share. No other member can send on it. Recorded traffic cannot be replayed
- * once either process has ended, or decrypted by someone who later obtains the cluster key.
+ * Derives a channel from the cluster key and a secret that only the two processes share, so no other member can send on the channel.
+ * Recorded traffic cannot be replayed once either process has ended. An attacker who later obtains the cluster key cannot decrypt it.
  */
 function channelBetween(
   from: ChannelEnd,

@@ -37,8 +37,8 @@ export function ringOf(secret: Uint8Array): KeyRing {
 }
 
 /**
- * The key ring of an agent that has no cluster key, so that all agents can use the same protocol. Its key is public and protects nothing,
- * so the settings confine such an agent to loopback. A node with a cluster key never accepts this key.
+ * The key ring of an agent that has no cluster key. It exists so that all agents can use the same protocol. Its key is publicly known and
+ * protects nothing, so the settings confine such an agent to loopback. A node with a cluster key never accepts this key.
  */
 export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
 
@@ -47,7 +47,7 @@ export function keyIdOf(secret: Uint8Array): Buffer {
   return derive(secret, [], ["key id"], ID_BYTES);
 }
 
-/** The DER prefixes of raw 32-byte X25519 keys (RFC 7748), which two processes use to agree on a shared secret. */
+/** The prefixes that turn a raw 32-byte X25519 key (RFC 7748) into DER. Two processes use such keys to agree on a shared secret. */
 const SPKI_HEAD = Buffer.from("302a300506032b656e032100", "hex");
 const PKCS8_HEAD = Buffer.from("302e020100300506032b656e04220420", "hex");
 
@@ -92,12 +92,12 @@ const TAG_BYTES = 16;
 /**
  * The only place that encrypts. Reusing a nonce with the same key would reveal both plaintexts and allow forgery (NIST SP 800-38D, 8). Two
  * rules prevent that:
- * - Each encryptor's owner generates a fresh `AgreementKey`, and derives all encryption keys from it. No other process has those keys, even
- *   after a restart, a cloned data directory, a clock change or a restored backup.
+ * - Each encryptor's owner generates a fresh `AgreementKey`, and derives all encryption keys from it. So no other process encrypts with
+ *   those keys, even if the agent restarts, the data directory is cloned, the clock changes or a backup is restored.
  * - The nonce is a counter over all packets that the encryptor encrypts, regardless of the key.
  *
- * These keys therefore must not come from the `Random` port, which can repeat a run. The one exception to the guarantee is a virtual
- * machine that is rolled back together with its memory, because its counter then repeats.
+ * An `AgreementKey` must therefore not come from the injected `Random`, whose output can be replayed. The two rules fail only if a virtual
+ * machine is rolled back together with its memory, because the counter then repeats.
  */
 export class Encryptor {
   #number = 0;
@@ -131,7 +131,7 @@ export function decrypt(key: KeyObject, headerBytes: number, packet: Buffer): Bu
   });
   decipher.setAuthTag(packet.subarray(end));
   const plain = decipher.update(packet.subarray(start, end));
-  // Capturing a stack trace takes several times as long as decrypting, and anyone can send packets that fail.
+  // Turn off stack traces, because anyone can make `final` throw, and capturing a trace takes several times as long as decrypting.
   const { stackTraceLimit } = Error;
   Error.stackTraceLimit = 0;
   try {

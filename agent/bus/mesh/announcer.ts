@@ -13,7 +13,7 @@ interface AnnouncerOptions extends Pick<Context, "scope" | "clock"> {
 
 /**
  * Holds this node's presence, numbers its revisions, and decides when to publish it. Changes are published promptly, at most once per
- * `presenceIntervalMs`. Every node receives a change from every broker, so a presence must hold nothing that changes with each write.
+ * `presenceIntervalMs`. Each change reaches every node once per broker, so a presence must not contain values that change with every write.
  */
 export class Announcer {
   readonly #options: AnnouncerOptions;
@@ -42,7 +42,7 @@ export class Announcer {
     if (JSON.stringify(body) !== this.#published.key) this.repeat();
   }
 
-  /** Republishes, within the rate limit. Call this when the presence has changed, or when a broker holds a wrong one or none. */
+  /** Republishes the presence, within the rate limit. Call this when it has changed, or when a broker's copy is wrong or missing. */
   repeat(): void {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceIntervalMs);
   }
@@ -52,7 +52,7 @@ export class Announcer {
     if (this.#body !== null) this.#schedule(this.#options.limits.presenceSlowIntervalMs);
   }
 
-  /** Builds the message for one connection, on which the broker sees this node at `localAddress`. */
+  /** Builds the presence message for one broker connection. `localAddress` is this node's IP address on that connection. */
   message(state: "up" | "down", connection: number, localAddress: string | null): PresenceMessage {
     const body = this.#body === null ? null : withSeenAddress(this.#body, localAddress);
     const { nodeId, epoch } = this.#options;

@@ -31,7 +31,7 @@ export interface BrokerLinkOwner {
   readonly isAlone: boolean;
   /** Called once the link is connected and subscribed, and the broker has delivered a test message. */
   linkUp(link: BrokerLink): void;
-  /** Called as soon as the socket closes. `wasUp` is false for a failed attempt. */
+  /** Called when a connection ends or an attempt to connect fails. `wasUp` is false for a failed attempt and after `renew`. */
   linkDown(link: BrokerLink, wasUp: boolean): void;
   /** Called when the link learns which node runs the broker. */
   linkOwner(link: BrokerLink): void;
@@ -47,20 +47,21 @@ interface BrokerLinkOptions extends Context, BrokerClientOptions {
   readonly owner: BrokerLinkOwner;
 }
 
-/** After this long on one connection, raised timeouts are halved. */
+/** Failures raise a link's timeouts. Once a connection has lasted this long, the raised timeouts are halved. */
 const RELAX_MS = 10 * 60_000;
-/** A link's test message to its own inbox. No datagram begins with this byte. */
+/** The test message that a link sends to this node's inbox, to check that the broker delivers. No datagram begins with this byte. */
 export const ECHO = Buffer.from([0]);
-/** A broker is abandoned after this many consecutive pings without any delivered message. */
+/** A link drops its connection if the broker delivers no message for this many ping intervals in a row. */
 const SILENT_PINGS_MAX = 2;
 const NO_FAULT: LinkFault = { code: null, reason: "" };
 const NOT_TRIED = disconnected("not connected yet");
 
 /**
- * A connection to one broker that reconnects whenever it ends. Each attempt has its own `MqttClient`, so messages queued on one connection
- * are never sent on the next.
+ * A connection to one broker. The link reconnects whenever the connection ends. Each attempt has its own `MqttClient`, so messages queued
+ * on one connection are never sent on the next.
  *
- * The states cycle through `waiting`, `connecting` and `up`. A link is `parked`, and retried much later, if it is redundant.
+ * The state cycles through `waiting`, `connecting` and `up`. A link that leads to this node's own broker, or to a broker that is already
+ * linked, is `parked`: it disconnects and retries much later.
  */
 export class BrokerLink implements Route {
   readonly url: string;
@@ -109,8 +110,8 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * The node that runs this broker, remembered while the link is down; null for a site broker. With TLS, the ID is taken only from the
-   * broker's certificate. Otherwise a broker could pose as another node's, and make this node drop its real link to that node.
+   * The ID of the node that runs this broker; null if no agent runs it. The ID is kept while the link is down. With TLS, it is taken only
+   * from the broker's certificate. Otherwise a broker could claim another node's ID, and this node would drop its real link to that node.
    */
   get nodeId(): string | null {
     return this.#nodeId;
@@ -120,7 +121,7 @@ export class BrokerLink implements Route {
     return this.#socket && this.#options.tls.peerNodeId(this.#socket);
   }
 
-  /** The node that runs this broker, if it uses a different cluster key. */
+  /** The node that runs this broker, if the last attempt to connect failed because that node uses a different cluster key. */
   get foreignNode(): string | null {
     return this.#foreignNode;
   }
@@ -199,7 +200,7 @@ export class BrokerLink implements Route {
     if (this.#client !== null) this.#abort(this.#client, disconnected(reason));
   }
 
-  /** Ends a parked state early. */
+  /** Reconnects a parked link now, without waiting for its retry delay. */
   unpark(): void {
     if (this.#state !== "parked") return;
     this.#stateTimeout.cancel();
@@ -220,7 +221,7 @@ export class BrokerLink implements Route {
     await this.#end(announceDown);
   }
 
-  /** An orderly end waits for acknowledgements and sends DISCONNECT. Otherwise the socket closes at once, triggering the last will. */
+  /** Disconnects. If `orderly`, waits for acknowledgements and sends DISCONNECT. Otherwise closes at once, triggering the last will. */
   async #end(orderly: boolean): Promise<void> {
     const client = this.#client;
     const socket = this.#socket;
@@ -263,8 +264,8 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * Asks which node runs the broker, and sends a test message. The link reads and publishes presence only after this handshake, so a link
-   * that turns out to be redundant leaves no trace.
+   * Finds out which node runs the broker, and sends a test message. The link reads and publishes presence only after this handshake, so
+   * that a link that turns out to be redundant leaves no presence on the broker.
    */
   #handshake(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
@@ -281,7 +282,7 @@ export class BrokerLink implements Route {
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
-    // If failures raised the timeouts, halve them later. That takes a reconnect, as a connection's keep-alive is fixed [MQTT-3.1.2-23].
+    // If failures raised the timeouts, halve them later. That needs a reconnect, because the keep-alive is set at connect [MQTT-3.1.2-23].
     if (this.#limits !== limits)
       this.#stateTimeout.set(RELAX_MS, () => {
         this.#limits = withLinkTimeout(limits, this.#limits.connectTimeoutMs / 2);
@@ -294,7 +295,7 @@ export class BrokerLink implements Route {
     if (owner.announced) this.publishPresence("up");
   }
 
-  /** Ends the connection if the broker refuses the subscription. */
+  /** Subscribes to `filters` and then calls `granted`. Ends the connection if the broker refuses the subscription. */
   #subscribe(client: MqttClient, filters: ISubscriptionMap, granted?: () => void): void {
     client.subscribe(filters, (error, grants) => {
       // If this node is closing the connection, the real reason is already recorded.
@@ -307,8 +308,8 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * Call this for each ping response. A broker can answer every ping and still forward nothing, because of its ACL, a full queue or a
-   * partial hang. So if nothing was delivered between two pings, this node sends a message to its own inbox.
+   * Checks that the broker still delivers messages. Call this for each ping response. A broker can answer every ping and still forward
+   * nothing, because of its ACL, a full queue or a partial hang. So if nothing arrived between two pings, the link sends a test message.
    */
   #checkDelivery(client: MqttClient): void {
     const silentPings = this.#pings++;
@@ -366,9 +367,9 @@ export class BrokerLink implements Route {
       this.#fault = disconnected(
         "the broker closed the connection without responding (use mqtts:// if it requires TLS)",
       );
-    // Keep backing off if the broker accepts connections and drops them at once, rather than retrying ten times a second.
+    // Reset the backoff only after a lasting connection. Otherwise a broker that drops each connection would get ten attempts a second.
     if (wasUp && clock.nowMs() - this.#upSinceMs > limits.reconnectMaxMs) this.#backoff.reset();
-    // Do not hurry to reconnect to a node with another cluster key: it cannot help, and each attempt costs both sides a handshake.
+    // Retry sooner if no link is up, except to a node with another cluster key: it cannot help, and each try costs both sides a handshake.
     const isUrgent = owner.isAlone && this.#foreignNode === null;
     this.#schedule(this.#backoff.nextMs(isUrgent ? limits.reconnectAloneMaxMs : undefined));
     owner.linkDown(this, wasUp);

@@ -30,8 +30,8 @@ interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "brokerO
 }
 
 /**
- * Manages this node's own broker and its links to other brokers. It decides which links to keep, and finds the routes to a node: that
- * node's broker (one hop), this node's broker (also one hop), and any other broker on which the node is present.
+ * Manages this node's own broker and its links to other brokers. It decides which links to keep, and finds the routes to a peer. A route
+ * goes through the peer's broker (one hop), this node's broker (also one hop), or any other broker to which both nodes are connected.
  */
 export class BrokerMesh implements BrokerLinkOwner {
   readonly heard: HeardPresence;
@@ -128,7 +128,7 @@ export class BrokerMesh implements BrokerLinkOwner {
       ownUrl: broker?.url ?? null,
       peers,
       triedSinceMs,
-      // List the working links first, so that none is replaced by another URL for the same broker.
+      // List the connected URLs first, so that a working link is not replaced by a link to another URL of the same broker.
       found: [...this.#serving(), ...this.#found],
       max: limits.linksMax,
     });
@@ -153,14 +153,14 @@ export class BrokerMesh implements BrokerLinkOwner {
     if (brokerUrl !== null) this.#links.get(brokerUrl)?.start();
   }
 
-  /** Sends through every connected broker. This is for a node whose presence cannot be decrypted, so its location is unknown. */
+  /** Sends to a node through every connected broker. Use this if the node's presence cannot be decrypted, so that no route is known. */
   sendEverywhere(nodeId: string, payload: Buffer): void {
     const inbox = inboxTopic(this.#options.cluster, nodeId);
     this.#options.broker?.publish(inbox, payload);
     for (const link of this.#links.values()) link.send(inbox, payload);
   }
 
-  /** Sends `request` in turn to each broker with presence that this node cannot decrypt. Resolves with the first response, or null. */
+  /** Sends `request` through each broker that has nodes with another cluster key, in turn. Resolves with the first response, or null. */
   async requestUnauthenticated<Result>(request: UnauthenticatedRequest<Result>): Promise<Result | null> {
     const { logins, broker } = this.#options;
     for (const name of this.heard.brokersWithOtherKey) {
@@ -176,7 +176,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   keysChanged(members: readonly string[], revoked: readonly string[]): void {
     const { broker, peers, clock } = this.#options;
     broker?.disconnectOutdated(members);
-    // Reconnect to the brokers of non-members, whose key may now be invalid. Without a new TLS handshake, they would still get presence.
+    // A non-member's key may now be invalid. Force a new TLS handshake with its broker, or that broker would keep getting our presence.
     for (const link of this.#links.values())
       if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
     for (const nodeId of revoked)
@@ -248,7 +248,7 @@ export class BrokerMesh implements BrokerLinkOwner {
       if (up && nodeId !== null && peers.get(nodeId)?.up === true) yield url;
   }
 
-  /** Republishes this node's presence if a broker holds a wrong one, such as the will of a replaced connection or a replayed message. */
+  /** Republishes this node's presence if a broker's copy is wrong, for example a replayed message or the last will of an old connection. */
   #checkOwnPresence(message: PresenceMessage | null, isLive: boolean): void {
     const { epoch, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
@@ -287,7 +287,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 }
 
-/** The share of links reserved for discovered brokers. However many peers are known, the rest of the cluster may be on one of those. */
+/** The share of links reserved for discovered brokers. Even if many peers are known, other nodes may be only on a discovered broker. */
 const FOUND_SHARE = 1 / 4;
 
 /**

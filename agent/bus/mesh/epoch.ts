@@ -11,7 +11,7 @@ export interface DuplicateIdentity {
 
 interface EpochOptions extends Context {
   readonly epoch: number;
-  /** Persists a newer epoch, so that the next start does not fall behind it. */
+  /** Persists a new epoch, so that the agent does not use an older one after a restart. */
   readonly keepEpoch: (epoch: number) => Promise<void>;
   readonly limits: { readonly retakeMs: number; readonly retakeAfterEndMs: number };
   /** True while this node is an active member of a cluster. */
@@ -24,14 +24,14 @@ interface EpochOptions extends Context {
 const TRIES_MISSED = 2.5;
 
 /**
- * Holds this node's epoch. Peers accept only a node's newest epoch, so another process with the same identity and a newer epoch cuts this
- * node off. This node then takes an even newer epoch:
- * - It does so at once the first time, and then at most once per `retakeMs`. Two live agents thus take their epochs in quick succession,
- *   and disrupt each other only briefly.
+ * Holds this node's epoch. Peers accept only a node's newest epoch. So if another process announces a newer epoch with the same identity,
+ * this process is overtaken: peers ignore it. It recovers by taking an even newer epoch:
+ * - It does so at once the first time, and then at most once per `retakeMs`. If both processes keep running, their timers therefore fire
+ *   almost together, and the process that goes second is overtaken only briefly each time.
  * - If the other process has stopped, the minimum interval is only `retakeAfterEndMs`.
- * - If this node is not a cluster member and the other process is a live member, this node always waits `retakeMs` first.
+ * - If the other process is a running cluster member and this one is not a member, this one always waits `retakeMs` first.
  *
- * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
+ * While this process is overtaken, it publishes no presence, because that would only overwrite the presence of the other process.
  */
 export class Epoch implements CurrentEpoch {
   readonly #options: EpochOptions;
@@ -54,7 +54,7 @@ export class Epoch implements CurrentEpoch {
     return this.#current;
   }
 
-  /** True while peers accept another process as this node. */
+  /** True while another process with this node's identity has a newer epoch, so that peers ignore this process. */
   get isOvertaken(): boolean {
     return isNewerEpoch(this.#newest, this.#current);
   }
@@ -67,17 +67,17 @@ export class Epoch implements CurrentEpoch {
     return clock.nowMs() - heardMs > TRIES_MISSED * limits.retakeMs ? null : { name, address };
   }
 
-  /** Handles a presence message for this node's own ID. `isLive` is false if the broker had only retained it. */
+  /** Handles a presence message that carries this node's own ID. `isLive` is false for a retained message, which may be old. */
   hear(message: PresenceMessage, isLive: boolean): void {
     const { epoch, up, body } = message;
     const isFromOther = isNewerEpoch(epoch, this.#current);
-    // Forget the duplicate agent once it is down. Its last will may carry a newer epoch than any that it announced while it was up.
+    // Forget the duplicate agent once it is down. Also match newer epochs, because its last will may carry one that it never announced.
     if (!up && (isFromOther || epoch === this.#duplicate?.epoch)) this.#duplicate = null;
     if (this.#options.scope.isClosed || !isFromOther || isNewerEpoch(this.#newest, epoch)) return;
     this.#newest = epoch;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
-    // Only a running agent can publish a live message.
+    // Only a live message proves that the other agent is running, because a retained message may outlast its sender.
     const isDuplicate = up && isLive;
     if (isDuplicate) this.#noteDuplicate(message);
     if (!up) this.#takeAt(this.#takenMs + limits.retakeAfterEndMs);

@@ -23,26 +23,26 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   /** Called when a node's presence has arrived, so its datagrams can now be decrypted. */
   readonly onPresence: () => void;
   readonly onDecryptFailed: (fault: DecryptFailure, nodeId: string) => void;
-  /** Returns the node that runs the broker, null for a site broker, or undefined if there is no link to it. */
+  /** Returns the node that runs the broker. Returns null for a site broker, which no agent runs, and undefined if there is no link. */
   readonly brokerOwner: (broker: string) => string | null | undefined;
-  /** Called when a broker delivers a presence for this node itself. `message` is null if it was cleared or unreadable. */
+  /** Called when a broker delivers this node's own presence. `message` is null if the presence was cleared or is unreadable. */
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
 
-/** A node with this cluster's name whose cluster key differs from ours. One side may have no key. Anyone can forge a mismatch. */
+/** A node that uses this cluster's name, but not the same cluster key. One side may have no key at all. Anyone can forge a mismatch. */
 export interface KeyMismatch {
   readonly nodeId: string;
   readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
 }
 
-/** A presence that could not be decrypted. It is kept so that a new key can decrypt it, because brokers do not send it again. */
+/** A presence that could not be decrypted. Brokers do not send it again, so it is kept and retried when the cluster keys change. */
 interface Undecrypted extends KeyMismatch {
   readonly broker: string;
-  /** Null if no presence was received, because the node's own broker refused the connection. */
+  /** Null if the broker of the node `nodeId` refused the connection, so that no presence was received. */
   readonly payload: Buffer | null;
 }
 
-/** The most `Undecrypted` entries per broker, so that forgeries on one broker cannot crowd out the others. Members are always kept. */
+/** The limit of `Undecrypted` entries. It is per broker, so that forgeries on one broker cannot crowd out others. Members are exempt. */
 const UNDECRYPTED_MAX = 32;
 
 /** Queues and decrypts the presence messages from all brokers, and passes the valid ones to the peer table. */
@@ -61,7 +61,7 @@ export class HeardPresence {
     const { scope, limits, counters } = this.#options;
     const nodeId = parseNodeTopic(topic)?.nodeId;
     if (nodeId !== undefined) this.#undecrypted.delete(`${nodeId} ${broker}`);
-    // The last will of an unknown node carries no information, and anyone can invent nodes.
+    // Drop the last will of an unknown node, because it carries no information and anyone can invent node IDs.
     if (nodeId === undefined || (payload[0] === SIGNED_WILL && !this.#isKnown(nodeId))) {
       counters.droppedPresence += 1;
       return;
@@ -74,7 +74,7 @@ export class HeardPresence {
         read: (raw) => this.#read(broker, raw),
       });
     this.#queues.set(broker, queue);
-    // Truncate an oversized message to save memory. The one extra byte makes `#read` still reject it as too large.
+    // Truncate an oversized message to save memory. Keep one byte more than the limit, so that `#read` still rejects it.
     queue.add({ nodeId, payload: payload.subarray(0, limits.presenceBytesMax + 1), isLive });
   }
 
@@ -106,7 +106,7 @@ export class HeardPresence {
     return [...faults].map(([nodeId, fault]) => ({ nodeId, fault }));
   }
 
-  /** The brokers that hold a presence with another cluster key. */
+  /** The brokers on which a node with another cluster key was found. */
   get brokersWithOtherKey(): ReadonlySet<string> {
     const found = [...this.#undecrypted.values()].filter(({ fault }) => fault === "wrong-key");
     return new Set(found.map(({ broker }) => broker));
@@ -138,9 +138,9 @@ export class HeardPresence {
       if (isSelf) onOwnPresence(null, isLive);
     } else if (isSelf) onOwnPresence(message, isLive);
     else {
-      // An agent's broker drops a retained presence when its node disconnects. On any other broker, a retained presence may be stale.
+      // On an embedded broker, a retained presence never outlasts its connection. Other brokers may restore a stale one after a restart.
       const mayBeStale = !isLive && (owner ?? null) === null;
-      // On a site broker, a new presence may be a replay from a node that is gone, so the node must confirm it.
+      // On a site broker, even a live presence may be a replay. So if the node is not yet known to be there, it must confirm the presence.
       const isClaim = mayBeStale || (isSiteBroker && !peers.isPresent(subject, broker));
       if (!peers.observe(broker, message, clock.nowMs(), isClaim)) counters.droppedPresence += 1;
       else if (message.up) this.#options.onPresence();
@@ -152,7 +152,7 @@ export class HeardPresence {
     const { cipher, peers, onDecryptFailed, nodeId } = this.#options;
     const result = cipher.decryptPresence(subject, payload, (message) => peers.isRedundant(broker, message));
     if (typeof result !== "string" || result === "redundant") return result;
-    // Log no advice about keys for a last will, because its node is gone.
+    // Do not report a failure for a last will. Advice about keys would be useless, because the will's node is gone.
     if (payload[0] === SIGNED_WILL) return null;
     onDecryptFailed(result, subject);
     if (result !== "malformed" && result !== "misdirected" && subject !== nodeId)
@@ -200,7 +200,7 @@ export class PresenceQueue {
   readonly #known = new Map<string, RawPresence>();
   readonly #strangers = new Map<string, RawPresence>();
   #usedUntilMs = Number.NEGATIVE_INFINITY;
-  /** Set while the broker has used up its time. */
+  /** The timer that resumes processing. It is set while the broker's messages have used up their share of the thread's time. */
   readonly #pause: Timeout;
 
   constructor(options: PresenceQueueOptions) {

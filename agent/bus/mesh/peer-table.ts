@@ -4,18 +4,18 @@ import { isNewerEpoch, OWN_CONNECTION, type PresenceBody, type PresenceMessage }
 /**
  * The peer table combines the presence messages from all brokers.
  *
- * Each broker makes one statement about a node: up or down, for an epoch. Only the node's newest epoch counts. The node is up as long as
- * one broker says so, and is reachable through that broker. A disconnected broker's statements are discarded.
+ * Each broker makes one statement about a node: that it is up or down in some epoch. Only the node's newest epoch counts. The node is up as
+ * long as one broker says so, and is reachable through that broker. A disconnected broker's statements are discarded.
  *
  * Anyone who can publish on a broker can replay a node's messages. So a last will ends only the connection that it was made for, and
  * messages from an ended connection are ignored.
  *
- * After a power cut, a site broker resends the messages retained on its disk, including those of nodes that have not come back. A retained
- * message is therefore only a claim until the node republishes it or sends a datagram; see `PresenceProbes`.
+ * After a power cut, a site broker (one that no agent runs) resends the retained messages from its disk, even for nodes that have not come
+ * back. A retained message is therefore only a claim until the node republishes it or sends a datagram; see `PresenceProbes`.
  *
- * Brokers report a node's death at different times, and one may be slow. So the table emits `suspect`, a hint that may be wrong, once both
- * direct connections are gone: ours to the peer's broker, and the peer's to ours. Losing just one may only mean that a broker or port is
- * down, which all nodes would notice at once. `down` means that no broker reaches the node.
+ * The table emits `down` when no broker reaches a peer. That can take long, because one broker may be slow to report the peer's death. So
+ * the table first emits `suspect`, a hint that may be wrong, once both direct connections are gone: ours to the peer's broker, and the
+ * peer's to ours. One lost connection is not enough: a broker or port may simply be down, and all nodes would then raise the hint at once.
  */
 /** The name of this node's own broker. Other brokers are named by their URL. */
 export const OWN_BROKER = "own";
@@ -26,7 +26,7 @@ export interface Peer {
   /** The newest announced presence, which is kept while the node is down. Null if only its last will was seen. */
   readonly presence: PresenceBody | null;
   readonly up: boolean;
-  /** True if the node may be dead: it still counts as up, but both direct connections have ended and it has sent no presence since. */
+  /** True if the peer still counts as up but may be dead: its direct connections with this node have ended, and no presence came since. */
   readonly suspect: boolean;
 }
 
@@ -99,7 +99,7 @@ export class PeerTable {
     return statement !== undefined && isPresence(statement);
   }
 
-  /** True if `broker` is the embedded broker of the node `nodeId`. A node publishes on its own broker without a connection. */
+  /** True if `broker` is the embedded broker of the node `nodeId`. Only there does the node's presence carry `OWN_CONNECTION`. */
   isHome(nodeId: string, broker: string): boolean {
     return this.#records.get(nodeId)?.statements.get(broker)?.connection === OWN_CONNECTION;
   }
@@ -110,7 +110,7 @@ export class PeerTable {
       for (const [broker, { isClaim }] of statements) if (isClaim) yield { nodeId, broker };
   }
 
-  /** Confirms all claims about a node, because a fresh datagram from this epoch proves that it is running. */
+  /** Call this when a fresh datagram arrives from a node. That proves that the node is running in `epoch`, and so confirms its claims. */
   heardFrom(nodeId: string, epoch: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
     if (record?.epoch !== epoch) return;
@@ -124,8 +124,8 @@ export class PeerTable {
   }
 
   /**
-   * Records a presence message from a broker. `isClaim` marks it as possibly stale. Returns false if the node is new and the table is full
-   * of nodes that are up.
+   * Records a presence message from a broker. `isClaim` marks the message as possibly stale. Returns false if the node is new and there is
+   * no room for it, because the table is full and all its nodes are up.
    */
   observe(broker: string, message: PresenceMessage, nowMs: number, isClaim = false): boolean {
     let record = this.#records.get(message.nodeId);
@@ -147,7 +147,7 @@ export class PeerTable {
     return true;
   }
 
-  /** True if `observe` would change nothing: the broker has confirmed this connection, and another one has delivered this revision. */
+  /** True if `observe` would change nothing: the message's connection is already confirmed on `broker`, and its revision is not new. */
   isRedundant(broker: string, { nodeId, epoch, revision, up, connection }: PresenceMessage): boolean {
     const record = this.#records.get(nodeId);
     if (!up || record?.epoch !== epoch || revision > record.revision || record.suspect) return false;
@@ -178,7 +178,7 @@ export class PeerTable {
     }
   }
 
-  /** When the node went down; null if it is up or unknown. */
+  /** Returns the time at which the node went down, or null if it is up or unknown. */
   downSinceMs(nodeId: string): number | null {
     const record = this.#records.get(nodeId);
     return record === undefined || record.up ? null : record.downSinceMs;
@@ -210,7 +210,7 @@ export class PeerTable {
     this.#emit({ kind: "suspect", nodeId: record.nodeId, peer: this.#publish(record), sign });
   }
 
-  /** Replaces the immutable snapshot that readers get. */
+  /** Replaces the node's entry in `peers` with a new immutable copy of its record. */
   #publish({ nodeId, epoch, presence, up, suspect }: PeerRecord): Peer {
     const peer = { nodeId, epoch, presence, up, suspect };
     this.#views.set(nodeId, peer);
@@ -260,7 +260,7 @@ function isPresence({ connection, isClaim }: Statement): boolean {
   return connection !== null && !isClaim;
 }
 
-/** Records an `up` message and clears `suspect`. A claim does not clear it, because a claim may predate the loss of the connections. */
+/** Records an `up` message, and clears `suspect` unless the message is a claim. A claim may be older than the loss of the connections. */
 function takePresence(record: PeerRecord, broker: string, connection: number, isClaim: boolean): void {
   const known = record.statements.get(broker);
   // A broker may deliver a message live and then again as retained. That must not turn a confirmed presence back into a claim.

@@ -18,7 +18,7 @@ interface RequestKey {
 
 export interface RequestMessage extends RequestKey {
   readonly method: string;
-  /** The time left until the sender's deadline, when it sends the request. */
+  /** The time that was left until the sender's deadline when the request was sent. */
   readonly remainingMs: number;
   /** How long the sender waits for any reply before it considers the request lost. If 0, the receiver sends no `working` replies. */
   readonly silenceMs: number;
@@ -77,13 +77,13 @@ interface Batch {
 }
 
 /**
- * Combines small messages of the same kind and receiver into one datagram if they are sent in the same turn of the event loop. That is
- * typical of many clients' requests and of the responses after a commit, and a datagram costs far more than its contents. The first message
- * of a turn is sent immediately, so a sequential sender is never delayed.
+ * Combines small messages into one datagram if they have the same kind and receiver and are sent in the same turn of the event loop. Such
+ * bursts are common when many clients send requests, and when a commit releases many responses. Batching pays off because most of a small
+ * datagram's cost is overhead. The first message of a turn is sent immediately, so a sequential sender is never delayed.
  */
 export class MessageBatches {
   readonly #options: MessageBatchesOptions;
-  /** One batch for each node and kind that was sent to in this turn. */
+  /** The batches of this turn of the event loop, keyed by message kind and receiver. */
   readonly #batches = new Map<string, Batch>();
 
   constructor(options: MessageBatchesOptions) {

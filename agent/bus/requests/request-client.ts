@@ -9,8 +9,8 @@ export interface RequestOptions {
   /** Aborting rejects with `request-aborted`. The other node may still execute the request. */
   readonly signal?: AbortSignal;
   /**
-   * The request also times out after this long without a response or a `working` reply. That detects a lost datagram quickly, and still
-   * allows slow work. If omitted, only `timeoutMs` applies.
+   * The request also times out after this long without any reply. While the handler runs, the other node sends `working` replies that
+   * restart this timer. So a lost datagram is detected quickly, but a slow handler does not time out. If omitted, only `timeoutMs` applies.
    */
   readonly silenceMs?: number;
   /** Called for each `working` reply. */
@@ -88,7 +88,7 @@ export class RequestClient {
    * Handles a reply. `sender` is the replying node's epoch. Returns false if the reply is malformed or no request is waiting for it.
    *
    * If the node has restarted, its new process may be answering a duplicate of the request, and cannot know what the old process did. So
-   * its `working` replies are ignored, and its errors become `peer-down`.
+   * the new process's `working` replies are ignored, and its errors are reported as `peer-down` (outcome unknown).
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
     const reply = REPLY.tryDecode(body);
@@ -162,7 +162,7 @@ function busClosed(): TrivetError {
   return new TrivetError("bus-closed", "This agent is stopping and no longer sends requests to other nodes.");
 }
 
-/** An error that a handler on another node responded with. The code and the message are that node's. */
+/** An error response from a handler on another node. The code and the message come from that node. */
 export class RemoteError extends TrivetError {
   readonly nodeId: string;
 

@@ -19,7 +19,7 @@ export type RequestHandler = (
   context: RequestContext,
 ) => Promise<Uint8Array> | Uint8Array;
 
-/** The number of `working` replies per `silenceMs`. There are several because some may be lost. */
+/** The number of `working` replies that a running request sends per `silenceMs`. There are several because some may be lost. */
 export const KEEPALIVES_PER_SILENCE = 4;
 /** The minimum interval between `working` replies, regardless of the sender's `silenceMs`. */
 const KEEPALIVE_MS_MIN = 50;

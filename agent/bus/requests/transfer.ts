@@ -6,8 +6,8 @@ import type { RequestOptions } from "./request-client.ts";
 import type { RequestHandler } from "./request-server.ts";
 
 /**
- * Moves a large stream from one node to another. The receiver repeats a `ChunkRequest`, and the source responds with the next chunk, or with
- * an empty one at the end. A receiver runs one transfer at a time for each method.
+ * A request for one chunk of a large stream on another node, the source. The receiver sends one request after another, and the source
+ * responds with the next chunk, or with an empty chunk at the end. A receiver runs one transfer at a time for each bus method.
  */
 interface ChunkRequest<Subject> {
   readonly transfer: string;
@@ -24,7 +24,7 @@ interface TransferOptions {
   };
 }
 
-/** A stream that is being sent. The last chunk is kept so that it can be resent if the response is lost. */
+/** A stream that is being sent. The most recent chunk is kept so that it can be resent if the response is lost. */
 interface Outgoing {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
@@ -32,19 +32,19 @@ interface Outgoing {
   readonly idle: Timeout;
 }
 
-/** Each chunk costs a round trip, which on a busy box takes much longer than sending the bytes. */
+/** Chunks are large because each costs a round trip, which on a busy box takes much longer than sending the bytes. */
 const CHUNK_BYTES = 1024 * 1024;
 const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
-/** The source abandons a transfer that is idle for this long. A slow SD card may need almost as long for one chunk. */
+/** The source abandons a transfer that is idle for this long. It is generous, because a slow SD card may need most of it for a chunk. */
 const IDLE_MS = 120_000;
 
-/** Both ends of the transfers of one bus method. `Subject` must be plain JSON. */
+/** Sends and receives large streams in chunks, over one bus method. `Subject` says which stream is wanted, and must be plain JSON. */
 export class Transfers<Subject> {
   readonly #options: TransferOptions;
   readonly #method: string;
   readonly #open: (subject: Subject) => Promise<Readable>;
-  /** By the receiver's node id. */
+  /** Keyed by the receiver's node ID. */
   readonly #outgoing = new Map<string, Outgoing>();
 
   /** `open` returns the stream that another node has asked for. If it rejects, the receiver gets the error. */
@@ -61,7 +61,7 @@ export class Transfers<Subject> {
     });
   }
 
-  /** Resolves once the first chunk has arrived, so it rejects if the source lacks the stream. Later errors are thrown by the iterator. */
+  /** Fetches a stream. Waits for the first chunk, so it rejects if `source` lacks the stream. The iterator throws later errors. */
   async fetch(source: string, subject: Subject): Promise<AsyncIterable<Uint8Array>> {
     const transfer = randomUUID();
     const next = (offset: number): Promise<Uint8Array> => this.#request(source, { transfer, offset });
@@ -112,7 +112,7 @@ export class Transfers<Subject> {
   }
 }
 
-/** Returns an empty buffer at the end of the stream. */
+/** Reads about `CHUNK_BYTES` from the stream. Returns an empty buffer at the end of the stream. */
 async function nextChunk(stream: Readable): Promise<Buffer> {
   const parts: Buffer[] = [];
   let bytes = 0;

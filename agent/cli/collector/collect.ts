@@ -64,7 +64,7 @@ function whenChanged(scope: Scope, known: Fleet): Promise<void> {
   );
 }
 
-/** Returns a test for the percentiles of the sites that part `N/COUNT` serves. */
+/** Parses `--part N/COUNT`. Returns a predicate that takes a site's `sitePercentile` and is true if the site belongs to part N. */
 function parsePart(text: string): (percentile: number) => boolean {
   const [nth = 0, count = 0] = /^\d+\/\d+$/.test(text) ? text.split("/").map(Number) : [];
   if (nth < 1 || nth > count)

@@ -16,15 +16,15 @@ import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
 import type { Sink, SiteMessages } from "./sink.ts";
 
-/** The limit on the packets that wait for the database. Further ones are dropped, and their sites send them again. */
+/** The maximum total size of the packets queued for the database. Further packets are dropped, and their sites resend them. */
 const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
-/** The most sites in one write. It limits the time for which decrypting their packets blocks the connection. */
+/** The maximum number of sites in one write. Decrypting their packets blocks the broker connection, so this keeps the stall short. */
 const SITES_AT_ONCE = 500;
-/** A write takes no further site once it has this size. With the largest batch, it then stays within the 2 MiB that Trivet accepts. */
+/** A write stops accepting batches above this size. A batch is at most 1 MiB, so the write stays within Trivet's 2 MiB request limit. */
 const REQUEST_BYTES = 512 * 1024;
 const CANNOT_WRITE = "Cannot write to the database. Will retry.";
 const RETRY_MS = 1_000;
-/** All rows of the table `site` are rewritten this often, so that the dashboard can tell if the collector has stopped. */
+/** All rows of the `site` table are rewritten at this interval, so that the dashboard can detect a collector that has stopped. */
 const REFRESH_MS = 600_000;
 const NO_DOCUMENTS = { fleet: undefined, site: undefined };
 
@@ -52,13 +52,13 @@ interface Batch extends SiteMessages {
 }
 
 /**
- * Receives the sites' data and reports over one connection to the broker, and stores them. It can be killed at any time: a site gets its
- * receipt only after the commit, and sends a batch again until it has one.
+ * Receives the sites' data and reports over one broker connection, and stores them. The collector can safely be killed at any time: it
+ * sends a receipt only after a batch is committed, and a site resends the batch until it gets that receipt.
  */
 export class Collector {
   readonly #options: CollectorOptions;
   readonly #sites: ReadonlyMap<string, Site>;
-  /** The newest packet of each site, in the order of arrival. A site sends one batch at a time. */
+  /** The packets waiting to be stored, in order of arrival. A site sends one batch at a time, so only its newest packet is kept. */
   readonly #queue = new Map<Site, Buffer>();
   #queuedBytes = 0;
   /** The sites whose rows are out of date. */
@@ -86,7 +86,7 @@ export class Collector {
       return [data, status, online];
     });
     await broker.follow(topics, (topic, payload) => this.#onMessage(topic, payload));
-    // Write the rows only now. Before the retained messages have arrived, every site would seem to be offline.
+    // Start writing the `site` rows only after subscribing, because every site seems offline until the retained messages arrive.
     const refresh = (): void => this.#sites.forEach((site) => void this.#changed.add(site));
     scope.every(REFRESH_MS, refresh, "now");
     scope.every(RETRY_MS, () => this.#storeSites(), "now");
@@ -133,7 +133,7 @@ export class Collector {
     if (site === undefined) return;
     if (kind === "data") this.#enqueue(site, payload);
     else if (kind === "online") site.isOnline = payload.toString() === "online";
-    // Copy the payload, which is a view of a whole chunk from the socket.
+    // Copy the payload, because it is a view that would keep a whole chunk from the socket in memory.
     else site.signedReport = Buffer.from(payload);
     if (kind !== "data") this.#changed.add(site);
   }
@@ -163,13 +163,13 @@ export class Collector {
     return this.#queue.size > 0 ? 0 : REFRESH_MS;
   }
 
-  /** Stores the batches and confirms them. A batch that fails is dropped, and its site sends it again. */
+  /** Stores the batches and sends each site a receipt. A batch that fails is dropped, and its site resends it. */
   async #store(batches: readonly Batch[]): Promise<void> {
     const { broker, key, sink, logger } = this.#options;
     try {
       await sink.writeMessages(batches);
     } catch (reason) {
-      // If the database has refused the write, one batch may be at fault, and it must not hold up the other sites.
+      // One bad batch can make the database refuse the whole write. Retry each batch separately, so that the other sites are not blocked.
       const isRefused = isTrivetError(reason) && errorTraits(reason.code).outcome === "refused";
       if (isRefused && batches.length > 1) for (const batch of batches) await this.#store([batch]);
       else this.#warn(messageOf(reason), CANNOT_WRITE, { site: batches[0]?.site, reason });
@@ -207,7 +207,7 @@ export class Collector {
     for (const site of this.#changed) {
       if (taken.size >= SITES_AT_ONCE || bytes > REQUEST_BYTES) break;
       this.#changed.delete(site);
-      // A report that fails the check does not replace the last good one.
+      // If the new report fails verification, keep the last valid report.
       if (site.signedReport !== null)
         site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
       site.signedReport = null;

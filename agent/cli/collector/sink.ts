@@ -16,7 +16,7 @@ export interface Sink {
   writeSites(sites: readonly SiteStatus[]): Promise<void>;
 }
 
-/** Prints a JSON line for each message. A message is printed again if the site has not got the receipt for it. */
+/** Prints each message as a JSON line. Duplicates are possible, because a site resends its messages until it gets a receipt. */
 export const LINES_SINK: Sink = {
   writeMessages: (batches) =>
     new Promise((resolve, reject) => {
@@ -30,10 +30,13 @@ export const LINES_SINK: Sink = {
   writeSites: async () => undefined,
 };
 
-/** The time is part of a message's key, because a site that is rebuilt uses its ids again. `seq` is the order of arrival. */
+/** The unique key includes the time `at`, because a rebuilt site reuses its message ids. `seq` is the order of arrival. */
 const MESSAGE_TABLE =
   "CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, site TEXT NOT NULL, id INTEGER NOT NULL, at INTEGER NOT NULL, topic TEXT NOT NULL, payload NOT NULL, UNIQUE (site, id, at))";
-/** The parameter has a list of messages for each site. Unlike `OR IGNORE`, this ignores only duplicates. The `WHERE` disambiguates `ON`. */
+/**
+ * The parameter is a JSON object that maps each site to its messages. `ON CONFLICT` skips only duplicates, whereas `OR IGNORE` would hide
+ * other constraint violations too. Without `WHERE true`, SQLite would parse `ON` as part of the join.
+ */
 const INSERT_MESSAGES = `INSERT INTO message (site, id, at, topic, payload)
   SELECT s.key, m.value ->> 0, m.value ->> 1, m.value ->> 2, ifnull(m.value ->> 3, unhex(m.value ->> 4))
   FROM json_each(?) AS s CROSS JOIN json_each(s.value) AS m WHERE true
@@ -42,7 +45,7 @@ const INSERT_MESSAGES = `INSERT INTO message (site, id, at, topic, payload)
 /** The dashboard reads this table. `rank` is lowest for the worst site. `checked` is the Unix time at which the collector wrote the row. */
 const SITE_TABLE =
   "CREATE TABLE IF NOT EXISTS site (site TEXT PRIMARY KEY, rank REAL, health TEXT, state TEXT, problem TEXT, checked INTEGER, report TEXT)";
-/** If the broker has lost a site's report, the row keeps the one from before. */
+/** Inserts or updates each site's row. If the broker has lost a site's report, the row keeps its previous report. */
 const UPSERT_SITES = `INSERT INTO site (site, rank, health, state, problem, checked, report)
   SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6 FROM json_each(?) WHERE true
   ON CONFLICT (site) DO UPDATE SET (rank, state, problem, checked) = (excluded.rank, excluded.state, excluded.problem, excluded.checked),
@@ -93,7 +96,7 @@ export class SqlSink implements Sink {
       this.#hasTables = true;
       await this.#execute([[sql, JSON.stringify(rows)]]);
     } catch (error) {
-      // The database may have been replaced.
+      // The database may have been replaced, so create the tables again before the next write.
       this.#hasTables = false;
       throw error;
     }

@@ -20,7 +20,7 @@ const ABOUT: Readonly<Record<string, string>> = {
 };
 const TIMEOUT = durationFlag({ name: "timeout", doc: "how long to wait for all boxes", default: "3m" });
 
-/** Rejects with `command-failed` if the agent does not run Kubernetes. */
+/** Fetches the Kubernetes part of the agent's status. Rejects with `command-failed` if the agent does not run Kubernetes. */
 async function readKubernetes(apis: readonly ApiAddress[]): Promise<KubernetesReport> {
   const { kubernetes } = (await firstStatus(apis)).status;
   if (!kubernetes)

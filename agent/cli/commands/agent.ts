@@ -87,8 +87,8 @@ function isJournal(): boolean {
 }
 
 /**
- * Returns a signal that aborts on SIGTERM, SIGINT or SIGHUP, or when an IPC parent (`trivet dev`) sends a message or exits. A
- * second process signal exits immediately.
+ * Returns an `AbortSignal` that fires on SIGTERM, SIGINT or SIGHUP, or when an IPC parent (`trivet dev`) sends a message or exits. If one
+ * of those three signals arrives while the agent is already stopping, the process exits immediately.
  */
 function stopSignal(): AbortSignal {
   const controller = new AbortController();

@@ -25,7 +25,7 @@ export const captureCommand: Command = {
   async run(args) {
     const [table, off, apis] = [args.operand, args.has("off"), resolveApis(args)];
     if (off && args.has("all")) throw new UsageError("--all and --off cannot be used together");
-    // Repeating either request is harmless, because readers treat an insert as a put.
+    // Both requests below are safe to retry. A row may be sent twice, but readers of the stream treat an insert as an upsert.
     const post = async (path: string, body: object) =>
       parseResponse(
         await requestApi(apis, {

@@ -47,11 +47,12 @@ const publish: Command = {
     const phase = share < 100 && { share };
     for (const each of await listDirectory(directory))
       document = withSoftware(document, each, { ...conditionFor(each.manifest), ...phase });
-    // The other sites keep what was last offered to all. A release that only a share has tried may be broken.
+    // Sites outside `--share` keep the releases that were last offered to all sites. Drop the rules of an earlier partial rollout, because
+    // a release that only some sites have tried may be broken.
     const rules = (before.rules ?? []).filter((rule) => !("share" in rule.for)).concat(document.rules ?? []);
     if (phase) document = { ...document, software: before.software ?? {}, rules };
     const file = signJson("channel", document, [operatorKey(args)]).toString();
-    // Make sure that sites will accept it.
+    // Parse the signed file as a site would, so that an invalid file is never published.
     parseChannel({ file, url: `https://localhost/${channel}.json` });
     await replaceFileAt(path, file);
     printResult(args, document, `Wrote ${path} for ${share} % of the sites. It expires on ${expires}.`);

@@ -24,7 +24,10 @@ const SOCKET = "/run/trivet-firmware.sock";
 /** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
 const RESPONSE_MS = 60_000;
 const POLL_MS = 500;
-/** The upload may stall for hours: the installer first runs each `download-enter` hook for up to an hour, and retries for 30 minutes. */
+/**
+ * The installer runs the `download-enter` hooks before it reads the upload. Each hook may take an hour, and the installer may retry for 30
+ * minutes, so the upload can stall for hours.
+ */
 const STALL_MS = 6 * 3_600_000;
 /** How long to wait for systemd to restart a failed installer. */
 const RESTART_MS = 60_000;

@@ -33,7 +33,7 @@ const BROKER_CA: FlagSpec = {
   doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
 };
 
-/** The flags of commands that issue a site's credentials. They say how the site connects to the broker. */
+/** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [
   {
     name: "broker",

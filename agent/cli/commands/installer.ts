@@ -94,7 +94,7 @@ export const installerCommand: Command = {
     });
     const trustedKeys = args.text("keys") ?? SETTINGS.artifactKeys.defaultOf();
     const serve = (who: "root" | "agent") => createInstallerServer({ installer, trustedKeys, who, logger });
-    // The names are those of `trivet-firmware.socket` and `trivet-update.socket`.
+    // Each `fdName` must match the `FileDescriptorName` in its systemd unit: `trivet-firmware.socket` or `trivet-update.socket`.
     const sockets = [
       { server: serve("root"), fdName: "firmware", path: args.text("socket") },
       { server: serve("agent"), fdName: "update", path: args.text("agent-socket") },

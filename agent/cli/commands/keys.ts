@@ -98,7 +98,7 @@ export const authorityCommand: Command = {
     const path = args.text("key");
     const dataPath = resolveDataPath(args);
     const fileKey = path === undefined ? null : readClusterKey(path).key;
-    // During a key rotation, nodes may present certificates from either key.
+    // Use every stored key, because during a key rotation a node's certificate may come from the old key or the new one.
     const secrets = fileKey ? [fileKey] : readKeyRing(dataPath).keys.map(({ secret }) => secret);
     const stored = path === undefined ? await storedClusterName(dataPath) : undefined;
     const cluster = args.text("cluster") ?? stored ?? DEFAULT_CLUSTER;

@@ -50,7 +50,7 @@ export const kubectlCommand: Command = {
     for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const)
       process.on(signal, () => child.kill(signal));
     const [code, signal] = await once(child, "exit");
-    // Report a signal as 128 plus its number, like a shell.
+    // If a signal killed kubectl, exit with 128 plus the signal's number, as a shell does.
     return code ?? 128 + constants.signals[signal as NodeJS.Signals];
   },
 };
@@ -133,7 +133,7 @@ const exportKey: Command = {
   async run(args) {
     const key = String((await callAgent(apisForAdmin(args), "/kubernetes/recovery-key/export"))["key"]);
     await writeFile(args.operand, key, { flag: "wx", mode: 0o600, flush: true });
-    // Importing the file ends the warning in the status, and proves that the file is complete.
+    // Import the new file right away. This proves that the file is complete, and clears the status warning that asks for an export.
     await sendKey(args);
     process.stdout.write(
       `Wrote the recovery key to ${args.operand}. Move that file to a safe place off the boxes.\n`,
@@ -165,7 +165,7 @@ export const recoveryKeyCommand: CommandGroup = {
   subcommands: [exportKey, importKey],
 };
 
-/** `fdName` must match `systemd/kubernetes/trivet-kubernetes.socket`. */
+/** `fdName` must match the `FileDescriptorName` in `systemd/kubernetes/units/trivet-kubernetes.socket`. */
 const SOCKET = { fdName: "kubernetes", flag: "--standalone", idleMs: 20_000 };
 
 export const kubernetesHostCommand: Command = {

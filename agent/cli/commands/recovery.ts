@@ -81,7 +81,7 @@ export const restoreCommand: Command = {
     await requireFile(path).catch((error: unknown) => {
       throw new UsageError(`cannot read ${path}: ${messageOf(error)}`);
     });
-    // The WAL file holds the newest writes, which the restore would silently omit.
+    // Refuse a database with a non-empty WAL file. The WAL holds the newest writes, and the restore would silently omit them.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
     const isEncrypted = (await text(createReadStream(path, { end: AGE_VERSION.length - 1 }))) === AGE_VERSION;

@@ -27,13 +27,12 @@ const COLUMNS: readonly TextColumn[] = [
   "WORST .. BEST",
 ];
 
-/** Gains below this many points are not shown. */
+/** Advice is shown only if following it could raise the score by at least this many points. */
 const GAIN_MIN = 0.5;
 
 type Dimension = AgentScore["dimensions"][number];
 type Figure = Dimension["figures"][number];
 
-/** Formats the output of `trivet score`: the score, its breakdown and the most useful advice. */
 function formatScore(report: AgentScore): string[] {
   const { node, machine, score, mayVote, obstacles, labels, dimensions } = report;
   const points = score === null ? "not measured yet" : `${Math.round(score)} of 100`;

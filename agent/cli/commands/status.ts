@@ -70,7 +70,7 @@ function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Pr
   });
 }
 
-/** Polls until `findObstacle` resolves with null. On timeout, rejects with `command-failed` and the last obstacle or error. */
+/** Polls until `findObstacle` resolves with null. On timeout, rejects with `command-failed`, quoting the last obstacle or error. */
 export async function waitUntil(
   what: string,
   timeoutMs: number,
@@ -119,7 +119,7 @@ interface FoundStatus {
   readonly status: StatusResponse;
 }
 
-/** Queries all APIs in parallel and returns the status from the first one in the list that responds. */
+/** Queries all APIs in parallel. If several respond, returns the status from the one that comes first in `apis`. */
 export async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
   const responses = apis.map(async (api) => {
     const response = await getApi([api], "/status", RESPONSE_TIMEOUT_MS);

@@ -6,7 +6,7 @@ import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
 
-/** Enough digits to distinguish tokens. */
+/** Token ids are shortened to this many digits for display, which is enough to distinguish them. */
 const ID_DIGITS = 8;
 
 interface ListedToken {

@@ -4,9 +4,9 @@ import { CNI_DIRECTORIES } from "../../kubernetes/host/host.ts";
 import { findTool } from "../../kubernetes/host/run-tool.ts";
 
 /**
- * Simulates a Kubernetes box on this machine. The box has its own network, processes, mounts, host name and cgroups, and its own
- * `/run`, `/var/lib` and `/var/log`, so all files have their usual paths. Killing its first process simulates a power cut,
- * because the kernel then ends all of its pods and mounts.
+ * Simulates a Kubernetes box on this machine. The box has its own network, processes, mounts, host name and cgroups. It also has its own
+ * `/run`, `/var/lib` and `/var/log`, so all files have their usual paths. Killing the box's first process simulates a power cut, because
+ * the kernel then ends all of the box's pods and mounts.
  */
 
 const DEBIAN_PACKAGES: Readonly<Record<string, string>> = {
@@ -63,7 +63,7 @@ done
 exec unshare --cgroup sh -ec "$@"
 `;
 
-/** Moves the shell to a child cgroup, as only an empty v2 cgroup can delegate controllers. Then creates the box's remaining namespaces. */
+/** Moves the shell to a child cgroup, because only an empty v2 cgroup can delegate controllers. Then creates the remaining namespaces. */
 const DELEGATE = `
 cgroup=$1; shift
 for root in $(findmnt -nl -t cgroup2 -o TARGET); do
@@ -75,10 +75,11 @@ exec unshare --mount --uts --ipc --pid --fork --kill-child --mount-proc sh -ec "
 `;
 
 /**
- * The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle.
+ * The box's boot script. `$1` is the box's cgroup name, `$2` its directory, `$3` its host name, `$4` the Node executable and `$5` the
+ * bundle. `nice` gives the agent and the fence the priority that `trivet.slice` gives them on a real box.
  *
- * It first clears the network state that a power cut would have lost: a dead pod's namespace may linger, and would respond in place of the
- * next pod with its address. `nice` stands in for the weights of `trivet.slice`.
+ * The script first clears the network state that a real power cut would have erased. Otherwise a dead pod's network namespace could linger,
+ * and respond in place of the next pod that gets the same address.
  */
 const BOOT = `
 cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
@@ -118,7 +119,6 @@ export function bootCommand({ name, directory, namespace }: DevBox, bundle: stri
   ];
 }
 
-/** Returns the command that removes a box's cgroups after it has ended. */
 export function cleanUpCommand(namespace: string): readonly string[] {
   return ["sh", "-c", CLEAN_UP, "clean-up", namespace];
 }

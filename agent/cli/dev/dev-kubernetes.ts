@@ -21,31 +21,30 @@ const CLUSTERS_MAX = 10;
 const FORWARDING = "/proc/sys/net/ipv4/ip_forward";
 const MQTT_PORT = 8883;
 
-/** Runs in a box's network namespace. It receives a listening socket from the host and forwards connections to the box's loopback. */
+/** A Node script that runs in a box's network namespace. It forwards connections from a socket on the host to the box's loopback. */
 const RELAY = `process.on("disconnect", process.exit).on("message", (_, server) => server.on("connection", (outer) => {
   const inner = net.connect(outer.localPort, "127.0.0.1");
   stream.pipeline(outer, inner, outer, () => outer.destroy());
 }));`;
 
-/** The network of one cluster. */
 export interface BoxNetwork {
-  /** The name of its bridge and its nft table. */
+  /** The name of the network's bridge, and also of its nftables table. */
   readonly name: string;
-  /** The first three bytes of its addresses. */
+  /** The first three octets of the network's addresses, such as `10.77.0`. */
   readonly subnet: string;
   readonly siteAddress: string;
 }
 
 /**
  * Creates the boxes' network, and removes it when `scope` closes. All boxes must have ended by then. Rejects with `command-failed` if a
- * prerequisite is missing or too many such clusters are running.
+ * prerequisite is missing, or if `CLUSTERS_MAX` dev clusters with Kubernetes are already running.
  */
 export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[]): Promise<BoxNetwork> {
   const missing = missingForBoxes();
   if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
   const network = await claimNetwork(scope);
   const { name, subnet } = network;
-  // Remove what a killed run has left.
+  // Remove any leftovers from an earlier run that was killed.
   await tearDown(name);
 
   const forwarding = (await readFile(FORWARDING, "latin1")).trim();
@@ -85,7 +84,7 @@ async function claimNetwork(scope: Scope): Promise<BoxNetwork> {
   );
 }
 
-/** Returns the command prefix that boots this node's box, the flags for the agent in it, and the switch for its cable. */
+/** Returns `prefix` (the command that boots the node's box), `flags` for the agent, and `setCable` to connect or disconnect the box. */
 export function inBox(
   network: BoxNetwork,
   plan: DevNodePlan,
@@ -99,7 +98,7 @@ export function inBox(
     ...["--socket", "/run/trivet/api.sock", "--site-address", `${network.siteAddress}/24`],
     ...others.flatMap(({ address }) => ["--peer", `mqtts://${address}:${MQTT_PORT}`]),
   ];
-  // The network namespace outlives the box. With its cable in, it would respond to the other boxes as a box without power cannot.
+  // A dead box must be disconnected, because its network namespace outlives it and would keep responding to the other boxes.
   const setCable = (state: "up" | "down"): void =>
     void spawnSync("ip", ["link", "set", box.namespace, state]);
   return { prefix: bootCommand(box, process.argv[1] ?? ""), flags, setCable };

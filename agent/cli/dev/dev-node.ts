@@ -21,7 +21,7 @@ const ERROR_LINE = /^(?:trivet: |(?:\S+Z )?error |\w*Error: )/;
 export interface DevNodeView {
   readonly name: string;
   readonly api: string;
-  /** `failed` means that the agent exited before it ever served a request, so it is not restarted. */
+  /** `failed` means that the agent exited before it ever served a request. A failed agent is not restarted. */
   readonly state: "new" | "starting" | "up" | "down" | "killed" | "failed" | "stopped";
   readonly pid: number | undefined;
   /** The latest status, or undefined if the node is down or not responding. */
@@ -39,13 +39,13 @@ interface DevNodeOptions {
   /** The directory for `<name>.log`. */
   readonly directory: string;
   readonly onChange: () => void;
-  /** Plugs in or pulls the cable of a simulated box. */
+  /** Connects or disconnects the network link of a simulated box. */
   readonly setCable?: (state: "up" | "down") => void;
 }
 
 /**
- * Supervises one agent process like systemd, restarting it with exponential backoff when it exits. The agent's output goes to a
- * log file, and its state is polled from its API.
+ * Supervises one agent process as systemd would, and restarts it with exponential backoff whenever it exits. Also writes the agent's output
+ * to a log file, and polls the agent's API for its status.
  */
 export class DevNode {
   readonly #options: DevNodeOptions;
@@ -94,8 +94,8 @@ export class DevNode {
     this.#options.setCable?.("up");
     this.#startedMs = performance.now();
     this.#lastError = "";
-    // The child gets its own process group, so Ctrl-C reaches only this process, which then stops the nodes. The IPC channel lets
-    // the agent notice if this process dies first.
+    // The agent gets its own process group, so Ctrl-C reaches only `trivet dev`, which then stops the nodes. The IPC channel lets the agent
+    // notice if `trivet dev` dies first.
     const [program = "", ...args] = this.#options.command;
     const child = spawn(program, args, {
       detached: true,
@@ -116,7 +116,7 @@ export class DevNode {
     this.#polling.wake();
   }
 
-  /** Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. Call this once the scope is closing. */
+  /** Asks the process to stop, and kills it after `deadlineMs`. Resolves when it has exited. The scope must already be closing. */
   async stop(deadlineMs: number): Promise<void> {
     const child = this.#child;
     if (child) {
@@ -139,7 +139,10 @@ export class DevNode {
     if (ERROR_LINE.test(line)) this.#lastError = line;
   }
 
-  /** `byItself` is false if a signal ended the process. If an agent exits by itself before it has ever served, a restart is futile. */
+  /**
+   * Handles the end of the process. `byItself` is false if a signal killed it. An agent that exits by itself before serving any request is
+   * not restarted, because it would only fail again.
+   */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
     this.#options.setCable?.("down");
@@ -158,7 +161,7 @@ export class DevNode {
     this.#restart.set(delayMs, () => this.start());
   }
 
-  /** Returns the time until the next poll. */
+  /** Fetches the agent's status and updates the view. Returns the delay until the next poll. */
   async #poll(): Promise<number> {
     const child = this.#child;
     const status = child && (await readStatus(this.#view.api).catch(() => undefined));
@@ -180,7 +183,7 @@ export class DevNode {
   }
 }
 
-/** Rotates a full file to `<path>.1`, so the log uses at most twice `LOG_BYTES_MAX` on disk. */
+/** Appends to the log. A full file is first rotated to `<path>.1`, so the log uses at most twice `LOG_BYTES_MAX` on disk. */
 function appendToLog(path: string, text: string): void {
   const size = statSync(path, { throwIfNoEntry: false })?.size;
   if (size !== undefined && size + text.length > LOG_BYTES_MAX) renameSync(path, `${path}.1`);

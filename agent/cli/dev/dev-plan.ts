@@ -40,12 +40,12 @@ const PORTS_TRIED_MAX = 200;
 const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
 
 /**
- * Loads the nodes' names and ports from `dev.json` in `directory`, or creates them. A saved port that another program now uses is
- * replaced, which is safe because nodes are identified by key. Rejects with `command-failed` if the data is for a different
- * number of nodes, the nodes are already running, or the file is unreadable.
+ * Loads the nodes' names and ports from `dev.json` in `directory`, or creates that file. If another program now uses a saved port, the node
+ * gets a new port. This is safe because nodes are identified by key. Rejects with `command-failed` if the file is unreadable, if it lists a
+ * different number of nodes, or if the nodes are already running.
  *
- * `site` selects a port range of its own, since clusters that start at the same moment could otherwise pick the same free ports. Pass
- * null for a single cluster.
+ * `site` is a fleet site's id, or null for a standalone cluster. The id selects a port range, because clusters that start at the same
+ * moment could otherwise pick the same free ports.
  */
 export async function loadDevPlan(directory: string, count: number, site: string | null): Promise<DevPlan> {
   const path = join(directory, "dev.json");
@@ -143,7 +143,7 @@ async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<vo
   );
 }
 
-/** Rejects if no agent at this URL responds within half a second. */
+/** Fetches the status of the agent at `url`. Rejects if there is no response within half a second. */
 export function readStatus(url: string): Promise<AgentStatus> {
   return fetchStatus(url, 500);
 }

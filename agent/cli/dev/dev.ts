@@ -103,7 +103,7 @@ interface DevCluster {
   readonly directory: string;
   /** Extra flags for every agent. */
   readonly flags: readonly string[];
-  /** Null without Kubernetes. */
+  /** The network of the simulated boxes, or null if the cluster runs without Kubernetes. */
   readonly network: BoxNetwork | null;
 }
 
@@ -166,7 +166,6 @@ function onLoopback(plan: DevNodePlan, plans: readonly DevNodePlan[], directory:
 
 const CTRL_C = "\u0003";
 
-/** Calls `onKey` for each key press on a terminal. */
 function readKeys(scope: Scope, onKey: (key: string) => void): void {
   const { stdin, stdout } = process;
   if (!("setRawMode" in stdin) || !stdin.isTTY || !stdout.isTTY) return;
@@ -210,7 +209,7 @@ function lineView(intro: readonly string[], hint: string): ShowNodes {
 /** Returns the command that the user would type to run this program from the current directory. */
 function startedAs(): string {
   const script = process.argv[1] ?? "";
-  // Plain `trivet` works only if the program is on the user's PATH. Under npx it is not: it runs from node_modules/.bin.
+  // Plain `trivet` works only if the program is on the user's PATH. That excludes npx, which runs the program from node_modules/.bin.
   if (basename(script) === "trivet" && basename(dirname(script)) !== ".bin") return "trivet";
   const path = relative(process.cwd(), script);
   return `node ${path.startsWith("..") ? script : path}`;
@@ -251,7 +250,7 @@ export class DevEvents {
   readonly #events: { readonly time: string; readonly text: string }[] = [];
   readonly #down = new Set<string>();
   #leader: { readonly name: string; readonly term: number } | null = null;
-  /** The leader that died and the time of its death, until a new leader is elected. */
+  /** The leader that has died, and the time at which it died. Reset to null once a new leader is elected. */
   #lost: { readonly name: string; readonly sinceMs: number } | null = null;
 
   /** Returns the last `count` events, oldest first. */
@@ -259,7 +258,7 @@ export class DevEvents {
     return this.#events.slice(-count).map(({ time, text }) => `${time} ${text}`);
   }
 
-  /** Call on every change. Returns true if the leader has just died. */
+  /** Records new events. Call this whenever a node's view changes. Returns true if the leader has just died. */
   update(nodes: readonly DevNodeView[], nowMs: number, time: string): boolean {
     const record = (text: string): void => void this.#events.push({ time, text });
     const lostBefore = this.#lost;
@@ -295,7 +294,6 @@ function describeNode({ name, state, status, api, pid, reason }: DevNodeView): s
   return `${name} ${status.raft.role}, term ${status.raft.term}`;
 }
 
-/** Whether all nodes are up and agree on the leader. */
 function isAgreed(nodes: readonly DevNodeView[]): boolean {
   const leaders = nodes.map(({ state, status }) =>
     state === "up" ? status?.raft.leader?.nodeId : undefined,

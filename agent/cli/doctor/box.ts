@@ -12,7 +12,7 @@ import type { ParsedArguments } from "../command.ts";
 import { parseStatus, type StatusResponse } from "../format-status.ts";
 import { apisForAdmin, readIdentity, resolveDataPath } from "../operator-keys.ts";
 
-/** The input of the checks and the report. A field holds an `Error` if its value could not be obtained. */
+/** The facts about this box that the checks and the report use. A field holds an `Error` if its value could not be obtained. */
 export interface Box {
   readonly dataPath: string;
   readonly apiUrl: string;
@@ -59,7 +59,7 @@ export async function readBox(args: ParsedArguments): Promise<Box> {
 
 const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";
 
-/** Adds the environment that trivet.service gives its agent, unless the user has selected another agent. */
+/** Returns `process.env` plus the variables that trivet.service sets. Adds nothing if the user has selected a different agent. */
 async function withServiceEnv(args: ParsedArguments): Promise<NodeJS.ProcessEnv> {
   const { env } = process;
   const isOther = args.has("data") || args.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];

@@ -76,7 +76,10 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
   return findings;
 }
 
-/** Trivet's own errors describe a problem and its remedy. Any other error means that the check could not run. */
+/**
+ * Turns a check's error into findings. Trivet's own errors describe a problem and its remedy, so they are reported as problems. Any other
+ * error means that the check could not run, so it is reported as skipped.
+ */
 function findingsOfError(error: unknown): Finding[] {
   if (isTrivetError(error) || error instanceof ConfigError) return error.message.split("\n").map(problem);
   const hint = systemErrorCode(error) === "EACCES" ? ". Run this as root." : "";
@@ -100,7 +103,7 @@ function checkAgent({ status, apiUrl }: Box): Finding[] {
 }
 
 async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
-  // Fail here if this user cannot read the data directory, because the keys in it determine which settings are valid.
+  // Stop if the user cannot read the data directory. The settings cannot be validated without the keys that are stored there.
   await unlessMissing(readdir(dataPath));
   if (config instanceof Error) throw config;
   if (config.settings.peerCa !== null) readAuthorities(config.settings.peerCa);
@@ -192,16 +195,16 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
 }
 
 /**
- * TCP hides packet loss, except during the handshake: Linux resends a lost SYN or SYN-ACK only after one second (RFC 6298 2.1).
- * So each probe opens a connection to a broker's port, and counts as lost if that takes almost a second. This needs neither root
- * nor a key.
+ * Each probe opens a TCP connection to a broker's port, and counts as lost after this timeout. TCP normally hides packet loss, but the
+ * handshake reveals it, because Linux resends a lost SYN or SYN-ACK only after one second (RFC 6298 2.1). Probing in this way needs neither
+ * root nor a key.
  */
 const PROBE_TIMEOUT_MS = 900;
 const PROBES = 40;
 /** Probes are spaced out because a broker limits the connection rate per address, and this box's agent counts against the same limit. */
 const PROBE_INTERVAL_MS = 50;
 
-/** Takes two to three seconds. `url` is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
+/** Measures latency and packet loss to `url`, which is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. Takes two to three seconds. */
 async function probeBroker(url: string): Promise<Probes> {
   const roundTripsMs: number[] = [];
   let error: string | null = null;
@@ -227,7 +230,7 @@ async function probeBroker(url: string): Promise<Probes> {
 const MDNS_QUERIES = 4;
 const MDNS_INTERVAL_MS = 1_000;
 
-/** Sends the same mDNS query as an agent, but announces nothing. `hosts` lists the boxes whose agents are known to be up. */
+/** Checks that the live agents on `hosts` can be found over mDNS. Sends the same query as an agent does, but announces nothing. */
 async function checkMulticast(
   { discovery, mqtt, cluster }: Settings,
   hosts: readonly string[],

@@ -109,11 +109,11 @@ export function redact(text: string): string {
       .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
       // Keys and tokens have at least 256 bits, in hex, base64url or base64. Node ids are shorter and are kept.
       .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
-      // The value of a log field such as `reason="..."` is a message, not user input. Keep it, and redact only what it quotes.
+      // Redact double-quoted text. In a log field such as `reason="..."` the text is a message, so redact only the quotations inside it.
       .replace(/(=?)"((?:\\.|[^"\\])*)"?/g, (_, equals: string, inner: string) =>
         equals ? `="${inner.replace(/\\".*\\"|\\".*/, REDACTED)}"` : REDACTED,
       )
-      // Redact single-quoted SQL strings, but keep the paths that Node quotes in the same way.
+      // Redact single-quoted SQL strings. Keep absolute paths, which Node's error messages also put in single quotes.
       .replace(/(?<![\w/.'])'(?!\/).*'/g, REDACTED)
   );
 }

@@ -12,7 +12,7 @@ import type { StatusResponse } from "../format-status.ts";
 export interface Finding {
   /** `skipped` means that the check could not run or does not apply to this box. */
   readonly result: "ok" | "problem" | "skipped";
-  /** The message for the user. For a problem it includes the remedy, and for a skipped check the reason. */
+  /** The message for the user. A problem's message includes the remedy, and a skipped check's message includes the reason. */
   readonly text: string;
 }
 
@@ -63,7 +63,7 @@ export function diagnoseDisk(
   );
 }
 
-/** The highest acceptable sync latency. Every write waits for a sync, so above this a client gets fewer than ten writes a second. */
+/** The highest acceptable sync latency. Every write waits for a sync, so a slower disk limits a client to under ten writes a second. */
 const SYNC_MS_MAX = 100;
 
 /** Checks the disk's sync latency in milliseconds, which is the first figure in the `disk` dimension of the score. */
@@ -74,12 +74,12 @@ export function diagnoseSyncLatency(score: AgentScore | null): Finding {
   return figure.value > SYNC_MS_MAX ? problem(`${text} Move the data to a faster disk.`) : ok(text);
 }
 
-/** kube-proxy refuses its nftables mode on an older kernel. */
+/** The minimum Linux version. kube-proxy refuses to run in nftables mode on an older kernel. */
 const [MAJOR_MIN, MINOR_MIN] = [5, 13];
 const MODULES = ["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nf_conntrack"];
 
 export interface Kernel {
-  /** As `uname -r` prints it. */
+  /** The kernel's version, as printed by `uname -r`. */
   readonly release: string;
   /** The names in /sys/module. Some built-in modules are not listed there. */
   readonly loaded: readonly string[];
@@ -127,7 +127,10 @@ export function diagnoseProbes({ url, sent, roundTripsMs, error }: Probes, heart
   return problemsOr(problems, ok(`${url}: ${latency}, ${loss}.`));
 }
 
-/** Compares two sets of IP addresses: `expected` has the other boxes on this subnet with a live agent, `heard` those that answered mDNS. */
+/**
+ * Reports each `expected` address that did not answer mDNS. `expected` lists the other boxes on this subnet that have a live agent, and
+ * `heard` lists the boxes that answered.
+ */
 export function diagnoseMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
   const advice =
     "Allow UDP port 5353 to 224.0.0.251 in firewalls and switches, or list the boxes in the `peer` setting.";

@@ -11,7 +11,7 @@ import { printable } from "../text-table.ts";
 import { FLEET_FILE, knownSite } from "./fleet-file.ts";
 import { operatorKey, publicPem, withBroker } from "./with-broker.ts";
 
-/** `doctor` takes the longest. */
+/** How long to wait for the site's response. This must be long enough for `doctor`, the slowest command. */
 const RESPONSE_MS = 60_000;
 
 /** Runs a read-only command at a site, and prints its output. Rejects with `command-failed` if the command fails there. */
@@ -41,7 +41,7 @@ export async function ask(args: ParsedArguments): Promise<void> {
     });
     await broker.follow([topics.online, topics.response], (topic, payload) => {
       if (topic === topics.online) isOnline = payload.toString() === "online";
-      // A response that cannot be decrypted may be meant for another operator.
+      // Ignore a response that cannot be decrypted, because it may be meant for another operator.
       const result = decryptMessage({ ...place, kind: "response" }, payload, {
         from: [siteKey],
         to: once.privateKey,

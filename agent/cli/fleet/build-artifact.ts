@@ -41,7 +41,7 @@ export const BUILD_FLAGS: readonly FlagSpec[] = [
   { name: "drain", doc: "move the pods off a box before installing" },
 ];
 
-/** kubectl reads numbers and booleans as in YAML 1.1, where a file mode such as 0644 is octal. It leaves dates as text. */
+/** Parses YAML as kubectl does. Integers and booleans follow YAML 1.1, so a file mode such as 0644 is octal. Dates remain strings. */
 const SCHEMA = CORE_SCHEMA.withTags(mergeTag, intYaml11Tag, boolYaml11Tag);
 const YAML = /\.ya?ml$/;
 /** Debian's `NAME_VERSION_ARCHITECTURE.deb`, or `NAME_VERSION.yaml`. */
@@ -92,7 +92,7 @@ export async function buildFromFiles(
   }
 }
 
-/** Writes the objects in the YAML files to `objectsPath`, and returns the paths of the artifact's files. */
+/** Writes the Kubernetes objects from the YAML files to `objectsPath` as JSON. Returns the paths of the files to pack. */
 async function prepareWorkload(files: readonly string[], objectsPath: string): Promise<readonly string[]> {
   const images = files.filter((path) => !YAML.test(path));
   const stray = images.find((path) => !isArchiveName(basename(path)));
@@ -118,20 +118,20 @@ function readManifests(path: string): readonly unknown[] {
   }
 }
 
-/** Adds a signature, or replaces the one made with this key. */
+/** Returns the artifact with a signature from `key`, which replaces any earlier signature from that key. */
 export function signed<T extends Artifact>(artifact: T, key: KeyObject): T {
   const signature = signWith(key, "artifact", artifact.manifestBytes);
   const others = artifact.signatures.filter(({ keyId }) => keyId !== signature.keyId);
   return { ...artifact, signatures: [...others, signature] };
 }
 
-/** An artifact, with its entry for a document. */
+/** An artifact's manifest, and the entry that lists the artifact under `software` in a fleet or channel document. */
 export interface Listed {
   readonly manifest: Manifest;
   readonly entry: SoftwareEntry;
 }
 
-/** Checks the artifact at `path`, and describes it for sites that download it from the URL `from`. */
+/** Checks the artifact at `path`, and returns its manifest and document entry. `from` is the URL from which sites will download it. */
 export async function listArtifact(path: string, from: string): Promise<Listed> {
   const { size: bytes } = await stat(path).catch((error: unknown) => {
     throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
@@ -144,7 +144,7 @@ export async function listArtifact(path: string, from: string): Promise<Listed> 
   return { manifest, entry: { from, sha256: await hashFile(path), bytes, version: manifest.version } };
 }
 
-/** Returns the condition of the rule for an artifact that is only for some architectures, or an empty condition. */
+/** Returns a rule condition that matches the artifact's architectures. It is empty if `compatible` is empty or names a board. */
 export function conditionFor({ compatible }: Manifest): { readonly arch?: readonly string[] } {
   return compatible.length > 0 && compatible.every((name) => ARCHITECTURES.includes(name))
     ? { arch: compatible }
@@ -153,7 +153,10 @@ export function conditionFor({ compatible }: Manifest): { readonly arch?: readon
 
 type Layers = Pick<FleetDocument, "software" | "rules">;
 
-/** Adds the artifact to a document, or to its rule for `condition`. A new rule comes first, so that existing rules override it. */
+/**
+ * Lists the artifact in a copy of `document`: at the top level if `condition` is empty, and otherwise in the rule for that condition. If
+ * there is no such rule yet, a new one is inserted first, so that the existing rules override it.
+ */
 export function withSoftware<T extends Layers>(
   document: T,
   { manifest, entry }: Listed,
@@ -164,7 +167,7 @@ export function withSoftware<T extends Layers>(
     software: { ...layer.software, [manifest.name]: entry },
   });
   const { rules = [] } = document;
-  // An artifact for all boxes also replaces earlier ones for single architectures.
+  // An artifact for all boxes also replaces the entries for the same software in architecture-specific rules.
   const isGeneral = Object.keys(condition).length === 0;
   const isReplaced = (rule: Rule): boolean =>
     isGeneral

@@ -95,7 +95,7 @@ export async function rekey(args: ParsedArguments): Promise<void> {
   printResult(args, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
 }
 
-/** Creates a key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with them. */
+/** Creates a site's credentials: a key, and a password if `isGenerated`. Throws a `UsageError` if the connection flags are unusable. */
 function issue(fleet: Fleet, site: string, args: ParsedArguments, isGenerated: boolean): Credentials {
   const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : readPassword(args);
   const { broker, login } = parseBrokerFlag(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
@@ -131,7 +131,7 @@ function issue(fleet: Fleet, site: string, args: ParsedArguments, isGenerated: b
   };
 }
 
-/** Writes `fleet.json` last, so that it never lists a site whose credentials were not written. */
+/** Writes the sites' credentials before `fleet.json`, so that `fleet.json` never lists a site whose credentials were not written. */
 async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
   for (const { files } of all)
     for (const [path, text] of Object.entries(files)) await writeSecret(path, text);
@@ -177,14 +177,14 @@ function readPassword(args: ParsedArguments): string | null {
   const path = args.text("password-file");
   if (path === undefined) return null;
   const password = read(path).replace(/\r?\n$/, "");
-  // A byte order mark would become part of the password.
+  // Reject control characters, and also a byte order mark, which would become part of the password.
   if (/^[^\p{Cc}\uFEFF]+$/u.test(password)) return password;
   throw new UsageError(
     `--password-file: ${path} must contain the password on one line, without a byte order mark`,
   );
 }
 
-/** Creates the file with mode 0600, so that other users can never read it. */
+/** Replaces any existing file with a new one that has mode 0600 from the start, so that other users can never read the secret. */
 async function writeSecret(path: string, text: string): Promise<void> {
   await rm(path, { force: true });
   await writeFile(path, text, { flag: "wx", mode: 0o600, flush: true });

@@ -15,11 +15,11 @@ const CONNECT_TIMEOUT_MS = 10_000;
 const TOPICS_PER_PACKET = 8;
 /** Subscriptions are batched so that their retained messages fit into the broker's per-client queue (1,000 by default in Mosquitto). */
 const TOPICS_AT_ONCE = 400;
-/** The timeout for the echo message, long enough for the slowest link. */
+/** How long `#echo` waits for the broker to send its test message back. This is long enough for the slowest link. */
 const ECHO_MS = 30_000;
 /** An extra wait after subscribing, because a clustered broker may deliver retained messages slightly late. */
 const RETAINED_MS = 200;
-/** Sites spread their responses to a poll at this rate. After the last is due, the poll waits at least `RESPONSE_MS` for slow links. */
+/** Sites stagger their responses to a poll at this rate. Slow sites then get at least `RESPONSE_MS` more to respond. */
 const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
 
@@ -40,7 +40,7 @@ interface PollOptions {
   readonly onProgress?: ((responded: number, online: number) => void) | undefined;
 }
 
-/** The operator's connection to the fleet's broker. Others may publish there too, so unsigned documents and reports are ignored. */
+/** The operator's connection to the fleet's broker. Other clients may publish there, so unsigned documents and reports are ignored. */
 export class FleetBroker {
   readonly fleet: Fleet;
   /** Resolves when the connection has ended. */
@@ -55,7 +55,7 @@ export class FleetBroker {
     this.closed = new Promise((resolve) => client.once("close", resolve));
   }
 
-  /** `login` is null for anonymous access or certificate authentication. Rejects with `broker-unreachable`. */
+  /** Connects, or rejects with `broker-unreachable`. `login` is null for anonymous access or certificate authentication. */
   static async open(
     fleet: Fleet,
     access: BrokerAccess,
@@ -95,7 +95,7 @@ export class FleetBroker {
     return new FleetBroker(fleet, client, url);
   }
 
-  /** Returns the published documents that the current key has signed, by site. The site "" is the fleet-wide document. */
+  /** Returns the published documents of `sites` that are signed with the current key. The site "" stands for the fleet-wide document. */
   async documents(sites: readonly string[]): Promise<ReadonlyMap<string, FleetDocument>> {
     const operators = this.fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
     const found = await this.#read(sites.map((site) => this.#topicOf(site)));
@@ -223,7 +223,7 @@ export class FleetBroker {
     await delay(RETAINED_MS);
   }
 
-  /** Publishes a message and waits for the broker to send it back. All earlier messages have then arrived too, however slow the link. */
+  /** Sends a test message through the broker. Once it comes back, all earlier messages have arrived too, however slow the link is. */
   async #echo(): Promise<void> {
     const { echo } = fleetTopics({ fleet: this.fleet.fleet, site: "" });
     const nonce = randomUUID();
@@ -249,7 +249,7 @@ export class FleetBroker {
     await this.#call((client) => client.publishAsync(topic, payload, { qos: 1, retain }));
   }
 
-  /** Rejects with `broker-unreachable`. */
+  /** Runs `request` on the MQTT client. Any failure rejects with `broker-unreachable`. */
   async #call(request: (client: MqttClient) => Promise<unknown>): Promise<void> {
     this.#assertConnected();
     try {
@@ -276,7 +276,7 @@ function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] 
   );
 }
 
-/** Returns null unless `bytes` is a report that `key` has signed. */
+/** Verifies and parses a site's report. Returns null if the report is invalid or is not signed with `key`. */
 export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
   const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
   return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));

@@ -33,7 +33,6 @@ export const FLEET_FILE = "fleet.json";
 const LOCK_FILE = ".fleet.lock";
 const [LOCK_TIMEOUT_MS, LOCK_RETRY_MS] = [300_000, 50];
 
-/** Returns null if `fleet.json` does not exist. */
 export function readFleet(): Fleet | null {
   if (!existsSync(FLEET_FILE)) return null;
   try {
@@ -67,8 +66,8 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
 }
 
 /**
- * Wraps `run` so that it holds the lock on the operator's directory. The kernel releases the lock if the process is killed. The
- * command rejects with `command-failed` if the lock is not free within `LOCK_TIMEOUT_MS`.
+ * Wraps `run` so that it holds a lock on the working directory while it runs. The kernel releases the lock if the process is killed. The
+ * wrapper rejects with `command-failed` if it cannot get the lock within `LOCK_TIMEOUT_MS`.
  */
 export function exclusively<T>(run: (args: ParsedArguments) => Promise<T>): typeof run {
   return (args) => lockFleet().then((lock) => run(args).finally(() => lock.release()));

@@ -30,7 +30,7 @@ export const ENTRY_FLAGS: readonly FlagSpec[] = [
 
 const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
 
-/** Writes an artifact's entry into a document's file. */
+/** Adds an artifact to the software listed in a document file. The default file is `fleet.yaml`. */
 export async function add(args: ParsedArguments): Promise<void> {
   const path = args.text("document") ?? "fleet.yaml";
   const listed = await listAt(args.operand, args);
@@ -43,9 +43,9 @@ export async function add(args: ParsedArguments): Promise<void> {
   );
 }
 
-/** Builds an artifact unless it is given one, and rolls it out on top of the published document. Resolves as `rollOut` does. */
+/** Rolls out an artifact by adding it to the published document. Builds the artifact first if needed. Resolves with the exit code. */
 export async function install(args: ParsedArguments): Promise<number> {
-  // Check all flags first, because building may take long.
+  // Check all flags first, because the build may take a long time.
   const [shares, window] = [parseShares(args), args.text("window")];
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
     throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
@@ -75,7 +75,7 @@ export async function install(args: ParsedArguments): Promise<number> {
     );
   };
   await exclusively(() => withBroker(args, prepare))(args).catch(async (error: unknown) => {
-    // A channel in the same directory would offer the file.
+    // Delete the artifact that was just built. Otherwise `trivet channel publish` on this directory would offer it to the sites.
     if (!isBuilt) await rm(path);
     throw error;
   });
@@ -87,7 +87,7 @@ async function build(args: ParsedArguments): Promise<string> {
   const [directory, { operands }] = [args.text("to"), args];
   if (!args.has("artifact-key")) throw new UsageError("Pass --artifact-key, to sign the artifact");
   const description = describeBuild(operands, args);
-  // The number makes the name unique. Sites may still need an earlier build of the same version.
+  // The build number keeps this file from overwriting an earlier build of the same version, which sites may still need.
   const path = join(directory ?? ".", `${description.name}_${description.version}_${description.number}.tvt`);
   await buildFromFiles(path, operands, description, operatorKey(args, "artifact-key"));
   return path;
@@ -109,7 +109,7 @@ async function listAt(path: string, args: ParsedArguments): Promise<Listed> {
   };
 }
 
-/** A rollout changes a published document, so a new fleet first gets an empty one. */
+/** Publishes an empty document for a new fleet, because a rollout can only change a document that is already published. */
 async function publishEmpty(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
   const reports = [...(await broker.reports({})).values()];
   if (reports.some(({ report }) => report?.seen.fleet))

@@ -60,7 +60,7 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
   return (document?.rules ?? []).flatMap(({ for: { node = [] } }) => node as string | readonly string[]);
 }
 
-/** Returns the values that apply at `place`, by keys such as `settings/log-level`. */
+/** Returns the values that apply at `place`, as a flat map with keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
   const { settings, apps, software, send } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels, send };

@@ -50,7 +50,7 @@ export async function plan(args: ParsedArguments): Promise<void> {
   printResult(args, changes, shown);
 }
 
-/** Publishes the document in a file. Resolves with exit code 3 if it was published, but a site has already refused it or failed. */
+/** Publishes the document in a file. Resolves with exit code 3 if a site has already refused the new document or failed to apply it. */
 export async function publish(args: ParsedArguments): Promise<number> {
   const path = args.operand;
   return withBroker(args, async (broker, fleet) => {
@@ -97,7 +97,7 @@ export async function seal(args: ParsedArguments): Promise<void> {
   printResult(args, value, `{ sealed: ${value.sealed} }`);
 }
 
-/** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
+/** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet fleet rollout` can publish them without the key. */
 export async function prepare(args: ParsedArguments): Promise<void> {
   const path = args.operand;
   const shares = parseShares(args);
@@ -125,7 +125,7 @@ export function parseShares(args: ParsedArguments): readonly number[] {
   throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
 }
 
-/** Signs a rollout and writes it to `file`. Resolves with the version of its last step, and a text for the operator. */
+/** Signs a rollout and writes it to `file`. Resolves with the version of its last step and a summary for the operator. */
 export async function writeRollout(
   file: string,
   change: Pick<RolloutOptions, "before" | "after" | "shares">,
@@ -165,7 +165,7 @@ export async function editDocument(
   await replaceFileAt(path, withFields(text, Object.fromEntries(changed)));
 }
 
-/** Polls the sites that a document applies to, and returns their reports, except for the sites in `--skip`. */
+/** Polls the sites to which a document applies, and returns their reports. The sites in `--skip` are left out. */
 async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
   const skipped = parseSitesFlag(args, "skip", broker.fleet);
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
@@ -197,7 +197,7 @@ async function compare(path: string, broker: FleetBroker) {
   return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
 }
 
-/** Rejects a document for an unknown fleet or site. No site would accept it, and it could overwrite a valid document. */
+/** Throws if the document is for an unknown fleet or site. No site would accept that document, and it could overwrite a valid one. */
 function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
   if (wanted.fleet !== fleet)
     throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);
@@ -218,7 +218,7 @@ function assertBased(path: string, { version, site }: FleetDocument, before: Fle
   );
 }
 
-/** Sets top-level fields by editing only their lines, which keeps the other comments. If that is not possible, reformats the whole file. */
+/** Sets top-level fields in YAML text. Edits only their lines, to keep the comments. If that fails, reformats the whole text. */
 function withFields(text: string, fields: object): string {
   let edited = text.replace(/\n?$/, "\n");
   for (const [name, value] of Object.entries(fields)) {
@@ -235,7 +235,7 @@ function withFields(text: string, fields: object): string {
   return parseJsonObject(text) ? toText(content) : formatYaml(content);
 }
 
-/** Throws `document-refused` if the document is invalid or has unknown fields. A site is more lenient: it only reports unknown fields. */
+/** Parses a document. Throws `document-refused` if it is invalid or has unknown fields. (A site only warns about unknown fields.) */
 function parseDocument(path: string, text: string): FleetDocument {
   let found: unknown;
   try {
@@ -271,8 +271,8 @@ const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
 const FAULTS_SHOWN = 20;
 
 /**
- * Parses an operator's YAML. A plain scalar may be a number, boolean or null only if JSON spells it the same way. Otherwise
- * values such as 00421, 1.10 or +4912345 would be changed silently. Throws an `Error` that lists the lines to correct.
+ * Parses an operator's YAML. An unquoted number, boolean or null must be spelled exactly as in JSON, because YAML would silently change
+ * values such as 00421, 1.10 or +4912345. Throws an `Error` that lists the lines to correct.
  */
 function parseYaml(text: string): unknown {
   const value = load(text, { schema: SCHEMA });

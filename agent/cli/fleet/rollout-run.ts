@@ -27,9 +27,9 @@ const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
 /** The longest that a poll waits for responses. It is generous, so that a site on a slow link does not count as silent. */
 const RESPONSE_MS_MAX = 30_000;
-/** A step's soak time starts once this share of its new sites has applied it. New sites are the online ones in no earlier step. */
+/** A step's soak time starts once this share of its newly added sites has applied the step. Offline sites are not counted. */
 const SOAK_SHARE = 0.8;
-/** Software waits for each site's update window, so `--deadline` does not apply to it. A step that takes this long stops the rollout. */
+/** The rollout stops if installing software takes this long. `--deadline` does not apply, because sites wait for their update windows. */
 const SOFTWARE_MS = 3 * 86_400_000;
 const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
@@ -44,7 +44,7 @@ interface RunOptions {
   readonly stopAt: number;
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
-  /** The path of the file that stores which sites are participating and healthy. A restarted run cannot learn that from the broker. */
+  /** The file that records which sites are participating and which are healthy. A restarted run cannot learn this from the broker. */
   readonly statePath: string;
 }
 
@@ -55,11 +55,11 @@ interface Outcome {
 }
 
 /**
- * Publishes the steps of a rollout as long as the sites stay healthy. Progress is derived from the broker's document and the
- * sites' reports, so the command can be killed and restarted. One run may span several connections.
+ * Publishes the steps of a rollout as long as the sites stay healthy. Progress is derived from the broker's document and the sites'
+ * reports, so the command can be killed and restarted. One run may span several connections.
  *
- * `run` and `undo` reject with `conflict` if another document has been published, with `command-failed` if no site is online to
- * evaluate, and with the errors of `FleetBroker`.
+ * `run` and `undo` reject with `conflict` if another document has been published, and with `command-failed` if the rollout stalls, for
+ * example because no site is online. They also pass on the errors of `FleetBroker`.
  */
 class RolloutRun {
   readonly #options: RunOptions;
@@ -67,19 +67,19 @@ class RolloutRun {
   readonly #all: readonly RolloutStep[];
   /** The sites that have responded recently. A poll that evaluates progress replaces the set, and any other poll adds to it. */
   readonly #responded: Set<string>;
-  /** The sites that were `ok` before they got the change. */
+  /** The sites whose health was `ok` before the rollout reached them. */
   readonly #healthy: Set<string>;
-  /** The highest version reported in the last poll, not counting skipped sites. */
+  /** The highest version of the fleet document that a site reported in the last poll. Skipped sites are not counted. */
   #newestSeen = 0;
   /** For each site that is `silent` or `applying`, the time when the wait for it began. */
   readonly #waitingSinceMs = new Map<string, number>();
-  /** The version of the latest step that the broker or a site has had, or 0. It is kept here because the broker may lose its document. */
+  /** The version of the latest step seen on the broker or at a site, or 0. It is kept here because the broker may lose its document. */
   #reached = 0;
 
   constructor(options: RunOptions) {
     this.#options = options;
     const saved = existsSync(options.statePath) ? parseJsonObject(read(options.statePath)) : null;
-    // The version distinguishes this rollout from an earlier one of the same name.
+    // The file may be left over from an earlier rollout with the same name, so use it only if the version matches.
     const isOwn = saved?.["version"] === options.rollout.undo.version;
     const load = (name: string) => new Set<string>(isOwn && Array.isArray(saved[name]) ? saved[name] : []);
     this.#responded = load("participants");
@@ -91,7 +91,7 @@ class RolloutRun {
     const { rollout, soakMs } = this.#options;
     // After a broker outage the sites need time to reconnect, so restart their deadlines.
     for (const site of this.#waitingSinceMs.keys()) this.#waitingSinceMs.set(site, performance.now());
-    // Poll first, so that a site counts as a participant even if the first step kills it before it can report.
+    // Poll before publishing, so that a site counts as a participant even if the first step takes it offline before it can report.
     await this.#poll(broker);
     await this.#current(broker);
     let sites: readonly SiteProgress[] | null = [];
@@ -109,7 +109,7 @@ class RolloutRun {
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs } = this.#options;
-    // Polling is slow, so poll only if the broker has none of the steps. A site may have received a step that the broker then lost.
+    // Polling is slow, so poll only if the broker has none of the steps. The broker may have lost a step that a site already received.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
@@ -123,7 +123,7 @@ class RolloutRun {
     }
   }
 
-  /** Waits until the step has soaked and no site is pending, or until a later step is found. Returns null if too many sites fail. */
+  /** Waits until the step's soak time is over and no site is pending, or a later step is published. Returns null if too many sites fail. */
   async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
     const { soakMs, deadlineMs, stopAt } = this.#options;
     const firstSteps = await this.#firstSteps(broker);
@@ -175,7 +175,7 @@ class RolloutRun {
     }
   }
 
-  /** `first` is the first step that included this site. */
+  /** Returns a site's progress with `step`. An overdue site counts as `failed`. `first` is the first step that included the site. */
   #evaluate(site: string, polled: PolledSite, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
@@ -222,7 +222,7 @@ class RolloutRun {
     else this.#healthy.delete(site);
   }
 
-  /** Saves which sites are participating. Otherwise a restarted run would think that a site killed by a step had always been offline. */
+  /** Saves the participants. Otherwise, if a step took a site offline, a restarted run would assume that the site was never online. */
   #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];
@@ -308,8 +308,8 @@ export const DEADLINE = durationFlag({
 });
 
 /**
- * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, waiting or excluded, or if
- * some sites have failed but no more than `--stop-at` allows.
+ * Runs the rollout in `path`, and resolves with the exit code: 0 for success, or 1 if the rollout was undone. The code is 3 if a site is
+ * incomplete, waiting or excluded, or if some sites have failed but no more than `--stop-at` allows.
  */
 export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
   const run = loadRun(path, args);

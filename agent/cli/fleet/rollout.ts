@@ -18,7 +18,7 @@ export interface Rollout {
   /** The software that the rollout changes, by name, with the versions that it introduces. */
   readonly software: Readonly<Record<string, readonly string[]>>;
   readonly steps: readonly RolloutStep[];
-  /** The step that restores the content from before the rollout. Its version is higher than that of every other step. */
+  /** The step that restores the document's content from before the rollout. It has a higher version than all other steps. */
   readonly undo: RolloutStep;
 }
 
@@ -43,10 +43,10 @@ export interface RolloutOptions {
   readonly version: number;
 }
 
-/** How long a downgrade stays possible after a rollout of software. A shorter `upgrade-delay` would let a new agent change the data's format. */
+/** A software rollout raises `upgrade-delay` to this minimum, so that new agents keep the old data format and can still be downgraded. */
 const DOWNGRADE_DAYS = 14;
 
-/** Throws `document-refused` if `before` and `after` differ in their broker, or in their rules apart from software. */
+/** Builds and signs the steps. Throws `document-refused` if `after` changes the broker, or changes a rule apart from its software. */
 export function prepareRollout({ pilots, shares, key, version, ...documents }: RolloutOptions): Rollout {
   if (fixedPartOf(documents.before) !== fixedPartOf(documents.after))
     throw new TrivetError(
@@ -94,12 +94,12 @@ function fixedPartOf({ rules = [], broker }: FleetDocument): string {
   return JSON.stringify([others.filter(({ set }) => Object.keys(set).length > 0), broker]);
 }
 
-/** Returns the document's own configuration as a rule for all sites, followed by its rules. */
+/** Returns the document's rules, preceded by its top-level configuration in the form of a rule for all sites. */
 function layersOf(document: FleetDocument): readonly Rule[] {
   return [{ for: {}, set: document }, ...(document.rules ?? [])];
 }
 
-/** Returns the conditions and entries under which a document names this software, in order. */
+/** Returns the document's entries for the software `name`, in order. Each entry comes with the condition under which it applies. */
 export function entriesOf(document: FleetDocument, name: string) {
   return layersOf(document).flatMap(({ for: condition, set: { software = {} } }) =>
     Object.hasOwn(software, name) ? [{ condition, entry: software[name] ?? null }] : [],
@@ -120,7 +120,7 @@ function changedSoftware(before: FleetDocument, after: FleetDocument): readonly 
   );
 }
 
-/** Returns rules that give the sites in `group` the named software exactly as `after` would, whatever earlier rules say. */
+/** Returns rules that make the software in `names` match `after` at the sites in `group`. These rules override any earlier ones. */
 function softwareRules(after: FleetDocument, names: readonly string[], group: JsonObject): readonly Rule[] {
   return names.flatMap((name) =>
     [{ condition: {}, entry: null }, ...entriesOf(after, name)].map(({ condition, entry }) => ({
@@ -130,7 +130,7 @@ function softwareRules(after: FleetDocument, names: readonly string[], group: Js
   );
 }
 
-/** Returns the condition that holds where both of these do. */
+/** Combines two rule conditions into one that matches only where both match. */
 function both(one: JsonObject, other: JsonObject): JsonObject {
   const common = Object.keys(one)
     .filter((name) => name in other)

@@ -11,9 +11,9 @@ import { withBroker } from "./with-broker.ts";
 
 const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
-/** A site's health, worst first. A site that does not respond is shown as `no uplink`, unless its last report was `no quorum`. */
+/** A site's health, worst first. An unresponsive site is shown as `no uplink`, or as `no quorum` if its last report said so. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
-/** A site's document state, worst first. `behind` means that its documents differ from the broker's, or that their key is revoked. */
+/** A site's document state, worst first. A site is `behind` if its documents differ from the broker's or are signed with a revoked key. */
 const STATES = [
   "hijacked",
   "failed",
@@ -60,7 +60,7 @@ export async function showSites(args: ParsedArguments): Promise<number> {
   });
 }
 
-/** `published` has the versions of the fleet and site documents on the broker. `keys` has the IDs of the keys in fleet.json. */
+/** Rates one site. `published` has the versions of the two documents on the broker, and `keys` has the IDs of the keys in fleet.json. */
 export function summarizeSite(
   site: string,
   polled: PolledSite,
@@ -96,7 +96,7 @@ function hasFailed(state: SiteStatus["state"]): boolean {
   return state === "hijacked" || state === "failed" || state === "refused";
 }
 
-/** Returns a sort key, worst first. A site whose document failed ranks after sites with an outage, but before silent or degraded ones. */
+/** Returns a sort key, worst first. A site with a failed document ranks after `no quorum` and `no writes`, but before all other sites. */
 export function rankOf({ health, state }: SiteStatus): number {
   const rank = CONDITIONS.indexOf(health);
   const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;

@@ -47,15 +47,16 @@ export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDo
   return { key, newKey, isRotation };
 }
 
-/** Whether `version` is too high to be a timestamp. A key rotation resets such a version. */
+/** Whether `version` is too high to be a timestamp. A key rotation resets a version that high to the current time. */
 export function isImplausible(version: number): boolean {
   return version > PLAUSIBLE_VERSION_MAX;
 }
 
 /**
- * Returns the version for a new document: the time in seconds, raised if necessary to exceed `inFile` and `published` (the highest version
- * signed with the current key). Ignores an implausible `inFile`, and in a key rotation an implausible `published`. Throws `conflict` if no
- * higher version exists.
+ * Returns the version for a new document: the time in seconds, raised if necessary to exceed both `inFile` and `published`. `published` is
+ * the highest version signed with the current key. Throws `conflict` if no higher version exists.
+ *
+ * `inFile` is ignored if it is implausibly high. During a key rotation, so is `published`.
  */
 export function nextVersion(inFile: number, published: number, isRotation: boolean): number {
   const highest = Math.max(
@@ -70,8 +71,8 @@ export function nextVersion(inFile: number, published: number, isRotation: boole
 }
 
 /**
- * Throws `conflict` if a site's report shows that it would refuse this version or these signatures. The version is never raised
- * to match a report, because a single site could then exhaust the fleet's version numbers.
+ * Throws `conflict` if a site's report shows that the site would refuse this version or these signatures. Raising the version to match the
+ * report would be unsafe, because a single site could then exhaust the fleet's version numbers.
  */
 export function assertAcceptable(
   { site, version }: Pick<FleetDocument, "site" | "version">,
@@ -86,7 +87,7 @@ export function assertAcceptable(
       "conflict",
       `Nothing was published, because ${describeSites(sites.map(([id]) => id))} would reject ${why}. To ignore these sites, use --skip.`,
     );
-  // Find the sites that trust neither key. Skip this for a per-site document: a site first learns new keys from the fleet-wide one.
+  // Find the sites that trust neither key. Check only for the fleet-wide document, because that document delivers new keys to the sites.
   const unaware = reports.filter(
     ([, { trusts }]) =>
       name === "fleet" && trusts.length > 0 && !trusts.includes(old) && !trusts.includes(current),

@@ -23,9 +23,9 @@ const NAMES_MAX = 10;
 export interface SiteProgress {
   readonly site: string;
   /**
-   * A site is `updating` while it downloads or installs software, and `waiting` while that software waits for a window or a turn. A `silent`
-   * site was participating and has stopped responding. An `offline` site never participated. An `excluded` site has the
-   * document, but the new software does not apply to it.
+   * A site is `updating` while it downloads or installs software, and `waiting` while an update waits for its time window or its turn. A
+   * `silent` site took part in the rollout and then stopped responding, whereas an `offline` site never took part. An `excluded` site has
+   * the document, but the new software does not apply to that site.
    */
   readonly stage: (typeof STAGES)[number];
   /** Why the site is not `good`, according to its report. For a `good` site, this may name a setting that one of its boxes overrides. */
@@ -34,7 +34,7 @@ export interface SiteProgress {
 
 type SentDocument = ReturnType<typeof sentDocument>;
 
-/** Identifies a document that is on the broker. With `software`, a site's other software does not count: see `Rollout`. */
+/** Identifies a published document for `progressOf`. If `software` is given, a site's progress with any other software is ignored. */
 export function sentDocument(
   name: "fleet" | "site",
   version: number,
@@ -45,8 +45,8 @@ export function sentDocument(
 }
 
 /**
- * Works out from a site's report how far the site has got with the document `sent`. A site that has not responded is `offline`. A degraded
- * site counts as `applying` if it was healthy before, because the document may be the cause.
+ * Derives a site's progress with the document `sent` from the site's report. A site that has not responded is `offline`. A site that was
+ * healthy and is now degraded still counts as `applying`, because the document may be the cause.
  */
 export function progressOf(
   site: string,

@@ -5,7 +5,7 @@ import { quoteName, quoteText } from "../../store/sql/sql-tokens.ts";
 import { Progress } from "../transfer.ts";
 import type { SqlClient } from "./sql-client.ts";
 
-/** The batch limits are far below the limits of a request. */
+/** The limits for one batch of rows. They are far below the API's limits for a request. */
 const BYTES_AT_ONCE = 1024 * 1024;
 const VALUES_AT_ONCE = 50_000;
 

@@ -25,10 +25,8 @@ const OWN_TABLES =
   "A transaction this large cannot use existing tables.\nUse `trivet import`, or remove BEGIN, COMMIT and PRAGMA foreign_keys=OFF to run each statement separately.";
 
 /**
- * Runs a transaction that is too large for one request, such as a database dump. The statements run against a local SQLite file,
- * which is then added to the cluster's data atomically.
- *
- * The transaction therefore cannot see the cluster's existing tables.
+ * Runs a transaction that is too large for one request, such as a database dump. The statements run against a local SQLite file, which is
+ * then added to the cluster's data atomically. The transaction therefore cannot see the cluster's existing tables.
  */
 export class ScriptDatabase {
   readonly #temporary: TemporaryDirectory;
@@ -55,7 +53,7 @@ export class ScriptDatabase {
     return new ScriptDatabase(temporary, connection);
   }
 
-  /** Throws a `TrivetError`, after which this database must not be used. */
+  /** Runs one statement on the local file. Throws a `TrivetError` on failure, after which this database must not be used. */
   run(sql: string): void {
     this.#progress.add(Buffer.byteLength(sql));
     const check = checkStatement(sql);
@@ -78,7 +76,7 @@ export class ScriptDatabase {
   }
 
   async remove(): Promise<void> {
-    // Windows cannot remove a directory that has an open file.
+    // Close the database first, because Windows cannot remove a directory that contains an open file.
     this.#close();
     await this.#temporary.remove();
   }
@@ -106,7 +104,7 @@ export class ScriptDatabase {
   }
 }
 
-/** The error for a statement that does more than create or fill tables. It might rely on foreign keys, which are off in the local file. */
+/** The error for a statement that updates or deletes rows. That statement might rely on foreign keys, which are off in the local file. */
 function needsKeys(sql: string): TrivetError {
   return new TrivetError(
     "too-large",
@@ -117,8 +115,8 @@ function needsKeys(sql: string): TrivetError {
 const ROWS_AT_ONCE = 2_000;
 
 /**
- * Runs a query whose result is too large for an agent's memory, on a freshly downloaded backup. Yields the rows in order, in one
- * or more batches. Rejects with the errors of `fetchBackup` and SQLite.
+ * Downloads a fresh backup and runs a query on it. This is for results that are too large for an agent's memory. Yields the rows in order,
+ * in one or more batches. Rejects with the errors of `fetchBackup` and SQLite.
  */
 export async function* querySnapshot(
   sql: string,

@@ -15,8 +15,8 @@ export class ScriptRunner {
   /** The line on which the current statement ends, or 0 if no line applies. */
   #line = 0;
   /**
-   * A DROP TABLE is held back until the next statement is known. If that statement renames a table, both run in one transaction, so
-   * that a migration can replace a table that other rows refer to.
+   * A DROP TABLE that is held back until the next statement is known. If the next statement renames a table, both run in one transaction.
+   * This lets a migration replace a table that foreign keys refer to.
    */
   #drop: string | null = null;
   /** INSERTs from the same chunk of input, which are sent as one batch. */
@@ -30,7 +30,7 @@ export class ScriptRunner {
     this.#shell = shell;
   }
 
-  /** Runs `text`, or else stdin. Rejects with the first error and its line. Transactions committed before the error remain applied. */
+  /** Runs `text`, or stdin if there is no text. Rejects with the first error and its line number. Earlier commits remain applied. */
   async run(text?: string): Promise<void> {
     try {
       await (text === undefined ? this.#takeInput() : this.#takeText(text));
@@ -69,7 +69,7 @@ export class ScriptRunner {
     for (const sql of [...statements, rest]) if (!isBlankSql(sql)) await this.#take(sql);
   }
 
-  /** `sql` is null at the end of the script. */
+  /** Handles the next statement. `sql` is null at the end of the script. */
   async #take(sql: string | null): Promise<void> {
     const [dotCommand] = /(?<=^\s*)\.[a-z]+/.exec(sql ?? "") ?? [];
     if (dotCommand !== undefined)

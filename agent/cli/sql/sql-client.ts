@@ -21,12 +21,12 @@ const BROKEN_KEY = "FOREIGN KEY constraint failed";
 /** How long to wait for a response beyond the agent's own deadline. */
 const GRACE_MS = 3_000;
 
-/** Runs requests on the cluster one at a time. Writes use a session, so a write can be resent after a lost response and applies once. */
+/** Runs requests on the cluster one at a time. Writes use a session, so a write that is resent after a lost response applies only once. */
 export class SqlClient {
   readonly apis: readonly ApiAddress[];
   readonly #timeoutMs: number;
   readonly #level: string | undefined;
-  /** The APIs, starting with the one that responded last. Null before the first request. */
+  /** The APIs, starting with the one that responded most recently. Null before the first request. */
   #ordered: readonly ApiAddress[] | null = null;
   #session: number | null = null;
   #sequence = 0;
@@ -62,8 +62,8 @@ export class SqlClient {
   }
 
   /**
-   * Runs independent writes in one transaction, which is much faster than one request each. Resolves with their results, or with
-   * null if any was refused, in which case none was applied. Rejects if the outcome is unknown.
+   * Runs independent writes in one transaction, which is much faster than one request per write. Resolves with their results. If any write
+   * was refused, nothing was applied and the result is null. Rejects if the outcome is unknown.
    */
   async runTogether(statements: readonly string[]): Promise<readonly SqlResult[] | null> {
     const response = await this.#send({ statements, isTransaction: true });
@@ -121,7 +121,8 @@ function statementError(
   const nth = statements.slice(0, at + 1).filter(isCounted).length;
   const count = statements.filter(isCounted).length;
   let which = isJoined ? "A statement" : `Statement ${nth} of ${count}`;
-  // The commit's deferred foreign key check is reported as an error of the last statement. Only that check's message names the row.
+  // The node reports a foreign key error at commit as an error of the last statement. A message that names a row came from the commit. A
+  // message without a row may have come from the commit or from the statement.
   if (nth === count && error.startsWith(BROKEN_KEY))
     which = error === BROKEN_KEY ? `${which} (or the commit)` : "The commit";
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);
@@ -133,7 +134,7 @@ function isResults(body: unknown): body is { readonly results: readonly SqlResul
 
 const TIME_ZONE_MS = 15_000;
 
-/** Rejects with the errors of `requestApi`, or with the agent's error. */
+/** Fetches the cluster's time zone, or UTC if none is set. Rejects with the errors of `requestApi`, or with the agent's error. */
 export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZone> {
   const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
   const response = await getApi(apis, path, TIME_ZONE_MS);

@@ -13,7 +13,7 @@ export function formatResult(result: SqlResult, mode: SqlMode): readonly string[
   return MODES[mode](result);
 }
 
-/** RFC 4180 with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
+/** Formats RFC 4180 CSV with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
 function formatCsv({ columns, types = [], values = [] }: SqlResult): readonly string[] {
   if (columns === undefined) return [];
   const rows = values.map((row) => row.map((value, at) => formatValue(value, types[at])));
@@ -86,7 +86,7 @@ function formatTable(result: SqlResult): string[] {
   return [...table, count(values.length, "row", "rows")];
 }
 
-/** Converts a value to text like SQLite, or returns null for NULL. The column's `type` is needed to distinguish 5.0 from 5. */
+/** Converts a value to text as SQLite does, or returns null for NULL. The column's `type` is needed to distinguish 5.0 from 5. */
 function formatValue(value: unknown, type = ""): string | null {
   if (value === null) return null;
   const isReal =

@@ -18,7 +18,7 @@ const PROMPT_MORE = "   ...> ";
 /** Kept short, because the terminal accepts no input while a completion waits for the cluster. */
 const COMPLETION_TIMEOUT_MS = 2_000;
 
-/** Excludes the internal tables of SQLite and the agent. */
+/** An SQL condition that excludes the internal tables of SQLite and of the agent. */
 const IS_USERS =
   "tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND tbl_name NOT LIKE '\\_trivet\\_%' ESCAPE '\\'";
 const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND ${IS_USERS}`;
@@ -123,7 +123,7 @@ export class SqlPrompt {
     this.#running = null;
   }
 
-  /** A transaction cannot span requests, so its statements are queued until COMMIT. */
+  /** Runs one statement. Inside a transaction, statements are queued until COMMIT, because a transaction cannot span requests. */
   async #run(sql: string, signal: AbortSignal): Promise<void> {
     const request = this.#script.take(sql);
     const { awaited } = this.#script;
@@ -205,8 +205,8 @@ function tooLongToType(): TrivetError {
 const LINES_MAX = 1_000;
 
 /**
- * Calls `access` with the path of the history file, unless an empty TRIVET_HISTORY disables the history. An error is only printed,
- * because a broken history file must not block the prompt.
+ * Calls `access` with the path of the history file. Does nothing if TRIVET_HISTORY is empty, which disables the history. An error is
+ * printed rather than thrown, because a broken history file must not block the prompt.
  */
 function withHistoryFile<T>(access: (path: string) => T): T | undefined {
   const path = process.env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history");
@@ -226,7 +226,7 @@ function readHistory(): string[] {
   return (text ?? "").split("\n").filter(Boolean).reverse();
 }
 
-/** Only the owner can read the file, because statements may contain secrets. */
+/** Saves the history in a file that only its owner can read, because statements may contain secrets. */
 function writeHistory(newestFirst: readonly string[]): void {
   const lines = newestFirst.slice(0, LINES_MAX).map((line) => `${line}\n`);
   withHistoryFile((path) => writeFileSync(path, lines.reverse().join(""), { mode: 0o600 }));
@@ -245,7 +245,7 @@ const RESERVED = new Set(
 );
 const BEFORE_TABLE = /(?:\b(?:FROM|JOIN|INTO|UPDATE|TABLE)|^\.schema)\s+$/i;
 
-/** Completes the last word of `text`, ignoring case, in readline's format. `list` fetches the candidate names. */
+/** Returns the completions for the last word of `text`, in readline's format. Case is ignored. `list` fetches the candidate names. */
 export async function completeNames(
   text: string,
   list: (what: "tables" | "tables and columns") => Promise<readonly string[]>,

@@ -12,7 +12,7 @@ const HOW_TO_LOAD =
 export interface SqlRequest {
   readonly statements: readonly string[];
   readonly isTransaction: boolean;
-  /** The number of leading statements that only repeat earlier PRAGMAs that are still in effect. */
+  /** The number of statements at the start that merely repeat earlier PRAGMAs, to keep those PRAGMAs in effect. */
   readonly repeated?: number;
   /** True if several INSERTs were merged into one statement. */
   readonly isJoined?: true;
@@ -31,13 +31,13 @@ export interface SqlRequest {
  */
 export class SqlScript {
   readonly #onNote: (note: string) => void;
-  /** The statements of the open request. */
+  /** The statements collected so far for the next request (the "open" request), or null if no request is open. */
   #collected: string[] | null = null;
   /** The line on which each collected statement ends. */
   #lines: number[] = [];
   #line = 0;
   #bytes = 0;
-  /** True once a part of the open request has been returned. */
+  /** True once the open request has proved too large, and its first part has been returned. */
   #isLong = false;
   /** The index in `#collected` at which the open transaction begins. */
   #begunAt: number | null = null;
@@ -46,7 +46,7 @@ export class SqlScript {
   readonly #held = new Map<string, string>();
   /** The number of statements in `#collected` that come from `#held`. */
   #repeated = 0;
-  /** True if no statement has followed the held PRAGMAs yet. */
+  /** True if a PRAGMA has changed `#held`, and no other statement has followed it yet. */
   #areHeldUnused = false;
   #hasNotedStatistics = false;
 
@@ -62,8 +62,8 @@ export class SqlScript {
   }
 
   /**
-   * Adds a statement that ends on `line`. Returns the request or part that it completes, or null. Throws `transaction-control`
-   * and `pragma`.
+   * Adds a statement that ends on `line`. If the statement completes a request or a part of one, returns that request or part. Otherwise
+   * returns null. Throws the error codes `transaction-control` and `pragma`.
    */
   take(sql: string, line = 0): SqlRequest | null {
     this.#line = line;
@@ -100,7 +100,7 @@ export class SqlScript {
     const left = this.#collected ?? (this.#areHeldUnused ? [...this.#held.values()] : []);
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
-    // If the script ends with PRAGMAs, they have no effect. Send them anyway, so that the node refuses them and tells the user why.
+    // PRAGMAs at the end of a script have no effect. Send them anyway, so that the node refuses them with an explanation.
     const isUnused = left.length > 0 && left.every((sql) => parseScopedPragma(sql) !== null);
     return isUnused ? { statements: left, isTransaction: true } : rest;
   }
@@ -179,7 +179,7 @@ export class SqlScript {
     return this.#close() as SqlRequest;
   }
 
-  /** Returns the index in `#collected` at which the transaction began. */
+  /** Marks the transaction as ended, and returns the index in `#collected` at which it began. */
   #endTransaction(verb: string): number {
     const begunAt = this.#begunAt;
     if (begunAt === null) throw misplaced(`${verb} is not allowed outside a transaction.`);
@@ -221,12 +221,12 @@ export class SqlScript {
   }
 }
 
-/** Whether `sql` has no effect by itself, because it is transaction control or a scoped PRAGMA. */
+/** Whether `sql` does nothing by itself: it is transaction control, or a PRAGMA that only affects the other statements of its request. */
 export function isFrame(sql: string): boolean {
   return parseScopedPragma(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
 }
 
-/** False for an invalid statement. */
+/** Whether `sql` is valid and read-only. */
 export function isReadOnly(sql: string): boolean {
   const check = checkStatement(sql);
   return check.ok && check.isReadOnly;

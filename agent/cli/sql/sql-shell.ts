@@ -14,7 +14,7 @@ export interface SqlShell {
   readonly isJson: boolean;
 }
 
-/** Rejects like `SqlClient.run`. */
+/** Runs a request and prints its results. Rejects with the errors of `SqlClient.run`. */
 export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?: AbortSignal): Promise<void> {
   try {
     const { results, text } = await shell.client.run(request, signal);

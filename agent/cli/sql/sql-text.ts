@@ -35,7 +35,7 @@ export class StatementSplitter {
     return this.#text;
   }
 
-  /** Adds a chunk of text, and returns the statements it completes, without semicolons. Only the last chunk may end in mid-line. */
+  /** Adds a chunk of text and returns the completed statements, without semicolons. Every chunk but the last must end with a newline. */
   take(lines: string): readonly string[] {
     const statements: string[] = [];
     let start = 0;
@@ -79,7 +79,7 @@ function isTriggerEnd(tokens: readonly string[]): boolean {
   return tokens.at(-1) === "END" && tokens.at(-2) === ";";
 }
 
-/** Yields the tokens in `lines`. Between calls, `open.closing` holds the delimiter that ends an unfinished string or comment, or "". */
+/** Yields the tokens in `lines`. If `lines` ends inside a string or comment, `open.closing` keeps its delimiter for the next call. */
 function* tokenize(lines: string, open: { closing: string }): Generator<Token, void> {
   const pattern = /--|\/\*|[\p{L}_][\p{L}\p{N}_$]*|\S/gu;
   for (;;) {

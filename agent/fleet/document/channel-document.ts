@@ -3,18 +3,18 @@ import { parseSignedJson } from "../signature.ts";
 import { checkDocument, type FleetDocument, refused } from "./fleet-document.ts";
 
 /**
- * A channel is a file on a web server, signed with an artifact key. It has the `version`, `software` and `rules` of a fleet's document, and
- * its `from` URLs may be relative.
+ * An update channel is a file on a web server, signed with an artifact key. Its `version`, `software` and `rules` fields work as in a
+ * `FleetDocument`, except that its `from` URLs may be relative.
  */
 export interface ChannelDocument extends Pick<FleetDocument, "version" | "software" | "rules"> {
-  /** The file's name without `.json`. It keeps a server from passing one channel off as another. */
+  /** The file's name without `.json`. The name is signed so that a server cannot serve one channel in place of another. */
   readonly channel: string;
-  /** A time in ISO 8601. A site whose newest document has expired reports that, because a server may be withholding updates. */
+  /** The expiry time, in ISO 8601. If its newest document has expired, a site reports that, since the server may be withholding updates. */
   readonly expires: string;
 }
 
 interface Channel extends Omit<ReturnType<typeof parseSignedJson>, "content"> {
-  /** The channel's software as a layer for `desiredState`, with absolute URLs. Its `fleet` is the channel's name. */
+  /** The channel converted to an input for `desiredState`. Its URLs are absolute, and its `fleet` field holds the channel's name. */
   readonly document: FleetDocument;
   readonly expiresMs: number;
 }

@@ -37,9 +37,7 @@ export interface DesiredState {
   readonly send: SendConfig | null;
 }
 
-/**
- * Computes the desired state by merging the channel's, the fleet's and the site's document, each followed by its matching rules.
- */
+/** Merges the channel, fleet and site documents, in that order. A document's matching rules are applied right after that document. */
 export function desiredState({ channel = null, fleet, site }: SiteDocuments, place: Place): DesiredState {
   const labels = site?.labels ?? {};
   const listLayers = (document: FleetDocument | null, origin: "fleet" | "site") => {
@@ -73,7 +71,7 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
   return { settings, apps, software, send };
 }
 
-/** Returns the broker that the site should use, or null if no document names one. The URL is normalized, and the site's document wins. */
+/** Returns the desired broker with its URL normalized, or null if no document names one. The site's document overrides the fleet's. */
 export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null {
   const [common, own] = [fleet?.broker, site?.broker].map(
     (broker) => broker && { ...broker, url: parseBrokerUrl(broker.url)?.broker ?? broker.url },
@@ -83,8 +81,8 @@ export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null
 }
 
 /**
- * True if the rule applies to this site or node. Each key of `for` is a site label, `site`, `node`, `arch` or `share`, and a list matches
- * any of its values. `share` selects a percentage of the sites, and raising that percentage never deselects a site.
+ * True if the rule applies to this site or node. Each key of `for` is a site label, `site`, `node`, `arch` or `share`. If a key's value is
+ * a list, any item may match. `share` selects a percentage of the sites, and raising that percentage never deselects a site.
  */
 export function ruleMatches(
   { for: condition }: Rule,

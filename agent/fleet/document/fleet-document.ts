@@ -34,7 +34,7 @@ export interface DesiredConfig {
 export interface SendConfig {
   /** MQTT topic filters. */
   readonly topics: readonly string[];
-  /** The collector's public key: see `formatKeyLine`. */
+  /** The public key of the collector (`trivet fleet collect`), which receives the data at head office. See `formatKeyLine`. */
   readonly to: string;
   readonly "kbit-per-second"?: number;
 }
@@ -46,7 +46,7 @@ export interface SoftwareEntry {
   readonly bytes: number;
   /** The artifact's version, for display only. */
   readonly version?: string;
-  /** A site does not retry an artifact that has failed there, until this number changes. */
+  /** Change this number to make sites retry an artifact that has failed. They do not retry it otherwise. */
   readonly attempt?: number;
 }
 
@@ -61,12 +61,12 @@ export interface FleetDocument extends DesiredConfig {
   readonly fleet: string;
   /** Absent in the fleet-wide document. */
   readonly site?: string;
-  /** Must exceed the previous document's version, unless that document's key has been revoked. */
+  /** Must exceed the previous document's version, unless the key that signed the previous document has been revoked. */
   readonly version: number;
   /** The labels that rules can match. Allowed only in a site's document. */
   readonly labels?: Readonly<Record<string, string>>;
   readonly rules?: readonly Rule[];
-  /** The operator's new public keys in PEM. Allowed only in the fleet-wide document, which must be signed with an old and a new key. */
+  /** The operator's new public keys in PEM. Allowed only in the fleet-wide document, which an old and a new key must then both sign. */
   readonly keys?: readonly string[];
   /** The broker that the site should move to. The site switches only after it has received a document from the new broker. */
   readonly broker?: NextBroker;
@@ -96,7 +96,7 @@ const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 /** The number of apps is limited because they are all written in one log entry. */
 const APPS_MAX = 100;
-/** Each node announces its progress with every entry, in a presence message of limited size. */
+/** The number of software entries is limited because each node reports its progress on all of them in one presence message. */
 const SOFTWARE_MAX = 20;
 const ENTRY_FIELDS: readonly string[] = [
   "from",
@@ -310,7 +310,7 @@ function isText(value: unknown): value is string {
   return typeof value === "string";
 }
 
-/** See `sealValue`. */
+/** True for an encrypted value, as returned by `sealValue`. */
 export function isSealedValue(value: unknown): value is { readonly sealed: string } {
   return isJsonObject(value) && isText(value["sealed"]) && Object.keys(value).length === 1;
 }
@@ -338,7 +338,7 @@ interface SiteKey {
 
 const encryptionPurpose = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
 
-/** Encrypts a text so that only this site can read it. The result can be a setting's value, or stand anywhere in `apps`. */
+/** Encrypts a text so that only the given site can read it. The result can be used as a setting's value, or anywhere in `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);

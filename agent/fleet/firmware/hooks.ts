@@ -20,8 +20,8 @@ import {
 } from "./transaction.ts";
 
 /**
- * A hook script. A hook directory has one folder per phase, and may also hold Mender state scripts. A hook in a later directory overrides
- * one of the same name in an earlier directory. No file is skipped silently: it runs, is clearly not a hook, or fails `checkHooks`.
+ * A hook script. A hook directory has one folder per phase, and may also hold state scripts written for the Mender updater. A hook in a
+ * later directory overrides a hook of the same name in an earlier one. `checkHooks` rejects a file that looks like a hook but cannot run.
  */
 interface Hook {
   readonly name: string;
@@ -126,7 +126,7 @@ export interface HookOptions extends Pick<Context, "clock" | "logger"> {
   readonly hookTimeoutMs: number;
 }
 
-/** Runs the hooks of the current phase, and stops at a failure unless `mayFail` allows it in this phase. Rejects as `checkHooks` does. */
+/** Runs the current phase's hooks. Stops at the first failure, unless `mayFail` is true for the phase. Rejects as `checkHooks` does. */
 export async function runPhase(
   transaction: Transaction & { readonly step: Phase },
   options: HookOptions,
@@ -145,7 +145,7 @@ export async function runPhase(
     logger.log("warn", "A firmware hook failed. Continuing with the remaining hooks.", { phase, reason });
     return { kind: "done", needsReboot: false };
   };
-  // The update may have installed new hooks.
+  // Check the hooks again, because the update may have installed new ones.
   if (phase === "verify") await checkHooks(places.hooks, logger);
   const errorState = dueErrorState(transaction);
   if (errorState !== null)
@@ -182,7 +182,8 @@ function describe(
   const files = manifest.files.map((file) => ({ ...file, path: `${places.files}/${file.name}` }));
   const [first] = files;
   const { name, version, kind, number } = manifest;
-  // If the software was installed by other means, it has no `number`, so only a hook can tell whether the artifact is older.
+  // Software that was installed by other means has no recorded `number`, so `checkOrder` cannot detect a downgrade. In an unattended
+  // installation, the hook must then reject an older version itself.
   const mayDowngrade = !isUnattended || Object.hasOwn(installed, name);
   const env = {
     PATH: "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -205,7 +206,7 @@ function describe(
   return { env, input: `${JSON.stringify(input)}\n` };
 }
 
-/** How much of the end of a hook's standard error is kept. */
+/** Only this many bytes are kept from the end of a hook's standard error. */
 const OUTPUT_BYTES_MAX = 10 * 1024;
 /** How long to wait for a hook's output to close after it exits. A leftover child process may hold it open. */
 const CLOSE_MS = 1_000;

@@ -10,7 +10,7 @@ import { type InstallRequest, isTransaction, type Transaction } from "./transact
 
 /** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
 const RESPONSE_MS = 120_000;
-/** The installer reads an upload only after the `download-enter` hooks, and each of those may run for an hour. */
+/** An upload can take hours, because the installer first runs the `download-enter` hooks, and each hook may take an hour. */
 const UPLOAD_MS = 6 * 3_600_000;
 
 /** The agent's client for `createInstallerServer`. Methods reject with the installer's error, or with `installer-unreachable`. */
@@ -34,7 +34,7 @@ export function installerAt(socketPath: string): InstallerClient {
 
 async function call(socketPath: string, path: string, upload?: string): Promise<Transaction> {
   const signal = AbortSignal.timeout(upload ? UPLOAD_MS : RESPONSE_MS);
-  // A connection that stayed open would keep the installer running.
+  // `agent: false` disables keep-alive, because an open connection would keep the installer running.
   const sent = request({ socketPath, path, method: upload ? "POST" : "GET", agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
   if (upload) pipeline(createReadStream(upload), sent, () => undefined);

@@ -17,7 +17,7 @@ interface InstallerServerOptions {
   readonly installer: Installer;
   /** The directory with the public keys (`*.pem`) of the trusted artifact signers. */
   readonly trustedKeys: string;
-  /** The only user that the socket's permissions admit. */
+  /** The caller on this socket. The socket's permissions let no other user connect. */
   readonly who: "root" | "agent";
   readonly logger: Logger;
 }
@@ -29,7 +29,8 @@ interface InstallerServerOptions {
  */
 export function createInstallerServer(options: InstallerServerOptions): Server {
   const { installer, trustedKeys, who, logger } = options;
-  // The agent's requests are served in order. A restarted agent thus sees an upload that its previous process has left in the socket.
+  // Serve the agent's requests one at a time. An upload from before an agent restart may still be queued in the socket, and the new agent's
+  // `GET /transaction` must see its result.
   const order = new Semaphore(who === "agent" ? 1 : CONNECTIONS_MAX);
 
   const install = async (request: IncomingMessage, id: string, sha256: string): Promise<unknown> => {
@@ -85,10 +86,10 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
   return server;
 }
 
-/** Returns the body as a separate stream, which can be destroyed without closing the connection needed for the response. */
+/** Returns the body as a separate stream. Destroying that stream leaves the connection open, so a response can still be sent. */
 function detachBody(request: IncomingMessage): Readable {
   const body = request.pipe(new PassThrough());
-  // This also reports a request that was closed while it waited in the queue.
+  // `finished` also fires for a request that was already closed while it waited in the queue.
   finished(request, (error) => error && body.destroy(new Error("the connection closed during the upload")));
   return body;
 }

@@ -115,7 +115,7 @@ export class Installer {
     this.#isRunning = false;
   }
 
-  /** Claims the installer synchronously, so that one of two concurrent uploads is rejected. */
+  /** Reserves the installer for this upload. It is synchronous, so that two concurrent uploads cannot both succeed. */
   #claim(request: InstallRequest, manifest: Manifest): void {
     const { box, signal } = this.#options;
     const running = this.#transaction;

@@ -11,7 +11,7 @@ import { isTransaction, type Transaction } from "./transaction.ts";
 const OPEN_FILE = "transaction.json";
 const LAST_FILE = "last.json";
 const FORMAT = 1;
-/** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
+/** The disk space that an installation must leave free for the running agent, which stops writing when less than 64 MiB is free. */
 export const LEFT_FREE_BYTES = 128 * 1024 * 1024;
 /** Reserves disk space, so that an installation that has filled the disk can still record its next step and clean up. */
 const RESERVE_FILE = "reserve";
@@ -20,7 +20,7 @@ const RESERVE = Buffer.alloc(64 * 1024, 1);
 /** Returns the current installation, or else the last one, or null. */
 export async function readTransaction(directory: Directory, logger: Logger): Promise<Transaction | null> {
   const open = await readRecord(directory, OPEN_FILE, logger);
-  // Finish the rename of `OPEN_FILE` to `LAST_FILE` if a power cut interrupted it after the last step.
+  // A power cut may have come after the last step but before `OPEN_FILE` was renamed to `LAST_FILE`. If so, rename it now.
   if (open?.step === "end") await closeRecord(directory);
   return open ?? (await readRecord(directory, LAST_FILE, logger));
 }
@@ -43,7 +43,7 @@ export function reserveSpace(directory: Directory): Promise<void> {
   return replaceWholeFile(directory, RESERVE_FILE, RESERVE).catch(explainDiskFull);
 }
 
-/** The names of the installer's copy in the state directory, and of the hooks within the program. `trivet-firmware.service` uses the former. */
+/** Directory names for the installer's copy (`trivet-firmware.service` uses this name too) and for the program's built-in hooks. */
 export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
 
 /**
@@ -75,7 +75,7 @@ async function closeRecord(directory: Directory): Promise<void> {
   await directory.sync();
 }
 
-/** Returns null if the file is missing or corrupt. A corrupt file is quarantined, so that the box does not wait for manual repair. */
+/** Returns null if the file is missing or corrupt. A corrupt file is renamed to `*.damaged`, so that the box needs no manual repair. */
 async function readRecord(directory: Directory, name: string, logger: Logger): Promise<Transaction | null> {
   const bytes = await readWholeFile(directory, name);
   if (bytes === null) return null;

@@ -11,7 +11,7 @@ import { type Installed, releaseAfter } from "../artifact-policy.ts";
  */
 export interface Transaction extends InstallRequest {
   readonly manifest: Manifest;
-  /** What the box has installed. Each transaction inherits this from the previous one, and adds its own release at the commit. */
+  /** The releases installed on the box. A transaction copies them from the previous one, and adds its own release in the `commit` step. */
   readonly installed: Installed;
   readonly step: Step;
   /** How many times this step has been started. */
@@ -50,8 +50,8 @@ interface Failure {
 }
 
 /**
- * The steps of a successful installation, in order, followed by the steps that handle a failure. `next` is the following step, unless a
- * hook has requested a reboot. `onFailure` is "abort" while nothing has changed yet, "roll back" after that, or "go on" to ignore it.
+ * The steps of a successful installation, in order, and then the steps that handle a failure. `next` applies unless a hook has requested a
+ * reboot. `onFailure` is "abort" if nothing has changed yet, "roll back" once something has, and "go on" if a failure is ignored.
  */
 const STEPS = {
   "download-enter": { next: "download", onFailure: "abort" },
@@ -94,7 +94,7 @@ export type Outcome =
   | { readonly kind: "later"; readonly reason: string }
   | { readonly kind: "rejected" | "failed"; readonly reason: string };
 
-/** With one minute between attempts, a step is retried for half an hour. */
+/** The limit on attempts per step. With one minute between attempts, a step is retried for half an hour. */
 export const ATTEMPTS_MAX = 30;
 /** An installation is rolled back if the box reboots more often than this before the commit. */
 const BOOTS_MAX = 3;
@@ -128,7 +128,8 @@ export function begin(transaction: Transaction): Transaction {
 /** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
   const { step, attempt, isUnattended, manifest, sha256, installed } = transaction;
-  // The agent must not keep the site's turn while it waits. It has verified the artifact, so a failed download is not the artifact's fault.
+  // Postpone an unattended installation rather than retry the step, because the agent must not hold the site's turn while it waits. Also
+  // postpone it if the download fails: the agent has already verified the artifact, so the artifact is not at fault.
   const mayWait = outcome.kind === "later" || (outcome.kind === "failed" && step === "download");
   if (isUnattended && mayWait && STEPS[step].onFailure === "abort")
     return fail(transaction, outcome.reason, "postponed");
@@ -139,7 +140,7 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
     return fail(transaction, outcome.reason, outcome.kind === "rejected" ? "rejected" : "aborted");
   if (step === "commit") {
     const release = releaseAfter(installed[manifest.name], manifest, sha256);
-    // A system brings its own agent, so the record of the agent's package would be out of date.
+    // A `system` artifact includes its own agent, so drop the record of the `trivet` package, which would be out of date.
     const { trivet: _, ...withoutAgent } = installed;
     return goTo(
       {
@@ -176,7 +177,7 @@ export function resume(transaction: Transaction, bootId: string): Transaction {
   return started;
 }
 
-/** `ifUnchanged` is the result if the step fails before anything has changed. */
+/** Returns the state after the current step has failed. `ifUnchanged` is the result to record if the box has not been changed yet. */
 function fail(
   transaction: Transaction,
   reason: string,
@@ -210,7 +211,7 @@ function stepAfter(step: Step, needsReboot: boolean): Step {
   return STEPS[step].next;
 }
 
-/** Maps each phase to the name prefixes of its Mender state scripts, as in `ArtifactInstall_Enter_10_stop-till`. */
+/** Maps each phase to the name prefixes of the Mender state scripts that it runs, such as `ArtifactInstall_Enter_10_stop-till`. */
 export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> = {
   "download-enter": ["Download_Enter"],
   "download-leave": ["Download_Leave"],
@@ -232,7 +233,7 @@ export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
   ArtifactCommit_Error: ["verify", "commit"],
 };
 
-/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run at the start of the phase after a failure. */
+/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run first in the phase after a failure. */
 export function dueErrorState({ step, failure }: Transaction): string | null {
   if (failure === null || step !== (STEPS[failure.step].onFailure === "abort" ? "failure" : "rollback"))
     return null;

@@ -37,7 +37,7 @@ export interface StoredFleet {
   readonly rotations: Readonly<Record<string, number>>;
   /** A document is null if it is missing or has no readable version. */
   readonly documents: Readonly<Record<DocumentName, StoredDocument | null>>;
-  /** Why this release cannot use a document that another release has stored, or null if it can. */
+  /** Why a stored document is unusable, for example because another release of Trivet stored it. Null if all documents are usable. */
   readonly fault: string | null;
   /** A hash of the documents. It is equal on all nodes and sites that have the same documents. */
   readonly etag: string;
@@ -63,11 +63,11 @@ export function parseStoredFleet(
       const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
       if (!isFor(found.content, name, enrolment)) continue;
       hash.update(`${name} ${found.signed.length} `).update(found.signed);
-      // Record the version before validating, so that even an unusable document keeps older versions from being accepted.
+      // Record the version before validating, so that older versions are still rejected if this document turns out to be unusable.
       const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
       if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
-      // If a document's key is revoked, its configuration stays in effect until it is replaced, but it can no longer say where data goes.
+      // A document whose key is revoked stays in effect until it is replaced, but the fields that send data off the site are removed.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
       documents[name] = {
         ...found,
@@ -85,7 +85,7 @@ export function parseStoredFleet(
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
-/** Removes `broker`, `send` and the settings for uploading backups, with which a thief of the key could keep receiving the site's data. */
+/** Removes `broker`, `send` and the backup upload settings. An attacker with a stolen key could have set them to get the site's data. */
 function withoutDestinations({ broker: _, ...document }: FleetDocument): FleetDocument {
   const strip = <Config extends DesiredConfig>({ send: _, ...config }: Config) => {
     const { "backup-to": _to, "backup-recipient": _recipient, ...settings } = config.settings ?? {};
@@ -110,7 +110,7 @@ export interface Admission {
   readonly faults: ReadonlyMap<DocumentName, string | null>;
 }
 
-/** Decides which documents from the broker to accept. The broker is untrusted and may send forged or outdated documents. Pure. */
+/** Decides which documents to accept from the broker, which is untrusted and may send forged or outdated ones. Has no side effects. */
 export function admit(offered: Documents, known: StoredFleet): Admission {
   const documents: { [Name in DocumentName]?: Uint8Array } = {};
   const faults = new Map<DocumentName, string | null>();
@@ -122,7 +122,7 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
     if (body === undefined) continue;
     faults.set(name, null);
     const stored = known.documents[name];
-    // The broker keeps resending the stored site document even after its key is revoked. Skip it: the report already says "revoked".
+    // Skip a copy of the stored site document. The broker resends it even after its key is revoked, which the report already shows.
     if (name === "site" && stored && Buffer.compare(stored.body, body) === 0) continue;
     try {
       const opened = openDocument(body, operators);
@@ -135,9 +135,9 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
-        // Check that the sealed values can be decrypted, or the apps would have no configuration after the next start. A site document is
-        // normally checked together with the fleet's. But if the current pair already fails to decrypt, as after a key change, the site
-        // document is checked alone, so that the two can be fixed one at a time.
+        // Check that the sealed values can be decrypted, or the apps would have no configuration after the next start. A new site document
+        // is normally checked together with the fleet document. But if the current two documents already fail to decrypt, as after a key
+        // change, the new one is checked alone, so that the operator can fix one document at a time.
         const isPaired =
           name === "site" && canDecrypt({ fleet, site: stored?.content ?? null }, known.enrolment);
         assertDecryptable({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);

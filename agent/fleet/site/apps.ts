@@ -10,7 +10,7 @@ import type { Enrolment } from "./enrolment.ts";
 import type { FleetNote } from "./fleet-note.ts";
 import { APP_KIND } from "./fleet-objects.ts";
 
-/** The limit for one site, after merging all documents and rules. */
+/** The maximum number of apps for one site, after merging all documents and rules. */
 const APPS_MAX = 100;
 /** The store's limit on writes in one log entry. */
 const WRITES_MAX = 100;
@@ -20,10 +20,7 @@ const [DIRECTORY_MODE, FILE_MODE] = [0o755, 0o644];
 /** A file with decrypted secrets is readable only by the agent's group, which is `trivet-apps` under systemd. */
 const SECRET_MODE = 0o640;
 
-/**
- * Returns each app's JSON by name, with sealed values still encrypted. Throws `document-refused` if there are too many apps or a value was
- * sealed for another site.
- */
+/** Returns each app's JSON, not yet decrypted. Throws `document-refused` if there are too many apps or a value cannot be decrypted. */
 export function appTexts(documents: SiteDocuments, enrolment: Enrolment): ReadonlyMap<string, string> {
   const { apps } = desiredState(documents, { ...enrolment, node: null });
   if (Object.keys(apps).length > APPS_MAX) throw refused([`this site would have more than ${APPS_MAX} apps`]);
@@ -87,7 +84,7 @@ const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
 
-/** For each app whose health report predates its current configuration, the revision of that report. */
+/** Maps an app's name to the revision of its health report. It lists only reports that predate the app's current configuration. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
 
 /**
@@ -106,7 +103,7 @@ export const APP_HEALTH_OBJECTS = {
   }),
 };
 
-/** Returns a note for each of `apps` whose health report is negative or outdated. Other apps are ignored, as they may be uninstalled. */
+/** Returns a note for each app whose health report is negative or outdated. Skips apps not in `apps`, which may have been uninstalled. */
 export function appHealthNotes(
   health: AppHealth | null,
   apps: () => JsonObject,

@@ -18,15 +18,15 @@ import { encryptMessage, isReceiptFor, PLAIN_BYTES_MAX, type SentMessage } from 
 import { parseKeyLine } from "../signature.ts";
 import type { Enrolment } from "./enrolment.ts";
 
-/** A site that is not behind sends at most one batch in this time, because each costs a signature, a receipt and a write to the log. */
+/** The minimum interval between batches when there is no backlog. Each batch costs a signature, a receipt and a write to the log. */
 const BATCH_MS = 10_000;
 const RETRY_MS = 1_000;
 const RESEND_MS = { min: 10_000, max: 300_000 };
 const IDLE_WAIT_MS = 60_000;
 const KBIT_PER_SECOND = 200;
-/** The report mentions unsent messages once the oldest is this old. Mentioning younger ones would change it with every batch. */
+/** The site's report shows unsent messages only once the oldest reaches this age. Otherwise the report would change with every batch. */
 const LATE_MS = 600_000;
-/** The most pages to read for one batch, so that the position is saved even if few messages are wanted. */
+/** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */
 const PAGES_MAX = 100;
 const TIMEOUT = { timeoutMs: 10_000 };
 const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
@@ -34,27 +34,27 @@ const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
 export interface DataSenderOptions extends Context {
   readonly stream: StreamService;
   readonly enrolment: Enrolment;
-  /** If null, the sender only removes head office's place in the stream. */
+  /** If null, the sender sends nothing, and only deletes the stream reader that tracks head office's position. */
   readonly send: SendConfig | null;
   /** Publishes a packet on the site's `data` topic, or drops it if there is no connection. */
   readonly publish: (packet: Buffer) => void;
 }
 
 export interface SenderStatus {
-  /** The Unix time in seconds of the oldest message that head office has not confirmed. Left out unless that is late. */
+  /** The Unix time in seconds of the oldest message that head office has not confirmed. Set only if it is older than `LATE_MS`. */
   readonly unsentSince?: number;
   /** The number of messages that never reached head office, since the site began to send. Left out if there are none. */
   readonly lost?: number;
 }
 
-/** Head office's reader. Its state is `lost`. */
+/** The stream reader that tracks head office's position. `lost` counts the lost messages, and is stored as the reader's state. */
 interface Place {
   readonly owner: number;
   readonly position: number;
   readonly lost: number;
 }
 
-/** The messages up to the id `last` that head office wants. `lost` counts those that the `LOST_TOPIC` messages stand for. */
+/** The messages for head office, up to the id `last`. On a `LOST_TOPIC` message, `lost` is the number of messages that it replaces. */
 interface Batch {
   readonly messages: readonly (SentMessage & { readonly lost?: number })[];
   readonly last: number;
@@ -62,14 +62,14 @@ interface Batch {
 }
 
 /**
- * Sends the stream to head office, one batch at a time. The position moves only after the collector's receipt, so a batch may be sent many
- * times, by this node or by the next one that holds the uplink. The collector ignores the messages that it already has.
+ * Sends the stream to the collector at head office, one batch at a time. The position advances only when the collector's receipt arrives,
+ * so this node or the next holder of the uplink may send a batch again. The collector ignores messages that it already has.
  */
 export class DataSender {
   readonly #options: DataSenderOptions;
   readonly #backoff: Backoff;
   #place: Place | null = null;
-  /** The packet that waits for its receipt. */
+  /** The packet for which no receipt has arrived yet. */
   #pending: { readonly packet: Buffer; readonly to: Uint8Array; readonly sinceMs: number } | null = null;
   /** Aborted to end the wait for a receipt. */
   #waiting = new AbortController();
@@ -96,7 +96,7 @@ export class DataSender {
     return { ...(isLate && { unsentSince: Math.floor(sinceMs / 1_000) }), ...(lost && { lost }) };
   }
 
-  /** Call this after a reconnect, so that the pending batch does not wait for its next attempt. */
+  /** Resends the pending batch without waiting for the retry delay. Call this after a reconnect. */
   resend(): void {
     this.#backoff.reset();
     this.#waiting.abort();
@@ -120,7 +120,7 @@ export class DataSender {
     return IDLE_WAIT_MS * 60;
   }
 
-  /** Resolves with the delay until the next batch. */
+  /** Sends one batch and saves the new position. Resolves with the delay until the next batch. */
   async #sendNext(send: SendConfig): Promise<number> {
     const { stream, logger } = this.#options;
     this.#place ??= await this.#open();
@@ -132,7 +132,7 @@ export class DataSender {
     const reader = { name: HEAD_OFFICE, owner, position: last, lifeMs: null, state: uint.encode(place.lost) };
     const [result] = await stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
     if (count > 0) logger.log("warn", "Some messages never reached head office.", { count });
-    // A node that held the uplink before may have opened the reader late. Take it back with the next batch.
+    // The commit fails if a delayed `open` from the uplink's previous holder has taken the reader. If so, reopen it for the next batch.
     this.#place = result?.outcome === "done" ? place : null;
     return hasMore ? 0 : BATCH_MS;
   }
@@ -154,7 +154,7 @@ export class DataSender {
     return { owner: result.owner, position: reader.position, lost: uint.decode(reader.state) };
   }
 
-  /** Waits for the messages after `position`, and reads as many as a packet can hold if they compress well. */
+  /** Waits for messages after `position`, and reads a batch. If the batch does not compress into one packet, `#deliver` shrinks it. */
   async #gather(position: number, { topics }: SendConfig): Promise<Batch> {
     const { stream, scope } = this.#options;
     const messages: Batch["messages"][number][] = [];
@@ -194,7 +194,7 @@ export class DataSender {
       this.#waiting = new AbortController();
       publish(packet);
       await pauseAtMost(clock, transferMs + this.#backoff.nextMs(), this.#waiting.signal);
-      // Save the position without waiting for the rate limit.
+      // If the receipt has arrived, return now, so that the caller saves the position without waiting for the rate limit.
       if (this.#pending === null) return batch;
     }
   }
@@ -213,7 +213,7 @@ function lossOf(first: number, last: number, at: number): Batch["messages"][numb
 
 function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {
   const bytes = Buffer.from(payload);
-  // SQLite's text ends at a NUL.
+  // Send a payload that contains a NUL as binary, because SQLite would cut the text off at the NUL.
   const isText = isUtf8(bytes) && !bytes.includes(0);
   return isText
     ? { id, at, topic, text: bytes.toString() }

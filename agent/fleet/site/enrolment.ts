@@ -15,9 +15,9 @@ export interface Enrolment extends BrokerAccess {
   readonly password: string | null;
   /** The public keys with which documents must be signed. */
   readonly operators: readonly KeyObject[];
-  /** Signs the site's reports. */
+  /** The site's private key. It signs the site's reports and messages, and decrypts sealed values and requests. */
   readonly identity: KeyObject;
-  /** A random id that the site adds on each `join`. A new id forces a reconnect, and identifies that attempt in the node status. */
+  /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */
   readonly joinId?: string;
 }
 

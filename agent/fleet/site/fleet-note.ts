@@ -11,14 +11,14 @@ export interface FleetNote {
     | "revoked"
     | "overridden"
     | "not confirmed"
-    /** Software waits for the update window, for its turn, or for a box. */
+    /** A software update is waiting for the update window, for the turn, or for a box. */
     | "pending"
     | "updating"
     /** Software failed earlier, and the documents no longer ask for it. */
     | "rolled back"
     | "expired";
   readonly why: string;
-  /** What the note refers to: the `hashDocument` of a refused document (absent if unreadable), or the `etag` of documents that failed. */
+  /** For `refused`, the document's `hashDocument`, if the document could be read. For `failed`, the `etag` of the site's documents. */
   readonly digest?: string;
 }
 

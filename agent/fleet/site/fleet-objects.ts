@@ -1,4 +1,4 @@
-/** The objects of this kind are `fleet//enrolment` and two documents, `fleet//fleet` and `fleet//site`, stored exactly as signed. */
+/** This kind holds the enrolment (`fleet//enrolment`) and two documents, `fleet//fleet` and `fleet//site`, stored exactly as signed. */
 export const FLEET_OBJECTS = { kind: "fleet", limit: 10 } as const;
 
 export const ENROLMENT = "enrolment";

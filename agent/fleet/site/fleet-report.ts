@@ -9,10 +9,10 @@ import type { FleetNote } from "./fleet-note.ts";
 
 /** Worst first. */
 const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
-/** A report must fit into one message, on a metered link. */
+/** These lists are capped because a report must fit into one message, and may be sent over a metered link. */
 const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
 
-/** How current the copies of the site's data are: its backups, and the messages at head office. */
+/** Describes how up to date the site's backups and the data at head office are. */
 interface DataStatus extends SenderStatus {
   /** The Unix time in seconds of the newest scheduled backup. Left out if there is none. */
   readonly backupAt?: number;
@@ -27,7 +27,7 @@ export interface NodeFleetStatus extends DataStatus {
   readonly isLinked: boolean;
   /** The `Enrolment.joinId` with which the node last tried to connect to the broker. If that attempt failed, a note gives the reason. */
   readonly tried: string | null;
-  /** The id of the node that should hold the uplink. Only the leader sets this. */
+  /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the leader sets this. */
   readonly holder: string | null;
 }
 
@@ -37,7 +37,7 @@ export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
   /** The leader's node id, or null if there is no leader. */
   readonly leader: string | null;
   readonly voters: number;
-  /** How many more voters may fail. */
+  /** How many more voters can fail before the site loses its quorum. */
   readonly tolerates: number;
   readonly agent: string;
   /** The status of every reachable node, including this one, by id. It is null for a node that has not loaded the enrolment. */
@@ -46,7 +46,7 @@ export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
 
 /** The state of the software that the documents ask for, across the site. */
 export interface SoftwareReport {
-  /** The installed versions by name, such as `0.4`, or `0.3, 0.4` while boxes differ. */
+  /** The installed version of each piece of software, by name: for example `0.4`, or `0.3, 0.4` while the boxes have different versions. */
   readonly software: Readonly<Record<string, string>>;
   readonly notes: readonly FleetNote[];
 }
@@ -56,15 +56,15 @@ export interface FleetReport extends DataStatus {
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
   /**
-   * If several states apply, the first one listed here wins. So `refused` implies that the site has finished applying the documents that it
-   * did accept. A site is `waiting` while software is `pending`. `isGap` defines `incomplete`.
+   * If several states apply, the first one in this list is reported. `refused` therefore implies that the site has finished applying the
+   * documents that it did accept. `waiting` means that a software update is `pending`. For `incomplete`, see `isGap`.
    */
   readonly state: "failed" | "applying" | "waiting" | "refused" | "incomplete" | "applied";
   /** The health of the cluster, which is independent of the documents. */
   readonly health: (typeof HEALTHS)[number];
   /** The reasons why `health` is not `ok`, worst first. */
   readonly problems: readonly string[];
-  /** A hash of both documents. It is equal on all sites that have the same ones. */
+  /** A hash of the fleet document and the site document. It is equal on all sites that have the same documents. */
   readonly etag: string;
   /** The versions of the documents that the site has accepted. */
   readonly seen: { readonly fleet: number | null; readonly site: number | null };
@@ -74,7 +74,6 @@ export interface FleetReport extends DataStatus {
   readonly voters: number;
   readonly tolerates: number;
   readonly agent: string;
-  /** See `SoftwareReport`. */
   readonly software: SoftwareReport["software"];
   /** The number of failure notes, for monitoring tools that handle only numbers. */
   readonly failed: number;
@@ -110,7 +109,7 @@ function areNotes(notes: unknown): boolean {
   return Array.isArray(notes) && notes.every((note) => isFlat(note) && typeof note["why"] === "string");
 }
 
-/** True for an object that holds only scalars. A nested `{"toString": 0}` cannot be printed, and would crash the operator's site list. */
+/** True if all values are scalars. A value such as `{"toString": 0}` throws when printed, which would crash the operator's site list. */
 function isFlat(found: unknown): found is JsonObject {
   return (
     isJsonObject(found) && Object.values(found).every((value) => typeof value !== "object" || value === null)
@@ -122,7 +121,7 @@ export function hashDocument(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 
-/** True if the note makes a site `incomplete`: nothing has failed, but part of a document awaits a restart, an upgrade or a new broker. */
+/** True if the note makes a site `incomplete`. Nothing has failed, but part of a document needs a restart, an upgrade or a new broker. */
 export function isGap({ is }: FleetNote): boolean {
   return is === "waiting" || is === "partly ignored";
 }
@@ -208,7 +207,7 @@ export interface SiteView {
   /** This node's active problems. */
   readonly conditions: readonly Condition[];
   readonly peers: ReturnType<Bus["peers"]>;
-  /** The node names by id (see `Membership.names`). It includes dead boxes that have lost their vote, so they are still reported. */
+  /** The node names by id (see `Membership.names`). Dead boxes that have lost their vote are included, so that they are still reported. */
   readonly names: () => ReadonlyMap<string, string>;
   /** See `Service.problems`. */
   readonly serviceProblems: () => readonly string[];
@@ -242,7 +241,7 @@ export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): S
   };
 }
 
-/** Returns why the site cannot accept writes, or null if it can. The text has no durations, since each change to it triggers a report. */
+/** Returns why the site cannot accept writes, or null. The text contains no durations, because every change to it triggers a report. */
 function findOutage({ cluster, raft, unready }: AgentStatus) {
   const reachable = `${cluster.votersReachable} of ${cluster.voters} voters are reachable`;
   if (cluster.failuresTolerated < 0) return { health: "no quorum", problem: reachable } as const;

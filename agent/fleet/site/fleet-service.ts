@@ -54,7 +54,7 @@ export class FleetService implements Service {
     });
   }
 
-  /** The filters of the topics that head office wants. */
+  /** The topic filters that select the messages to send to head office. */
   get sentTopics(): readonly string[] {
     return this.#site?.sentTopics ?? [];
   }
@@ -73,7 +73,7 @@ export class FleetService implements Service {
     this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
   }
 
-  /** Decrypts an app object, or returns null if nothing is sealed. Throws `busy` until the enrolment is read, and as `decryptApp` does. */
+  /** Calls `decryptApp` for an app object. Returns null if nothing in the object is sealed. Throws `busy` until the enrolment is loaded. */
   decrypt(kind: string, body: Uint8Array): string | null {
     const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;
@@ -81,7 +81,7 @@ export class FleetService implements Service {
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 
-  /** Enrols the site with a file from `trivet fleet enrol`. `fault` is the reason why the uplink does not work, or null if it works. */
+  /** Enrols the site with a file from `trivet fleet enrol`. `fault` says why the site cannot connect to the broker, or is null. */
   async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
     const site = await this.#load();
     return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };

@@ -42,13 +42,13 @@ import {
 } from "./fleet-report.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 
-/** The name of the object that lists the apps whose health reports predate their configuration. It is written with the documents. */
+/** The name of the object that stores `OutdatedHealth`. The object is written atomically with the documents. */
 const OUTDATED = "outdated-health";
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
 /** How long `join` waits for the broker, and how often it checks. */
 const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
-/** Notes are truncated because each node sends them to all others. */
+/** Notes are truncated because each node sends its notes to all other nodes. */
 const FAULT_LENGTH_MAX = 300;
 const RESTART = "takes effect when the agent restarts";
 
@@ -62,15 +62,15 @@ export interface SiteFleet {
 export interface FleetSiteOptions extends LinkOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
-  /** Applies the settings that this box does not override. Resolves with the names of those that need a restart. Rejects on failure. */
+  /** Applies the settings that this box does not override. Resolves with the names of settings that need a restart. Rejects on failure. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
   /** The part of the agent that installs software. */
   readonly updates: {
-    /** Receives the documents, or null if the site is not enrolled. Resolves once `status` takes them into account. */
+    /** Passes the documents to the updater, or null if the site is not enrolled. Resolves once `status` reflects them. */
     follow(fleet: SiteFleet | null): Promise<void>;
     status(): SoftwareReport | null;
   };
-  /** Returns the time of the newest backup that this node knows, in milliseconds since 1970, or 0. */
+  /** Returns the time of the newest backup known to this node, in milliseconds since 1970, or 0 if there is none. */
   readonly backupMs: () => number;
   /** See `LiveSettings.overridden`. */
   readonly overridden?: () => ReadonlyMap<string, string>;
@@ -85,7 +85,7 @@ export interface FleetSiteOptions extends LinkOptions {
  * documents, which stay in effect however long the broker is unreachable.
  */
 export class FleetSite {
-  /** The filters of the topics that head office wants. */
+  /** The topic filters that select the messages to send to head office. */
   sentTopics: readonly string[] = [];
   readonly #options: FleetSiteOptions;
   readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
@@ -96,10 +96,10 @@ export class FleetSite {
   #fault: string | null = null;
   /** The settings that take effect at the next restart. */
   #waiting: readonly string[] = [];
-  /** The etag of the documents at the time when this node, as leader, last stored the apps' configuration. */
+  /** The etag of the documents whose app configuration this node last stored as leader. */
   #appsStored: string | null = null;
   readonly #storingApps: Task;
-  /** The id of the cluster in which this node last read the site file. The file is read once per cluster, unless storing it fails. */
+  /** The cluster id at the time this node last read `siteFile`. The file is read once per cluster, and again if storing it fails. */
   #fileReadFor: string | null = null;
   /** Null until the site is enrolled. */
   #appHealth: AppHealth | null = null;
@@ -233,14 +233,13 @@ export class FleetSite {
     });
   }
 
-  /** Enrols the site from this box's site file. */
   async #joinByFile(path: string): Promise<void> {
     const { clusterId, logger } = this.#options;
     this.#fileReadFor = clusterId();
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // Mark the enrolment as coming from a file, so that it does not keep a blank cluster from merging (see `isAutomaticWrite`).
+      // Set `isFromFile`, so that the cluster still counts as blank and can merge with another cluster (see `isAutomaticWrite`).
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
       // Another node has already enrolled the site.
@@ -275,7 +274,8 @@ export class FleetSite {
         });
         this.sentTopics = send?.topics ?? [];
         const applySettings = async () => apply(openSettings(settings, enrolment));
-        // Software comes after the settings, which may set the update window. A box with the turn must go on even if they fail.
+        // Apply the settings first, because they may set the update window. Pass the documents to the updater even if the settings fail,
+        // because a box that holds the turn must continue its update.
         this.#waiting = await applySettings().finally(() => updates.follow({ enrolment, documents, etag }));
         if (appDirectory !== null)
           await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
@@ -294,7 +294,7 @@ export class FleetSite {
   async #storeApps(): Promise<void> {
     const [known, { objects, logger }] = [this.#known, this.#options];
     if (!this.#isLeader) return;
-    // Programs keep their configuration while a stored document is unusable.
+    // Write nothing while a stored document is unusable, so that the apps keep their configuration.
     if (known === null || known.fault !== null || known.etag === this.#appsStored) return;
     try {
       await storeApps(objects, appTexts(documentContents(known), known.enrolment));
@@ -309,7 +309,7 @@ export class FleetSite {
     return (parseJsonObject(this.#mirror.all?.get(OUTDATED)?.body ?? "") ?? {}) as OutdatedHealth;
   }
 
-  /** Returns the write that marks health reports as outdated for the apps that `documents` reconfigure. Empty if nothing would change. */
+  /** Returns the write that marks an app's health report as outdated if `documents` reconfigure the app. Empty if nothing would change. */
   #outdateHealth(known: StoredFleet, documents: Documents): Readonly<Record<string, Uint8Array>> {
     if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
     const next = parseStoredFleet(known.enrolmentText, documents, known);

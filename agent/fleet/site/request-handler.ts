@@ -17,7 +17,7 @@ const TOO_MANY = "The site responds to ten requests a minute. Try again later.";
 
 export interface RequestHandlerOptions extends Pick<Context, "clock" | "logger"> {
   readonly nodeName: string;
-  /** Runs a read-only command on the box that it names. */
+  /** Runs a read-only command on the box named by `inspection.node`. */
   readonly inspect: (inspection: Inspection) => Promise<InspectionResult>;
 }
 
@@ -25,7 +25,7 @@ export interface RequestHandlerOptions extends Pick<Context, "clock" | "logger">
 export class RequestHandler {
   readonly #options: RequestHandlerOptions;
   readonly #limiter: RateLimiter;
-  /** The one-time keys of earlier requests. A broker could not read the response to a replay, but it could waste a metered link. */
+  /** The `replyTo` keys seen so far, to detect replays. A replay reveals nothing to the broker, but would waste data on a metered link. */
   readonly #seen = new Set<string>();
 
   constructor(options: RequestHandlerOptions) {

@@ -48,8 +48,8 @@ interface Site {
 }
 
 /**
- * This node's connections to the fleet's broker. One node of the site holds the uplink: it stores the documents that arrive, publishes the
- * site's report and its data, responds to the operator, and moves the site to a new broker.
+ * Manages this node's connections to the fleet's broker. Only one node of a site holds the connection, which is called the uplink. That
+ * node stores incoming documents, publishes the site's report and data, responds to the operator, and moves the site to a new broker.
  */
 export class SiteLink {
   readonly #options: LinkOptions;
@@ -59,12 +59,12 @@ export class SiteLink {
   readonly #requestedReport: Timeout;
   readonly #requests: RequestHandler;
   #uplink: Uplink | null = null;
-  /** The sender for the documents with this etag. */
+  /** The running `DataSender`, and the etag of the documents that configured it. */
   #sending: { readonly etag: string; readonly scope: Scope; readonly sender: DataSender } | null = null;
   /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
   #outageUplink: Uplink | null = null;
-  /** When to report that the site has no leader. Null while it has one, and infinity once the report has been delivered. */
+  /** The time at which to report that the site has no leader. Null while there is a leader, and infinity once the report is delivered. */
   #outageDueMs: number | null = null;
   /** The documents that have arrived and are not stored yet. */
   #offered: Documents = {};
@@ -85,7 +85,7 @@ export class SiteLink {
     scope.defer(() => Promise.all([this.drop(this.#isOnlyNode), this.#closeOutageUplink()]));
   }
 
-  /** The link's part of this node's status. Only the leader may announce `holder`. */
+  /** Returns the link's part of this node's status. The caller must clear `holder` if this node is not the leader. */
   status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag"> {
     const [node, uplink] = [this.#options.nodeName, this.#uplink];
     const notes = [
@@ -114,7 +114,7 @@ export class SiteLink {
     this.#publishReport();
   }
 
-  /** Closes the uplinks, and forgets what they have delivered. See `Uplink.close`. */
+  /** Closes the uplinks, and discards any received documents that are not stored yet. For `markOffline`, see `Uplink.close`. */
   async drop(markOffline: boolean): Promise<void> {
     const uplinks = [this.#uplink, this.#nextUplink];
     this.#uplink = null;
@@ -157,7 +157,7 @@ export class SiteLink {
     if (this.#sending?.etag === etag || fault !== null) return;
     this.#stopSending();
     const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
-    // An unusable or revoked document must not be taken for one without `send`, or head office would lose its place in the stream.
+    // An unusable or revoked document may have lost its `send`. Start no sender, because one without `send` deletes head office's reader.
     if (send === null && Object.values(known.documents).some((document) => document?.isRevoked)) return;
     const scope = this.#options.scope.child();
     const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
@@ -253,7 +253,7 @@ export class SiteLink {
       logger.log("info", "Switched to a new fleet broker.", { broker });
     } catch (reason) {
       logger.log("warn", "Cannot switch to the new fleet broker yet.", { reason });
-      // The next connection retries the switch.
+      // Drop the connection to the new broker. `reconcile` opens another one, which retries the switch.
       this.#dropNextUplink();
     }
   }
@@ -317,8 +317,8 @@ export function findNextBroker(known: StoredFleet): BrokerPlace | null {
 }
 
 /**
- * A node that cannot reach the broker keeps trying for one to two times this long before another node takes over. The jitter keeps all
- * sites from reconnecting at once if the broker itself was down.
+ * A node that cannot reach the broker keeps trying for a random time, from `TRIED_MS` to twice that, before another node takes over. The
+ * jitter keeps all sites from reconnecting at once if the broker itself was down.
  */
 const TRIED_MS = 60_000;
 
@@ -326,7 +326,7 @@ const TRIED_MS = 60_000;
 export class LinkHolder {
   readonly #context: Pick<Context, "clock" | "random">;
   #nodeId: string | null = null;
-  /** When the holder was chosen or last reached the broker. */
+  /** The time at which the holder was chosen or last reached the broker. */
   #sinceMs = 0;
   #timeoutMs = TRIED_MS;
 
@@ -339,7 +339,10 @@ export class LinkHolder {
     return this.#nodeId;
   }
 
-  /** Keeps the holder, or picks the next after a timeout. `reaching` says which nodes reach the broker. `own`, the leader, goes first. */
+  /**
+   * Keeps the current holder, or picks the next node if the holder has not reached the broker within the timeout. `reaching` says for each
+   * node whether it reaches the broker. `own` is the leader's node id, and is tried first.
+   */
   choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
     const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
     if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);

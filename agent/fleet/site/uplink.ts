@@ -10,7 +10,7 @@ import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
 
 const CONNECT_TIMEOUT_MS = 30_000;
-/** How long to collect documents after connecting, so that both arrive before either is applied. */
+/** How long to collect documents after connecting, so that the fleet's and the site's document both arrive before either is applied. */
 const SETTLE_MS = 5_000;
 /** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
 const RECONNECT_MS = 60_000;
@@ -34,12 +34,12 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     online: `${root}/site/${site}/online`,
     status: `${root}/site/${site}/status`,
     poll: `${root}/ask`,
-    /** Requests a report from this site only. `poll` asks all sites, some of which may be on metered links. */
+    /** Requests a report from this site only. In contrast, `poll` requests one from every site, including those on metered links. */
     pollSite: `${root}/site/${site}/ask`,
     /** Carries the stream's messages to the collector, which confirms them on `receipt`. */
     data: `${root}/site/${site}/data`,
     receipt: `${root}/site/${site}/receipt`,
-    /** `trivet fleet ask` uses these two. */
+    /** `trivet fleet ask` publishes on `request`, and the site replies on `response`. */
     request: `${root}/site/${site}/request`,
     response: `${root}/site/${site}/response`,
     /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
@@ -79,7 +79,7 @@ export class Uplink {
   #connectedMs: number | null = null;
   #shortCount = 0;
   #fault: string | null = null;
-  /** True once the site's own `online` message has come back, which proves that it may publish. */
+  /** True once the broker has echoed the site's `online` message, which proves that the site is allowed to publish. */
   #hasEcho = false;
   #isReaching = false;
   #documents: Documents = {};
@@ -130,7 +130,7 @@ export class Uplink {
       this.#client?.publish(this.#topics[where], packet, () => undefined);
   }
 
-  /** Pass `markOffline` if no other node will take over the uplink. */
+  /** Closes the connection. `markOffline` first publishes `offline` for the site. Set it if no other node will take over the uplink. */
   async close(markOffline: boolean): Promise<void> {
     void this.#scope.close();
     const client = this.#client;
@@ -325,7 +325,7 @@ class Keepalive {
     return this.#seconds;
   }
 
-  /** Call it for each packet from the broker. */
+  /** Call this for each packet from the broker. */
   received(isPingResponse: boolean): void {
     this.#receivedMs = this.#clock.nowMs();
     this.#hasPinged ||= isPingResponse;
@@ -342,7 +342,7 @@ class Keepalive {
     // (the last drop may have been an outage, not an idle timeout), and after a day (the network may have changed).
     if (lastedMs === null || lastedMs > DAY_MS) this.reset();
     if (lastedMs === null || isProven) return null;
-    // Cap the idle time at the keepalive: if a router drops the connection silently, that is noticed only at the next ping.
+    // Cap the idle time at the keepalive, because a connection that a router drops silently is not detected until the next ping.
     const idleS = Math.min(this.#seconds, Math.round((this.#clock.nowMs() - this.#receivedMs) / 1_000));
     if (idleS <= FLEET_KEEPALIVE_S.min) return null;
     this.#seconds = Math.max(FLEET_KEEPALIVE_S.min, Math.floor(idleS / 2));

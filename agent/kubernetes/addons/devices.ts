@@ -14,8 +14,8 @@ import { deletePods, idOf, isMovable, type Pod } from "../node/move-pods.ts";
 import type { StartAddon } from "./addon.ts";
 
 /**
- * A device plugin (k8s.io/kubelet/pkg/apis/deviceplugin/v1beta1). It offers the device files that ConfigMaps name by patterns, and the
- * devices in the box's Container Device Interface (CDI) files. A device's id is its path or its CDI name.
+ * A Kubernetes device plugin (k8s.io/kubelet/pkg/apis/deviceplugin/v1beta1). It offers the device files that match path patterns in
+ * ConfigMaps, and the devices in the box's Container Device Interface (CDI) files. A device's id is its path or its CDI name.
  */
 
 const DIRECTORY = "/var/lib/kubelet/device-plugins";
@@ -45,7 +45,8 @@ export const startDevices: StartAddon = (context) => {
     labelSelector: "trivet.local/devices",
     read: ({ data = {} }: KubeObject & { data?: Record<string, string> }) => Object.entries(data),
   });
-  // After a reboot, the kubelet rejects pods whose devices are not registered yet. Their controllers replace them, but do not delete them.
+  // After a reboot, the kubelet rejects pods whose devices are not registered yet. Their controllers create replacements but leave the
+  // rejected pods behind, so this add-on deletes them.
   const rejected = new KubeMirror({
     ...context,
     path: "/api/v1/pods",
@@ -57,14 +58,14 @@ export const startDevices: StartAddon = (context) => {
   const cdi = new Map<string, Devices>();
   let devices: Devices = [];
   return () => {
-    // Each CDI file is read on its own, so that a malformed one hides no other device.
+    // Read each CDI file separately, so that a malformed file does not hide the devices in the other files.
     const paths = CDI_DIRECTORIES.flatMap(listDirectory).filter((path) => /\.(?:json|yaml)$/.test(path));
     const reads = paths.map((path) =>
       reconciler.ensure(`read ${path}`, null, async () => cdi.set(path, readCdi(path)), CDI_MS),
     );
     devices = [...findFiles(patterns.all.flat()), ...paths.flatMap((path) => cdi.get(path) ?? [])];
     reconciler.ensure("delete rejected pods", rejected.all, () => deletePods(client, rejected.all));
-    // A starting kubelet deletes the plugins' sockets, and then creates its own.
+    // On startup the kubelet deletes all plugin sockets and then creates its own, so register again whenever its socket's ctime changes.
     const kubelet = statSync(KUBELET_SOCKET, { throwIfNoEntry: false })?.ctimeMs;
     const states = [...new Set(devices.map(([resource]) => resource))].map((resource) =>
       reconciler.ensure(
@@ -87,7 +88,7 @@ export const startDevices: StartAddon = (context) => {
 
 type Devices = readonly (readonly [resource: string, id: string])[];
 
-/** Each value is a list of paths, separated by spaces. A file name may end in `*`. */
+/** Returns the device files that match the patterns. Each `value` is a space-separated list of paths, whose file names may end in `*`. */
 function findFiles(patterns: readonly (readonly [name: string, value: string])[]): Devices {
   return patterns.flatMap(([name, value]) =>
     (value.match(/\/\S+/g) ?? []).flatMap((pattern) =>
@@ -103,7 +104,7 @@ interface CdiFile {
   readonly devices: readonly { readonly name: string; readonly containerEdits: object }[];
 }
 
-/** NVIDIA's file lists each GPU by its index and again by its UUID, and all GPUs together as `all`. Each GPU is offered once. */
+/** Returns each device in a CDI file once. NVIDIA's file lists each GPU twice (by index and by UUID), and also has an `all` entry. */
 function readCdi(path: string): Devices {
   const { kind, devices } = load(readFileSync(path, "utf8")) as CdiFile;
   const single = devices.filter(({ name }) => name !== "all");
@@ -115,7 +116,7 @@ function listDirectory(directory: string): readonly string[] {
   try {
     return readdirSync(directory).map((name) => join(directory, name));
   } catch {
-    // Most patterns are for devices that this box lacks.
+    // A missing directory is normal, because most patterns are for devices that this box does not have.
     return [];
   }
 }
@@ -155,7 +156,7 @@ async function register(server: Server, resource: string): Promise<void> {
   const request = REGISTER.encode({ version: "v1beta1", endpoint, resource });
   const prefix = Buffer.alloc(5);
   prefix.writeUInt32BE(request.length, 1);
-  // An error of the session also fails its call.
+  // Ignore errors on the HTTP/2 session, because they also make the request below fail.
   const kubelet = connect("http://kubelet", { createConnection: () => createConnection(KUBELET_SOCKET) }).on(
     "error",
     () => undefined,
@@ -171,7 +172,7 @@ async function register(server: Server, resource: string): Promise<void> {
       .request(headers)
       .end(Buffer.concat([prefix, request]))
       .resume();
-    // A failed call has its status in the headers, and no message.
+    // A failed gRPC call has no body, so its `grpc-status` arrives in the headers instead of the trailers.
     const [response] = await once(call, "response", { signal: AbortSignal.timeout(REGISTER_MS) });
     if (response["grpc-status"] !== undefined) throw new Error(response["grpc-message"]);
   } finally {

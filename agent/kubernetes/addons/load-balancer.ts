@@ -24,7 +24,7 @@ export const startLoadBalancer: StartAddon = (context) => {
     read: (service: Service) => (service.spec.loadBalancerClass ? null : service),
   });
   return () => {
-    // Only the holder of the address writes, so that boxes with different settings do not overwrite each other.
+    // Only the box that holds the site address writes the status, so that boxes with different settings do not overwrite each other.
     if (services.all.length > 0 && siteAddress !== null && hasAddress(siteAddress))
       for (const [service, conflict] of findConflicts(services.all, reservedPorts))
         reconciler.ensure(
@@ -36,7 +36,7 @@ export const startLoadBalancer: StartAddon = (context) => {
   };
 };
 
-/** Returns for each Service why it cannot have the address, or null if it can. A Service that has it keeps it, and then the oldest wins. */
+/** Maps each Service to a message about its port conflict, or to null. Services that already have the address win, then older ones. */
 export function findConflicts(
   services: readonly Service[],
   reservedPorts: readonly number[],

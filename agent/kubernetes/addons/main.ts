@@ -41,7 +41,7 @@ const logger = createLineLogger({
   journal: "JOURNAL_STREAM" in process.env,
   write: (line) => process.stderr.write(`${line}\n`),
 });
-// After an unexpected error, the program would keep reporting that its add-ons work. It exits instead, and is restarted.
+// Exit on an unexpected error, so that the program is restarted. Otherwise it would keep reporting that its add-ons work.
 const scope = new Scope(clock, (reason) => {
   logger.log("error", "An add-on failed.", { reason });
   process.exit(1);
@@ -61,7 +61,7 @@ const rounds = scope.every(BUSY_MS, () => {
 const tls = { cert: read("server.pem"), key: read("server.pem"), ca: read("front-proxy-authority.pem") };
 createServer({ ...tls, requestCert: true, rejectUnauthorized: false }, (request, response) => {
   if (request.url === "/working") response.end(JSON.stringify(working));
-  // Only API servers have a certificate of the front proxy's CA, and they have authorized the user.
+  // Only API servers have a certificate from the front proxy's CA, and they authorize the user before they forward a request.
   else if ((request.socket as TLSSocket).authorized) void serveMetrics(client, request, response);
   else response.writeHead(401).end();
 }).listen(PORTS.addons, "127.0.0.1");

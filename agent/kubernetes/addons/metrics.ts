@@ -26,14 +26,14 @@ interface Summary {
   }[];
 }
 
-/** The add-on works once the API server passes requests on to it. */
+/** Reports the add-on as working once a request for the metrics API succeeds through the API server. */
 export const startMetrics: StartAddon =
   ({ reconciler, client }) =>
   () =>
     reconciler.ensure("reach the metrics API", null, () => client.request("GET", `/apis/${GROUP}`)) ===
     "done";
 
-/** Never rejects. */
+/** Responds to one request for the metrics API. Never rejects. */
 export async function serveMetrics(
   client: KubeClient,
   { url = "" }: IncomingMessage,
@@ -80,7 +80,7 @@ async function find(client: KubeClient, url: string): Promise<object | undefined
     const node = summaries.find(({ node }) => resource === "nodes" && node.nodeName === name)?.node;
     if (node && isMeasured(node)) return { ...sample(node), usage: usageOf(node) };
     const { containers = [] } = pods.find(({ podRef }) => podRef.uid === uid) ?? {};
-    // An autoscaler would mistake a container without a measurement for an idle one.
+    // Skip the pod if any container has no measurement, because an autoscaler would treat that container as idle.
     if (!containers[0] || !containers.every(isMeasured)) return [];
     return {
       ...sample(containers[0]),

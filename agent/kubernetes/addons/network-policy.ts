@@ -107,7 +107,7 @@ function buildChains(
   const outgoing = [`iifname != ${POD_BRIDGE} accept`, ...egress.rules];
   // DNS is always allowed, because it has no pod that a policy could select.
   const dns = `ip daddr ${bridgeAddressOf(subnet)} meta l4proto { tcp, udp } th dport 53 accept`;
-  // These hooks come after DNAT, so a packet for a Service already has its pod's address. An `accept` ends only its own hook.
+  // These hooks run after DNAT, so a packet sent to a Service is already addressed to a pod. After an `accept`, later chains still run.
   return [
     ...egress.chains,
     ...ingress.chains,
@@ -162,8 +162,8 @@ function filter(direction: "ingress" | "egress", local: readonly Pod[], cluster:
         rules.push(`${match} jump ${id}`);
       }
   }
-  // An unknown address is blocked, so that a policy applies from a pod's first packet. But if no policy selects any of the starting
-  // pods, unknown addresses are accepted, because those pods' hooks may need the network.
+  // A starting pod's address is not known yet. Unknown addresses are normally blocked, so that a policy applies from a pod's first packet.
+  // But if no policy selects any starting pod, unknown addresses are accepted, because a `postStart` hook may need the network.
   const starting = local.filter(({ address }) => address === "");
   if (starting.length > 0 && !starting.some((pod) => isolated.has(pod)))
     rules.push(
@@ -187,7 +187,7 @@ function matchPeer(
   cluster: Cluster,
 ): readonly string[] {
   if (ipBlock) {
-    // Kubernetes also accepts leading zeros and IPv6 notation. One address that nft rejects would block all updates of the table.
+    // Strip leading zeros and skip IPv6 blocks. Kubernetes accepts both, but one address that nft rejects would fail every table update.
     const blocks = [ipBlock.cidr, ...(ipBlock.except ?? [])].map((cidr) => cidr.replace(/\b0+(?=\d)/g, ""));
     return blocks.some((cidr) => cidr.includes(":")) ? [] : [`${field} ${blocks.join(` ${field} != `)}`];
   }
@@ -202,7 +202,7 @@ function matchPeer(
   return matchSet(field, addressesOf(peers));
 }
 
-/** Like `matchPeer`. A named port may have a different number in each receiving pod. */
+/** Returns the nft expression for a port, if any. A named port is matched by address and number, since its number may differ by pod. */
 function matchPort({ protocol, port, endPort }: Port, pods: readonly Pod[]): readonly string[] {
   const transport = protocol.toLowerCase();
   if (port === undefined) return [`meta l4proto ${transport}`];

@@ -52,9 +52,9 @@ import {
 import { requireTool } from "./run-tool.ts";
 import { type Supervisor, SYSTEMD } from "./supervisor.ts";
 
-/** The `BoxSpec` in force, for `trivet kubeconfig`. */
+/** Holds the current `BoxSpec`, which `trivet kubeconfig` reads. */
 export const SPEC_FILE = `${RUN_DIRECTORY}/box.json`;
-/** For `trivet kubectl`. */
+/** The kubeconfig that `trivet kubectl` uses by default. */
 export const ADMIN_KUBECONFIG = `${RUN_DIRECTORY}/kubeconfig`;
 const DATASTORE_DIRECTORY = "/etc/trivet/kubernetes-datastore";
 const KILL_ROUNDS_MAX = 40;
@@ -68,7 +68,7 @@ interface Host {
   readonly logger: Logger;
 }
 
-/** See `HostVerbs`. A failed step does not stop the others. The first failure is thrown at the end. */
+/** See `HostVerbs`. If the network setup or a program fails, the other programs are still started, and the first error is then thrown. */
 async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   const { supervisor } = host;
   for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
@@ -90,7 +90,7 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
       runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
     ),
   );
-  // The program that wrote this table has stopped by now, and so cannot write it again.
+  // Delete the policy table only now, when the add-on that writes it has stopped and cannot recreate it.
   if (!spec.addons.includes("network-policy")) await replaceTable(POLICY_TABLE, []);
   if (failures.length > 0) throw failures[0];
   await requireMemoryCgroup();
@@ -121,7 +121,7 @@ async function deleteVolume({ logger }: Host, name: string): Promise<void> {
   logger.log("info", "Deleted a volume.", { name });
 }
 
-/** Restarts the program only if its binary, settings or CA have changed, so that restarting the agent does not disturb it. */
+/** Configures and starts a program. A running one restarts only if its binary, settings or CA changed, not when the agent restarts. */
 async function runProgram(
   { supervisor, logger }: Host,
   name: ProgramName,
@@ -137,7 +137,7 @@ async function runProgram(
   if ((await unlessMissing(readFile(digestFile, "utf8"))) !== digest) {
     await rm(digestFile, { force: true });
     await supervisor.stop([name]);
-    // The systemd unit lets the program see only this directory below `RUN_DIRECTORY`.
+    // Keep all of the program's files here, because most of the systemd units hide the rest of `RUN_DIRECTORY`.
     await mkdir(directory, { recursive: true });
     for (const [file, content] of Object.entries(program.files))
       await replaceFileAt(join(directory, file), renderFile(content, spec), 0o644);
@@ -160,7 +160,7 @@ async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<
   return { hasSystemd: supervisor === SYSTEMD, cniDirectory, memoryBytes: totalmem(), datastoreFiles };
 }
 
-/** Kills all containerd tasks, and lets containerd delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
+/** Kills all tasks and waits for containerd to delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
 async function killContainers(): Promise<void> {
   let failure: unknown = "still running";
   for (let round = 0; round < KILL_ROUNDS_MAX; round++) {
@@ -207,7 +207,7 @@ const CONNECTIONS_MAX = 128;
 
 /** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
 export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
-  // Separate locks keep a long import or deletion from delaying a route change.
+  // Use separate locks, so that a long image import or volume deletion does not delay `apply`, which updates the routes.
   const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
   const withLock =

@@ -20,10 +20,10 @@ import { requireTool, runTool } from "./run-tool.ts";
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
 /** The image of the pause container, which holds a pod's namespaces. Each box builds it from catatonit, so no registry is needed. */
 export const PAUSE_IMAGE = "trivet.local/pause:1";
-/** The images that each box builds itself. A pod with `trivet.local/box:1` and the box's `/usr` as a volume runs the box's programs. */
+/** Images that each box builds itself. `trivet.local/box:1` lets a pod run the box's programs if the pod mounts the box's `/usr`. */
 const OWN_IMAGES = { [PAUSE_IMAGE]: pauseImage, "trivet.local/box:1": boxImage };
 
-/** An `Outcome` for each archive that was tried since the box booted, by `Archive.stamp`. */
+/** Holds the `Outcome` of each archive import that was attempted since the box booted, keyed by `Archive.stamp`. */
 const OUTCOMES_FILE = `${RUN_DIRECTORY}/images.json`;
 /** This file exists from the start of an import until the import is synced. It lists the digests of the images that existed before. */
 const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
@@ -31,7 +31,7 @@ const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
 const BLOBS_DIRECTORY = `${STATE_DIRECTORY}/containerd/io.containerd.content.v1.content/blobs/sha256`;
 /** A bad archive is retried rarely, since it may be large and each attempt wears the SD card. */
 const RETRY_S = 3_600;
-/** The kubelet deletes unused images when the disk fills, unless they have this label. Imported images need it: no registry has them. */
+/** This label keeps the kubelet from deleting an unused image when the disk fills. Imported images need it, as they cannot be pulled. */
 const PINNED = "io.cri-containerd.pinned";
 const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -41,8 +41,8 @@ const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64" };
 type Outcome = { readonly names: readonly string[] } | { readonly fault: string; readonly atS: number };
 
 /**
- * Imports new archives, and those whose images containerd has lost. If two archives have the same tag, the newer file wins, even after a
- * reboot. A bad archive does not stop the others. All bad archives are listed in a `bad-image` error at the end.
+ * Imports new archives, and reimports any whose images containerd has lost. If two archives have the same tag, the newer file wins, even
+ * after a reboot. A bad archive does not stop the others. All bad archives are listed in a `bad-image` error at the end.
  */
 export async function importImages(): Promise<void> {
   await undoUnsyncedImport();
@@ -91,7 +91,7 @@ function namesIn(outcomes: Readonly<Record<string, Outcome>>): readonly string[]
   return Object.values(outcomes).flatMap((outcome) => ("names" in outcome ? outcome.names : []));
 }
 
-/** See `HostVerbs`. The box's own images are left out. */
+/** See `HostVerbs`. The result leaves out `OWN_IMAGES`. */
 export async function keepImages(names: unknown): Promise<readonly Image[]> {
   const archived = namesIn(await readOutcomes());
   const images = await listImages();
@@ -116,7 +116,7 @@ export async function listBlobs(): Promise<readonly string[]> {
   return (await unlessMissing(readdir(BLOBS_DIRECTORY))) ?? [];
 }
 
-/** See `HostVerbs`. The archive is in the OCI image layout. `ctr images export` cannot leave blobs out. Throws `not-found`. */
+/** See `HostVerbs`. Builds the OCI image layout itself, because `ctr images export` cannot leave blobs out. Throws `not-found`. */
 export async function exportImage(argument: unknown): Promise<Readable> {
   const { name, omitted } = parseExportRequest(argument);
   const image = (await listImages()).find((each) => each.name === name);
@@ -135,7 +135,7 @@ export async function exportImage(argument: unknown): Promise<Readable> {
   ]);
 }
 
-/** Returns the paths of a blob and of all blobs that it refers to. Those for other architectures are usually absent, and are skipped. */
+/** Returns the paths of a blob and of all blobs that it refers to. Skips missing blobs, such as those for other architectures. */
 async function findBlobs(descriptor: Descriptor): Promise<readonly string[]> {
   const path = blobPath(descriptor);
   if (!existsSync(path)) return [];
@@ -163,7 +163,7 @@ async function toOutcome(importing: Promise<readonly string[]>): Promise<Outcome
   }
 }
 
-/** See `HostVerbs`. Rejects with `bad-request`, or as the import does. */
+/** See `HostVerbs`. Rejects with `bad-request` for an invalid name, or with the import's error. */
 export async function tryImage(name: unknown): Promise<void> {
   if (typeof name !== "string" || !isArchiveName(name))
     throw new TrivetError("bad-request", "Invalid archive name.");
@@ -234,8 +234,8 @@ async function undoUnsyncedImport(): Promise<void> {
 
 /**
  * Discards partial imports. containerd keeps a half-written file for a day, keyed by its name within the archive. If the next archive has a
- * file of the same name, containerd appends to the old one. Deleting the file's lease lets the garbage collector remove it. This may also
- * delete the lease of a running pull, which the kubelet then retries.
+ * file of the same name, containerd appends to the old file. So this function deletes all containerd leases that have an expiry, which lets
+ * the garbage collector remove the file. A running pull may lose its lease too, but the kubelet then retries the pull.
  */
 async function dropPartialImports(): Promise<void> {
   if (!(await ctr(["content", "active"])).some((row) => row.startsWith("tar-"))) return;
@@ -272,7 +272,7 @@ async function importArchive(open: () => Readable): Promise<readonly string[]> {
   return names;
 }
 
-/** Pins the images, and resolves with the names of the images that were pinned before. */
+/** Pins the `wanted` images. Resolves with the names of all images that were already pinned before this call. */
 async function pin(wanted: readonly string[]): Promise<readonly string[]> {
   const pinned = await ctr(["images", "list", "--quiet", `labels."${PINNED}"==pinned`]);
   for (const name of wanted)

@@ -29,7 +29,7 @@ export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }:
 
   const address = bridgeAddressOf(subnet);
   const bridge = await findBridge();
-  // After a boot, pods have no network until the add-on has loaded their policies.
+  // A missing bridge means a fresh start. Block the pods' traffic until the add-on replaces this table with their policies.
   if (!bridge && addons.includes("network-policy"))
     await replaceTable(POLICY_TABLE, [
       chain("boot", [
@@ -48,7 +48,7 @@ export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }:
     await runTool("ip", ["-json", "route", "show", "proto", PROTOCOL]),
   );
   await runIp([
-    // Left to itself, a bridge changes its MAC address as pods come and go.
+    // Set a fixed MAC address. Otherwise the bridge would change its MAC address as pods are added and removed.
     ...(bridge ? [] : [`link add ${POD_BRIDGE} address ${bridgeMacAddress(subnet)} type bridge`]),
     ...present
       .filter(({ dst }) => !routes.has(dst))
@@ -114,8 +114,8 @@ export function masquerade(match: string): string {
 }
 
 /**
- * Returns an nft chain that keeps host ports and Services from capturing the box's own traffic. The kernel applies only the first DNAT of
- * a connection, and theirs have priority -100. So this chain runs earlier, and translates the destination to itself.
+ * Returns an nft chain that keeps host ports and Services from capturing the box's own traffic. The kernel applies only the first DNAT to a
+ * connection. So this chain runs before the rules for host ports and Services (priority -100), and maps the destination to itself.
  */
 function exemptFromDnat(hook: string, bridgeAddress: string, ports: readonly number[]): string {
   return chain(hook, [

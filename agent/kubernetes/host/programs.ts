@@ -23,7 +23,7 @@ export type ProgramFile =
   | { readonly kubeconfig: Subject }
   | { readonly secret: "authority key" | "service account key" };
 
-/** How one program is run. It restarts whenever this changes. */
+/** The flags and files of one program. The program is restarted whenever they change. */
 export interface Program {
   /** Each is passed as `--name=value`. No value has a space. */
   readonly flags: Readonly<Record<string, string | number | boolean>>;
@@ -68,7 +68,7 @@ const CIPHERS = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305"
 );
 const SERVER_CONFIG = "apiserver.config.k8s.io/v1";
 
-/** A namespace's labels override these defaults. `warn` tells the user at once that a Deployment's pods will be rejected. */
+/** The Pod Security defaults, which a namespace's labels override. `warn` alerts a user whose Deployment's pods will be rejected. */
 const POD_SECURITY = {
   apiVersion: SERVER_CONFIG,
   kind: "AdmissionConfiguration",
@@ -85,7 +85,7 @@ const POD_SECURITY = {
   ],
 };
 
-/** Logs who did what, without the objects. The routine requests of Trivet and Kubernetes would wear the SD card. */
+/** Logs request metadata, but no bodies. Skips the routine requests of Trivet and Kubernetes, since logging them would wear the SD card. */
 const AUDIT_POLICY = {
   apiVersion: "audit.k8s.io/v1",
   kind: "Policy",
@@ -97,7 +97,7 @@ const AUDIT_POLICY = {
   ],
 };
 
-/** `identity` reads Secrets that were stored unencrypted, such as by k3s. */
+/** Returns the encryption configuration. The `identity` provider reads Secrets that were stored unencrypted, for example by k3s. */
 function encryption(secretKeys: readonly string[]): string {
   const keys = secretKeys.map((key) => ({
     name: secretKeyId(key),
@@ -157,7 +157,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "client-ca-file": at("authority.pem"),
       "anonymous-auth": false,
       "authorization-mode": "Node,RBAC",
-      // With `externalIPs`, a Service could capture the boxes' traffic to any address (CVE-2020-8554).
+      // Deny `externalIPs`, which would let a Service capture the boxes' traffic to any address (CVE-2020-8554).
       "enable-admission-plugins": "NodeRestriction,DenyServiceExternalIPs",
       "allow-privileged": true,
       "service-cluster-ip-range": SERVICE_NETWORK,
@@ -180,7 +180,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       // servers' endpoints itself, and only when they change.
       "endpoint-reconciler-type": "none",
       "feature-gates": "APIServerIdentity=false",
-      // Open watches would hold up a restart for a minute.
+      // Without this limit, open watches would delay a restart by a minute.
       "shutdown-watch-termination-grace-period": "1s",
       profiling: false,
     },
@@ -202,9 +202,9 @@ function controller(name: "kube-controller-manager" | "kube-scheduler", { datast
       "bind-address": "127.0.0.1",
       "tls-cert-file": at("server.pem"),
       "tls-private-key-file": at("server.pem"),
-      // The agents elect the controllers' box. Two boxes may overlap for a moment after a partition, until the old one hears of the new
-      // one. A lease would prevent that only by making every restart and failover wait for it to expire. So leases are used only
-      // with an external datastore, where a box's controllers can still write after its agent has been cut off.
+      // The agents choose which box runs the controllers. After a partition, two boxes may run them briefly, until the old box learns of
+      // the new one. Kubernetes' leader election would prevent that, but every restart and failover would wait for its lease to expire. So
+      // it is used only with an external datastore, where a box's controllers can still write after its agent has been cut off.
       "leader-elect": !datastore.every((url) => url.startsWith("unix:")),
       profiling: false,
     },
@@ -272,9 +272,9 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
       "nodefs.inodesFree": "5%",
       "imagefs.available": "5%",
     },
-    // By default, a box would refuse pods, and the status ask for free space, for five minutes after the space was freed.
+    // With the default, the box would refuse pods and report a full disk for five minutes after space was freed.
     evictionPressureTransitionPeriod: "1m",
-    // The kubelet limits all pods together to the rest of the box. Trivet and Kubernetes take about 500 MB, and more as objects are added.
+    // Trivet and Kubernetes take about 500 MB, and more as objects are added. Reserve that, so the pods can use only the rest.
     kubeReserved: {
       cpu: "200m",
       memory: `${512 + Math.round(host.memoryBytes / 10 / 2 ** 20)}Mi`,
@@ -310,7 +310,7 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "hostname-override": name,
       "bind-address": address,
       "proxy-mode": "nftables",
-      // With a site address, accept NodePort traffic on all local addresses, because kube-proxy does not notice when one is added later.
+      // With a site address, accept NodePort traffic on all local addresses, because kube-proxy misses addresses that are added later.
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,

@@ -7,18 +7,18 @@ import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 
-/** The package trivet-kubernetes puts upstream's programs here. */
+/** The package trivet-kubernetes installs the upstream programs here. */
 const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
 const DEADLINE_MS = 60_000;
 
-/** Returns the path of a program, looking beside the agent, in the package's directory and then on the PATH. Null if it is not found. */
+/** Returns the path of a program, or null. Searches the directory of the agent's code, then `PACKAGE_DIRECTORY`, then the PATH. */
 export function findTool(name: string): string | null {
   const directories = [PACKAGE_DIRECTORY, ...(process.env["PATH"] ?? "").split(delimiter)];
   const own = fileURLToPath(new URL(`./${name}.mjs`, import.meta.url));
   return [own, ...directories.map((directory) => join(directory, name))].find(isExecutable) ?? null;
 }
 
-/** As `findTool`, but throws `kubernetes-host`. */
+/** Like `findTool`, but throws `kubernetes-host` if the program is not found. */
 export function requireTool(name: string): string {
   const path = findTool(name);
   if (path !== null) return path;

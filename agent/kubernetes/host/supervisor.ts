@@ -8,7 +8,7 @@ import type { ProgramName } from "../box-spec.ts";
 import { directoryOf } from "./programs.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 
-/** Keeps programs running: it starts each again whenever it ends. None of its methods waits until a program is ready. */
+/** Keeps programs running by restarting each one whenever it exits. No method waits until a program is ready. */
 export interface Supervisor {
   /** Starts the program, unless it is already running. */
   start(name: ProgramName, args: readonly string[]): Promise<void>;
@@ -32,7 +32,7 @@ function unitName(name: ProgramName): string {
   return `trivet-kube@${name}.service`;
 }
 
-/** The same values as in the systemd units. */
+/** These values match those in the systemd units. */
 const RESTART_MS = 2_000;
 const STOP_MS = 10_000;
 const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));

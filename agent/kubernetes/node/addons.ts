@@ -9,15 +9,15 @@ import type { LoopContext } from "./reconciler.ts";
 import type { Roster } from "./roster.ts";
 
 /**
- * An add-on is a file of Kubernetes objects in `configs/addons/`. The roster determines which add-ons are enabled, the controllers' box
- * applies their objects, and each box announces which of them work there.
+ * An add-on is a file of Kubernetes objects in `configs/addons/`. The `Roster` determines which add-ons are enabled. The box that runs the
+ * controllers applies their objects, and each box announces which add-ons work on it.
  */
 
 /** The label of an add-on's owner object and of its pods. Its value is the add-on's name. */
 export const ADDON_LABEL = "trivet.local/addon";
 const VERSION_LABEL = "trivet.local/addon-version";
 
-/** Returns the enabled add-ons. The boxes' settings take precedence over the operator's choices, and those over the defaults. */
+/** Returns the enabled add-ons. The boxes' `addons` settings override the choices of `trivet addon`, which override the defaults. */
 export function enabledAddons({ boxes, addons }: Roster, hasSiteAddress: boolean): readonly string[] {
   const settings = Object.values(boxes).flatMap((box) => (box.addons ? [box.addons] : []));
   if (settings.length > 0) return ADDON_NAMES.filter((name) => settings.flat().includes(name));
@@ -30,7 +30,7 @@ export function enabledAddons({ boxes, addons }: Roster, hasSiteAddress: boolean
   return ADDON_NAMES.filter((name) => choices[name]);
 }
 
-/** Returns the roster with the operator's choice. Throws `bad-request` if a box's setting would override that choice. */
+/** Returns the roster with the add-on enabled or disabled. Throws `bad-request` if a box's `addons` setting would override that. */
 export function withAddon(roster: Roster, name: string, isEnabled: boolean): Roster {
   const box = Object.values(roster.boxes).find(({ addons }) => addons);
   if (box)
@@ -42,8 +42,8 @@ export function withAddon(roster: Roster, name: string, isEnabled: boolean): Ros
 }
 
 /**
- * Creates, updates or deletes the objects of an add-on. They belong to an empty ClusterRole, which is replaced whenever the add-on changes.
- * Kubernetes' garbage collector then deletes the objects that the new version lacks.
+ * Creates, updates or deletes the objects of an add-on. Their owner is an empty ClusterRole, which is replaced whenever the add-on changes.
+ * Kubernetes' garbage collector then deletes the objects that only the old version had.
  */
 export async function applyAddon(client: KubeClient, name: string, isEnabled: boolean): Promise<void> {
   const all = JSON.parse(await readFile(new URL("./addons.json", import.meta.url), "utf8"));
@@ -71,7 +71,7 @@ export async function applyAddon(client: KubeClient, name: string, isEnabled: bo
 }
 
 const NETWORKING = "/apis/networking.k8s.io/v1";
-/** The objects that Kubernetes accepts even if no add-on serves them. */
+/** The kind of object that each add-on implements. Kubernetes accepts such objects even while the add-on is disabled. */
 const SERVED_BY = {
   "network-policy": { kind: "NetworkPolicy", path: `${NETWORKING}/networkpolicies` },
   "load-balancer": {
@@ -104,7 +104,7 @@ export class LocalAddons {
     this.#options = options;
   }
 
-  /** `inProgram` lists those of the enabled add-ons that the program `addons` implements. */
+  /** Schedules the checks that update the fields above. `inProgram` is the subset of `enabled` that the program `addons` implements. */
   reconcile(enabled: readonly string[], inProgram: readonly string[]): void {
     const { reconciler } = this.#options;
     const hasIngress = enabled.includes("ingress");
@@ -133,7 +133,7 @@ export class LocalAddons {
     const warnings: string[] = [];
     for (const [name, { kind, path }] of Object.entries(SERVED_BY)) {
       const objects = enabled.includes(name) ? [] : await this.#options.client.list<Served>(path);
-      // An object with an address is served by another controller.
+      // Skip objects that have an address, since another controller must be serving them.
       const { metadata } = objects.find(({ status }) => !status?.loadBalancer?.ingress) ?? {};
       if (metadata)
         warnings.push(

@@ -46,7 +46,7 @@ export function parseBoxState(announced: unknown): BoxState {
   return announced === undefined ? { ...NOTHING_RUNS, problems: [NO_KUBERNETES] } : BOX_STATE.read(announced);
 }
 
-/** The node ids of the boxes whose API server is ready, in order. */
+/** Returns the sorted node ids of the boxes whose API server is ready. */
 export function servingBoxes(states: BoxStates): readonly string[] {
   return [...states]
     .flatMap(([nodeId, { running }]) => (running.includes("kube-apiserver") ? [nodeId] : []))
@@ -54,9 +54,9 @@ export function servingBoxes(states: BoxStates): readonly string[] {
 }
 
 /**
- * True if this box should run the controller manager and the scheduler. They run on Trivet's leader if its API server works. Otherwise they
- * stay on their current box, or go to the serving box with the lowest node id. A box does not start them while another serving box still
- * has them.
+ * True if this box should run the controller manager and the scheduler. They run on Trivet's leader if its API server is ready. Otherwise
+ * they stay on their current box, or go to the lowest node id with a ready API server. A box does not start them while another box with a
+ * ready API server is still running them.
  */
 export function shouldRunControllers(nodeId: string, leader: string | null, states: BoxStates): boolean {
   const serving = servingBoxes(states);

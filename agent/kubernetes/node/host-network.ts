@@ -11,13 +11,13 @@ const NAMESERVERS_MAX = 3;
 const ANYWHERE = "00000000";
 const FILES = systemFilesAt("");
 
-/** The state of the box that must be polled because the agent gets no events for it: the networks and the image archives. */
+/** Polls the box's networks and image archives, because the agent gets no events when they change. */
 export class HostNetwork {
   /** The box's networks, except loopback and the pod bridge. The one with the default route comes first. Null until the first read. */
   links: readonly ServedNetwork[] | null = null;
   /** The last known DNS servers. They are kept when the cable is unplugged, since a change would restart the pods' DNS. */
   nameservers: readonly string[] = [];
-  /** The `Archive.stamp` of each image archive. Null if they changed between the last two reads, as when a file is being written. */
+  /** The `Archive.stamp` of each image archive. Null if the stamps differed between the last two reads, as when a file is being written. */
   archives: readonly string[] | null = null;
   #destinations: readonly string[] = [];
   #lastArchives: readonly string[] | null = null;
@@ -82,7 +82,7 @@ interface AddressFacts {
   readonly nowMs: number;
 }
 
-/** The delay before a box switches networks. It must exceed the few seconds that an unplugged box takes to notice it has no leader. */
+/** How long a box with a leader waits before it switches networks. An unplugged box must notice within this time that it has no leader. */
 const STRAY_MS = 15_000;
 
 /**
@@ -90,7 +90,7 @@ const STRAY_MS = 15_000;
  * address restarts Kubernetes' programs, so a box keeps its address while its cable is unplugged, unless it is the only box.
  */
 export class AddressChoice {
-  /** When the box first had a leader but no address on the other boxes' network. Null while that is not the case. */
+  /** The time since which the box has had a leader but no address on the other boxes' network. Null while that is not the case. */
   #strayedMs: number | null = null;
 
   /** Returns null if the box has no network and no earlier address to keep. */

@@ -13,10 +13,10 @@ import type { LocalNode } from "./local-node.ts";
 import type { LoopContext } from "./reconciler.ts";
 
 /**
- * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
- * object in the replicated store. Each box fetches the images that it lacks, one at a time, and keeps them while any box offers them.
+ * Distributes images between boxes before they are needed. Each box offers the images of its archives and pods by listing them in the
+ * replicated store. Each box fetches the offered images that it lacks, one at a time, and keeps them while any box offers them.
  *
- * A transfer's archive has only the layers that the receiver lacks, and is never written to a file. containerd checks each layer's digest.
+ * A transfer contains only the layers that the receiver lacks, and is streamed without a temporary file. containerd checks each digest.
  */
 
 const KIND = "kubernetes-images";
@@ -35,10 +35,10 @@ const UNPACKED = 4;
 const FREE_SHARE_MIN = 0.1;
 
 /**
- * Returns the images that a box should fetch. An image from an archive replaces a local image of the same name, unless that is also from an
- * archive. An image from a registry is fetched only if the box has none of that name. So a box never alternates between two versions.
+ * Returns the images that a box should fetch. An offered image from an archive replaces a local image of the same name, but never one that
+ * came from an archive too. An image from a registry never replaces a local image. So a box never alternates between two versions.
  *
- * The images in `awaited` come first. Those are named as in a pod, where the registry may be left out.
+ * The images in `awaited` come first. `awaited` has the names as written in pod specs, so they may lack the registry.
  */
 export function missingImages(
   held: readonly Image[],
@@ -76,12 +76,12 @@ export class ImageShare {
   #kept: readonly string[] = [];
   /** When a pod on this box last used each image, by image name. */
   readonly #usedMs = new Map<string, number>();
-  /** The backoff for failed imports, by digest. Each attempt wears the SD card. */
+  /** The backoff for failed imports, by digest. Retries are spaced out because each attempt wears the SD card. */
   readonly #backoffs = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
   /** The last time at which no pod on this box was waiting to start. */
   #lastUnawaitedMs = 0;
   #isFetching = false;
-  /** The number of finished archive imports. */
+  /** The number of `import-images` calls that have ended, successfully or not. */
   #imports = 0;
 
   constructor(options: ImageShareOptions) {
@@ -131,7 +131,7 @@ export class ImageShare {
     const nowMs = clock.nowMs();
     const awaited = pods?.flatMap((pod) => pod.awaited) ?? [];
     if (awaited.length === 0) this.#lastUnawaitedMs = nowMs;
-    // The kubelet may delete even pinned images when the disk fills. So while pods fail to start, look for lost images often.
+    // The kubelet may delete even pinned images when the disk fills. So while pods fail to start, rerun the import often to restore them.
     const repeatMs = nowMs > this.#lastUnawaitedMs + STUCK_MS ? STUCK_MS : undefined;
     if (archives !== null) reconciler.ensure("import the images", archives, importAll, repeatMs);
     const all = this.#offers.all;

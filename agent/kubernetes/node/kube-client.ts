@@ -49,7 +49,7 @@ export function collectionOf({ apiVersion, kind, metadata: { namespace } }: Mani
   return `/${apiVersion === "v1" ? "api" : "apis"}/${apiVersion}/${namespace ? `namespaces/${namespace}/` : ""}${plural}`;
 }
 
-/** Returns a warning about `object`. Events with the same `id` have the same name, so only the first is stored. */
+/** Returns a warning Event for `object`. Events with the same object, `id` and `reason` share a name, so only the first is stored. */
 export function warningEvent(
   object: Pick<KubeObject["metadata"], "name" | "namespace" | "uid"> & { readonly kind: string },
   event: { readonly id: string; readonly reason: string; readonly message: string; readonly wallMs: number },
@@ -204,7 +204,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   constructor(options: MirrorOptions<Found, Kept>) {
     this.#options = options;
     const { client, clock } = options;
-    // This rejects only when the client is closed.
+    // The rejection can be ignored, because `retry` rejects only when the client is closed.
     retry({ clock, signal: client.signal }, RETRY_MS, () => this.#run()).catch(() => undefined);
   }
 

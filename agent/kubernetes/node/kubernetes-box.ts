@@ -85,9 +85,9 @@ const STEADY_MS = 5_000;
 const BUSY_MS = 1_000;
 /** How often to read the network and the image archives. It is slightly less than `STEADY_MS`, so that no round skips the read. */
 const READ_MS = STEADY_MS - BUSY_MS;
-/** The delay before the spec is reapplied if a route to another box is missing. It leaves time for a network read to see new routes. */
+/** The delay before the spec is reapplied if a route to another box is missing. It lets `readNetwork` see newly added routes first. */
 const REROUTE_MS = 2 * STEADY_MS;
-/** How often the spec is reapplied otherwise, which restores a flushed firewall. The agent has no permission to read the firewall. */
+/** How often the spec is reapplied while all routes exist. This restores a flushed firewall, which the unprivileged agent cannot detect. */
 const REAPPLY_MS = 300_000;
 const MEMBERS_MAX = 1_000;
 /** Limits on the problems that a box announces, because its presence message has a maximum size. */
@@ -107,7 +107,7 @@ const PROBLEM_LENGTH_MAX = 400;
  */
 export class KubernetesBox implements Service {
   readonly routes: readonly ServiceRoute[];
-  /** The scope in these options closes early if the box leaves its cluster. */
+  /** `#options.scope` is a child scope, so that it can be closed when the box leaves its cluster. */
   readonly #options: KubernetesBoxOptions & LoopContext;
   readonly #secrets: KnownSecrets;
   readonly #secretKeys: SecretKeys;
@@ -117,7 +117,7 @@ export class KubernetesBox implements Service {
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
   readonly #rounds: Task;
-  /** The bridge addresses on which SQL is served. Listeners stay open until the agent exits. A box gets a new address only by rejoining. */
+  /** The bridge addresses that have an SQL listener. Old listeners are never closed, but the address changes only if the box rejoins. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
@@ -206,7 +206,7 @@ export class KubernetesBox implements Service {
     );
   }
 
-  /** The client for this box's API server, or null while that does not serve. */
+  /** The client for this box's API server, or null while the API server is not ready. */
   get client(): KubeClient | null {
     return this.#local?.isServing ? this.#local.client : null;
   }
@@ -216,7 +216,7 @@ export class KubernetesBox implements Service {
     return this.#state.hasControllers ? this.client : null;
   }
 
-  /** Evicts this box's pods. `isCordoned` must be true. Rejects as `drain` does. */
+  /** Evicts this box's pods. Call it only while the box is being cordoned (see `isCordoned`). Rejects like `drain` in `move-pods.ts`. */
   async drain(): Promise<void> {
     const local = this.#local;
     if (!local?.isServing) throw new TrivetError("not-drained", "the API server is not ready");
@@ -244,7 +244,7 @@ export class KubernetesBox implements Service {
     const states = new Map([[self, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
-      // Also check if failover has marked the box as silent. That reveals a dead box several seconds before its connections time out.
+      // Treat a box as down once failover marks it as silent. For a dead box, that happens several seconds before its connections time out.
       const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
       if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
         states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
@@ -252,7 +252,7 @@ export class KubernetesBox implements Service {
     return states;
   }
 
-  /** Returns the time until the next round. */
+  /** Runs one reconcile round, and returns the delay until the next one. */
   #reconcile(): number {
     const { reconciler, failover } = this.#options;
     const hostNetwork = this.#hostNetwork;

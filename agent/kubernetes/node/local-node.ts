@@ -57,11 +57,11 @@ const HUNG_MS = 30_000;
 /** The kubelet and containerd write to these directories. */
 const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
 /**
- * How long a starting kubelet gets to create its own Node before the agent does. A Node that the agent creates has no capacity at first,
- * which would make the kubelet reject its pods.
+ * How long the agent waits for a starting kubelet to create its own Node. A Node that the agent creates has no capacity at first, which
+ * would make the kubelet reject its pods.
  */
 const REGISTER_MS = 20_000;
-/** Kubernetes requires a label's key and value to end with a letter or digit. Trivet's labels meet all of its other rules. */
+/** Kubernetes requires a label's key and value to end with a letter or digit. Trivet's labels already meet its other label rules. */
 const LABEL_END = /[A-Za-z0-9]$/;
 const PRESSURES = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
@@ -89,7 +89,7 @@ export class LocalNode {
   readonly #nodes: KubeMirror<Node, Node>;
   readonly #pods: KubeMirror<Pod, LocalPod>;
   #lastReadyMs: number;
-  /** Since when the kubelet has been running without a Node. */
+  /** The time since which the kubelet has been running without a Node. */
   #missingMs = 0;
   /** The time at which the kubelet counts as hung, unless it becomes ready first. */
   #dueMs: number;
@@ -144,8 +144,8 @@ export class LocalNode {
   }
 
   /**
-   * Why this box's pods should move to other boxes, or null. A hung kubelet is reported only while the box has pods to move, so the kubelet
-   * gets another chance once they have moved.
+   * The reason why this box's pods should move to other boxes, or null. A hung kubelet is reported only while the box has movable pods.
+   * Once those have moved, the box can return to service and try its kubelet again.
    */
   get condition(): string | null {
     if (this.#isDiskReadOnly) return "the disk is not writable";
@@ -153,7 +153,7 @@ export class LocalNode {
     return isHung ? "the kubelet is not working" : null;
   }
 
-  /** Waits until the API server's cache is current. A new kubelet lists its pods from that cache even if it is stale (kubernetes#59848). */
+  /** Waits until the API server's cache is current, because a new kubelet reads its pods from it even if stale (kubernetes#59848). */
   async catchUp(): Promise<void> {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
@@ -189,8 +189,8 @@ export class LocalNode {
   }
 
   /**
-   * Checks the programs and the disk, and reconciles this box's volumes and taints. `lease` is the state of the box's failover lease:
-   * `lapsed` means that the kubelet is not expected to run, and `withheld` that this box has marked itself as out of service.
+   * Checks the programs and the disk, and reconciles this box's volumes and taints. `lease` is the state of the box's failover lease. If it
+   * is `lapsed`, the kubelet is not expected to run. If it is `withheld`, this box has marked itself as out of service.
    */
   reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
     const { reconciler, clock } = this.#options;
@@ -217,8 +217,8 @@ export class LocalNode {
   }
 
   /**
-   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Once `isCordoned` is
-   * false, server-side apply removes the agent's cordon. An operator's cordon stays.
+   * Applies the box's labels and cordon to the Node. Recreates a deleted Node, because the kubelet does not. Once `isCordoned` is false,
+   * server-side apply removes the agent's cordon but leaves an operator's cordon in place.
    */
   reconcileNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { reconciler, nodeId, clock } = this.#options;
@@ -262,7 +262,7 @@ export class LocalNode {
     return ready.status === "True" ? null : ready.message;
   }
 
-  /** Reports only root causes: nothing else works without the API server, and no Node is ready without its kubelet. */
+  /** Lists only root causes. A failed API server hides all other problems, and a failed program hides an unready Node. */
   #problems(): readonly string[] {
     const beforeMs = this.#options.clock.nowMs() - START_MS;
     const programs = this.#health.problems(beforeMs);
@@ -312,7 +312,7 @@ function expectedPrograms(hasControllers: boolean): readonly CheckedProgram[] {
   return hasControllers ? [...WORKERS, ...CONTROLLERS] : WORKERS;
 }
 
-/** containerd has no check of its own here: the Node is not ready without it. `LocalAddons` checks the add-ons. */
+/** containerd needs no check of its own, because the Node is ready only while containerd works. `LocalAddons` checks the add-ons. */
 type CheckedProgram = Exclude<ProgramName, "containerd" | "addons">;
 
 const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTls: boolean }>> = {
@@ -324,7 +324,7 @@ const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTl
   "kube-scheduler": { port: PORTS.scheduler, path: "/healthz", isTls: true },
 };
 const CHECK_TIMEOUT_MS = 5_000;
-/** A running program counts as down after this many consecutive failed checks. A datastore election can cause a single failure. */
+/** A running program counts as down only after this many consecutive failed checks, because a datastore election can fail one check. */
 const FAILURES_MAX = 3;
 
 interface Down {

@@ -100,8 +100,8 @@ export class LocalPath {
   }
 
   /**
-   * Deletes the released volumes of these boxes. The controllers' box does this for all boxes, because a volume that has filled a disk may
-   * have stopped that box's API server.
+   * Deletes the released volumes of the `reachable` boxes. The box that runs the controllers does this for all boxes, because a box whose
+   * disk is full may have no working API server, and so could not delete its own volumes.
    */
   reclaim(reachable: readonly string[]): void {
     for (const { name, nodeId, isDue } of this.volumes)
@@ -151,7 +151,7 @@ export class LocalPath {
   }
 }
 
-/** Serves the requests of `LocalPath.reclaim` on another box. Returns a function that stops doing so. */
+/** Handles the deletion requests that `LocalPath.reclaim` sends from other boxes. Returns a function that removes the handler. */
 export function serveVolumeDeletion(bus: Pick<Bus, "handle">): () => void {
   return bus.handle(DELETE_METHOD, async (_, name) => {
     await callHost("delete-volume", Buffer.from(name).toString());

@@ -8,11 +8,11 @@ import { retryConflict } from "../../replica/objects-service.ts";
 import { ignore, type KubeClient, type KubeObject, warningEvent } from "./kube-client.ts";
 
 /**
- * Informs Kubernetes that a box is out, which it would take minutes to notice by itself.
+ * Informs Kubernetes that failover has marked a box as out of service. Kubernetes would take minutes to notice by itself.
  *
- * - Immediately, the Node is tainted and set to not ready. Pods that may run twice are deleted and thus replaced, and the others are
- *   removed from their Services.
- * - After the wait for the fence, the exclusive pods are deleted and attached volumes are released.
+ * - Immediately, the Node is tainted and set to not ready. Movable pods that are not exclusive are deleted, so that they get replaced.
+ *   All other pods are removed from their Services.
+ * - Once the box's fence has had time to kill the exclusive pods, they are deleted too, and attached volumes are released.
  *
  * Every step is idempotent. The box removes the taints itself once its kubelet is ready again.
  */
@@ -62,7 +62,7 @@ const OUT_OF_SERVICE: Taint = {
 };
 const EXCLUSIVE = "trivet/exclusive";
 /**
- * Controllers that replace a pod without waiting for it to end, so their pods are not exclusive by default. Other controllers, such as
+ * These controllers replace a pod without waiting for it to end, so their pods are not exclusive by default. Other controllers, such as
  * database operators, may rely on the old pod being gone.
  */
 const REPLACING = ["ReplicaSet", "ReplicationController", "Job"];
@@ -74,7 +74,7 @@ function controllerOf({ metadata }: Pod): string | undefined {
   return metadata.ownerReferences?.find(({ controller }) => controller)?.kind;
 }
 
-/** True if the pod must never run twice. The fence kills such a pod when its box has no lease. */
+/** True if the pod must never run on two boxes at once. The fence kills such a pod when its box has no lease. */
 export function isExclusive(pod: Pod): boolean {
   const annotation = pod.metadata.annotations?.[EXCLUSIVE];
   const controller = controllerOf(pod);
@@ -121,7 +121,7 @@ interface Move extends Context {
   readonly client: KubeClient;
 }
 
-/** Performs the steps that need not wait for the fence. */
+/** Performs the first part of a move, which does not wait for the fence: taints the Node and deletes the non-exclusive movable pods. */
 export async function beginMove(move: Move): Promise<void> {
   const { nodeId, name, mark, takeovers, client } = move;
   // Confirm that the box is still out, since this agent may be cut off and have a stale view. With an external etcd, the API server would
@@ -147,7 +147,7 @@ export async function beginMove(move: Move): Promise<void> {
   await reportMove(move, moved, waiting);
 }
 
-/** Performs the steps that follow the wait for the fence. */
+/** Performs the second part of a move, after the wait for the fence: deletes the remaining movable pods and releases attached volumes. */
 export async function finishMove(move: Move): Promise<void> {
   const { nodeId, name, takeovers, client } = move;
   // Read the Node first. If the box comes back after this read, it updates its Node, and `setTaints` below then fails with a conflict.
@@ -166,7 +166,7 @@ function explain({ name, mark }: Move): string {
   return `${name} is out of service: ${mark.reason}.`;
 }
 
-/** Sets the Ready condition. A live kubelet will correct it. */
+/** Sets the Ready condition of the Node or pod at `path`. If the kubelet is still alive, it will overwrite this value. */
 async function setReady(move: Move, path: string, status: string): Promise<void> {
   const lastTransitionTime = new Date(move.clock.wallMs()).toISOString();
   const ready = { type: "Ready", status, reason: "BoxOut", message: explain(move), lastTransitionTime };
@@ -197,7 +197,7 @@ async function writeEvent(
   message: string,
 ): Promise<void> {
   const event = warningEvent(object, { id: `${mark.id}`, reason, message, wallMs: clock.wallMs() });
-  // A namespace that is being deleted accepts no events. That must not block the move.
+  // Only log a failure, so that it cannot block the move. For example, a namespace that is being deleted accepts no events.
   await client.create(event).catch((error: unknown) => {
     logger.log("warn", "Cannot write a Kubernetes event.", { message, reason: error });
   });
@@ -262,7 +262,7 @@ export async function drain(client: KubeClient, node: string, clock: Clock): Pro
   });
 }
 
-/** Resolves with null if the eviction was accepted, or else with the reason. */
+/** Requests a pod's eviction. Resolves with null if it was accepted, or else with the reason for the failure. */
 function evict(client: KubeClient, { namespace, name }: KubeObject["metadata"]): Promise<string | null> {
   const eviction = { apiVersion: "policy/v1", kind: "Eviction", metadata: { namespace, name } };
   return client

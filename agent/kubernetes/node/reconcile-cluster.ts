@@ -21,7 +21,7 @@ import { beginMove, finishMove } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
-/** The input for cluster-wide tasks. They run on the controllers' box, and must be idempotent since two boxes may briefly both run them. */
+/** The input for cluster-wide tasks. They run on the same box as the controllers, and must be idempotent: two boxes may overlap. */
 
 interface Cluster extends LoopContext {
   readonly local: LocalNode;
@@ -31,7 +31,7 @@ interface Cluster extends LoopContext {
   readonly addons: readonly string[];
   /** The node ids of the boxes whose API server is ready. */
   readonly serving: readonly string[];
-  /** False for a box that this node knows to be out of Trivet's cluster. */
+  /** Returns false only if this agent knows that the given box is not in Trivet's cluster. */
   readonly isMember: (nodeId: string) => boolean;
   readonly objects: ObjectsService;
   readonly takeovers: Takeovers;
@@ -90,14 +90,14 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
     reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => finishMove(move), ONCE);
 }
 
-/** Removes a box from Kubernetes. Deletes its Node before freeing its name for other boxes. Kubernetes then deletes the box's pods. */
+/** Removes a box from Kubernetes. Its Node is deleted before its name is freed for reuse. Kubernetes then deletes the box's pods. */
 async function removeBox(
   { local, objects, logger }: Cluster,
   nodeId: string,
   name: string,
   isRetired: boolean,
 ): Promise<void> {
-  // Keep a box that has a node record. A new box may appear in the roster before this node learns that the box is a member.
+  // Check the box's node record first, because a new box may appear in the roster before this agent learns that it is a member.
   if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
   await local.client.delete(`/api/v1/nodes/${name}`);
   await writeRecords(objects, [{ nodeId, revision: null, record: null }]);
@@ -124,7 +124,7 @@ function baseObjects(): readonly Manifest[] {
     ...Object.entries(CLUSTER_ROLES).map(([role, clusterRole]) =>
       binding(clusterRole, "Group", groupOf(role)),
     ),
-    // A user who may edit kube-system can start a privileged pod there, and so become root on every box.
+    // Limit `edit` to `default`. A user who may edit kube-system could start a privileged pod there, and so become root on every box.
     {
       ...binding("edit", "Group", groupOf("edit")),
       ...head(`${RBAC}/v1`, "RoleBinding", `default/${groupOf("edit")}`),
@@ -136,7 +136,7 @@ function baseObjects(): readonly Manifest[] {
   ];
 }
 
-/** Returns the Services that each box provides on its pod bridge. A pod uses its own box, and so is unaffected when another box dies. */
+/** Returns the Services that each box provides on its pod bridge. A pod uses only its own box, so it is unaffected if another box dies. */
 function localServices(boxes: readonly BoxPlace[]): readonly Manifest[] {
   const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
   const service = (id: string, ports: readonly ServicePort[], spec = {}, labels = {}) => [
@@ -167,7 +167,7 @@ interface ServicePort {
   readonly targetPort: number;
 }
 
-/** Rejects workloads that could harm a box although Pod Security accepts them. */
+/** Returns an admission policy that rejects workloads that pass Pod Security but could still harm a box. */
 function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
   const resources = ["pods", "deployments", "daemonsets", "statefulsets", "jobs"];
   const variables = {
@@ -181,11 +181,11 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
     "trivet-workloads",
     { apiGroups: ["", "apps", "batch"], operations: ["CREATE", "UPDATE"], resources },
     {
-      // An object that is older than the policy must still be able to lose its finalizers.
+      // Exempt objects that are being deleted, so that finalizers can still be removed from objects that predate this policy.
       matchConditions: [{ name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" }],
       variables: Object.entries(variables).map(([name, expression]) => ({ name, expression })),
       validations: [
-        // The firewall of each box protects these ports anyway, but it cannot tell the user.
+        // Each box's firewall already protects these ports, but silently. This rule gives the user an error message.
         {
           expression: `variables.containers.all(c, !c.?ports.orValue([]).exists(p, ${isReserved}))`,
           message: `The boxes need TCP ports ${ports.join(", ")} themselves. Use another hostPort.`,
@@ -205,7 +205,7 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
   );
 }
 
-/** The Service `kubernetes` is in the namespace that the role `edit` may change. With a selector, it would lead to that user's pods. */
+/** Protects the Service `kubernetes` in `default`. An `edit` user could otherwise add a selector and send API traffic to their own pods. */
 const API_SERVICE_POLICY = policy(
   "trivet-api-service",
   {
@@ -262,7 +262,7 @@ function apiEndpoints(serving: readonly BoxPlace[]): readonly Manifest[] {
   ];
 }
 
-/** Resets the CAs that aggregated APIs trust. API servers only ever add CAs to this ConfigMap, so a removed box would stay trusted. */
+/** Resets the CAs that aggregated APIs trust. API servers never remove a CA from this ConfigMap, so a removed box would stay trusted. */
 function trustedAuthorities({ root, frontProxy }: AuthorityCertificates): Manifest {
   return {
     ...head("v1", "ConfigMap", "kube-system/extension-apiserver-authentication"),

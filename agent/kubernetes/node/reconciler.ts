@@ -26,7 +26,7 @@ export interface LoopContext extends Context {
   readonly onChange: () => void;
 }
 
-/** A task also counts as `running` while it waits for an attempt with its previous input to finish. */
+/** `running` also covers a task whose input has changed while an attempt with the old input is still in progress. */
 type JobState = "running" | "done" | "failed";
 
 /**
@@ -80,7 +80,7 @@ export class Reconciler {
     return job.failure !== null && !job.isRunning ? "failed" : "running";
   }
 
-  /** Keeps a task and its failure history without starting it in this round. */
+  /** Keeps `sweep` from forgetting a task and its failure history, without starting the task in this round. */
   keep(name: string): void {
     this.#wanted.add(name);
   }

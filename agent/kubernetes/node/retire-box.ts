@@ -13,9 +13,9 @@ interface RetireBoxOptions extends Context {
   readonly objects: ObjectsService;
 }
 
-/** After Kubernetes is turned off on this box, stops its programs and then has its Node deleted. Rejects only if the scope closes first. */
+/** Stops the Kubernetes programs on this box, then marks its Node for deletion. Retries on errors, and rejects only if the scope closes. */
 export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions): Promise<void> {
-  // If the socket is missing, the package trivet-kubernetes was removed, which has already stopped all programs.
+  // A missing socket means that the package trivet-kubernetes was uninstalled, and uninstalling it stops all the programs.
   let hasStopped = !existsSync(HOST_SOCKET);
   return retry(scope, RETRY_MS, async () => {
     try {

@@ -11,19 +11,19 @@ import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX 
  * its own entry by compare-and-swap, so no two get the same name or subnet. The box that runs the controllers removes entries.
  */
 export interface Roster {
-  /** By Trivet's node id. */
+  /** Keyed by Trivet's node ID. */
   readonly boxes: Readonly<Record<string, RosterBox>>;
-  /** The certificates are stored because each signing produces different bytes, and Kubernetes copies them into every namespace. */
+  /** The CA certificates. They are stored, not re-created, because signatures vary and Kubernetes copies the CA into every namespace. */
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
   /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
   readonly addons: Readonly<Record<string, boolean>>;
   readonly secretKeys: readonly StoredKey[];
 }
 
-/** See `SecretKeys`. */
+/** A key that encrypts Kubernetes Secrets; see `SecretKeys`. */
 export interface StoredKey {
   readonly id: string;
-  /** In base64. */
+  /** The key, encrypted under the CA's secret, in base64. */
   readonly encrypted: string;
   /** True once an operator has the key as a recovery key. */
   readonly isExported: boolean;
@@ -40,7 +40,7 @@ export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } 
 export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {}, secretKeys: [] };
 
 const TIMEOUT_MS = 5_000;
-/** The number of cross-signed CA certificates to keep. A pod that reads its `ca.crt` only once survives this many cluster key rotations. */
+/** How many cross-signed CA certificates to keep. A pod that never rereads `ca.crt` keeps working for this many cluster key rotations. */
 const CROSS_SIGNED_MAX = 8;
 /** The number of CA secrets to remember: the one for the current cluster key, and a few earlier ones. */
 const SECRETS_MAX = 4;
@@ -91,7 +91,7 @@ export function withBox(
   return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
 }
 
-/** Returns `address`, or the pod bridge's address if the box has no network. Loopback is no option: Kubernetes rejects it for a Node. */
+/** Returns `address`, or the pod bridge's address if the box has no network. (Kubernetes rejects a loopback address for a Node.) */
 export function addressOr(address: string | null, subnet: number): string {
   return address ?? bridgeAddressOf(subnet);
 }
@@ -108,10 +108,10 @@ export function withoutBox(roster: Roster, nodeId: string): Roster {
 }
 
 /**
- * Returns the roster with the authority of `secret`, or the same object if it already has that authority.
+ * Returns the roster with the CA that is derived from `secret`, or the same object if the roster already has that CA.
  *
- * Most programs in pods read the CA certificate only once. If this box knows the former secret, the former authority signs the new one and
- * servers present that chain, so those programs keep trusting the API servers. The API servers do not trust the former authority.
+ * Most programs in pods read the CA certificate only once. To keep them trusting the API servers, the old CA signs the new one, and the
+ * servers present that chain. This requires the old CA's secret to be in `formerSecrets`. The API servers stop trusting the old CA.
  */
 export function withAuthority(roster: Roster, secret: string, formerSecrets: readonly string[]): Roster {
   const authority = new KubernetesAuthority(secret);
@@ -150,7 +150,7 @@ export class KnownSecrets {
     return this.#known.map(({ secret }) => secret);
   }
 
-  /** Returns the current CA secret, or null during a cluster key rotation, so that the Kubernetes programs restart only once for it. */
+  /** Returns the current CA secret. Returns null during a cluster key rotation, so that a rotation restarts Kubernetes only once. */
   settled(): string | null {
     const [secret = this.#own, next] = this.#keys?.ring.keys.map((key) => this.#learn(key.secret)) ?? [];
     return next === undefined ? secret : null;
@@ -178,9 +178,7 @@ function freeSubnet(boxes: readonly BoxPlace[]): number {
   throw new TrivetError("too-many-boxes", message);
 }
 
-/**
- * Turns the agent's name into a unique DNS label. Boxes cloned from one image share a name, so later ones get a part of their id appended.
- */
+/** Turns the agent's name into a unique DNS label. If the name is taken, as happens with cloned boxes, appends part of the node ID. */
 function freeName(wanted: string, nodeId: string, boxes: readonly BoxPlace[]): string {
   const label = wanted.toLowerCase().replace(/[^a-z0-9]+/g, "-");
   const cut = (length: number): string => label.slice(0, length).replace(/-$/, "");

@@ -9,14 +9,14 @@ import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, type StoredKey } from "./roster.ts";
 
 /**
- * The keys with which the API servers encrypt Secrets. They are random, so they survive a change of the cluster key. The first one encrypts.
- * The others come from recovery keys, and decrypt the Secrets of a restored backup. No key is ever removed.
+ * The API servers encrypt Secrets with these keys. The keys are random, so they stay valid when the cluster key changes. Only the first key
+ * is used to encrypt. The others are imported from recovery keys, and decrypt the Secrets of a restored backup. No key is ever removed.
  *
- * The roster has each key encrypted under the CA's secret, which is how a new box gets it. That secret changes with the cluster key, maybe
- * while a box is off. So each box also keeps the keys in a file, and encrypts them again for the new CA.
+ * A new box gets the keys from the roster, where they are encrypted under the CA's secret. But that secret changes with the cluster key,
+ * possibly while a box is off. Each box therefore also keeps the keys in a file, so that it can encrypt them again under the new secret.
  */
 
-/** This file of the data directory has the format of a recovery key: a line `ID-KEY` for each key, in hex. The id detects typing errors. */
+/** The key file in the data directory. Like a recovery key, it has one line `ID-KEY` per key, in hex. The ID detects typing errors. */
 const FILE = "kubernetes-secret-keys";
 const KEY_BYTES = 32;
 const SALT_BYTES = 16;
@@ -28,17 +28,17 @@ interface SecretKeysOptions extends LoopContext {
 
 export class SecretKeys {
   readonly #options: SecretKeysOptions;
-  /** The keys that this box has ever seen, by id. Those of a former cluster stay, because its backups need them. */
+  /** All keys that this box has ever seen, by ID. A former cluster's keys are kept, because that cluster's backups need them. */
   readonly #known = new Map<string, string>();
   #secret = "";
-  /** The keys of the roster that this box knows. */
+  /** The keys that are listed in the roster and known to this box. */
   #keys: readonly string[] = [];
 
   constructor(options: SecretKeysOptions) {
     this.#options = options;
   }
 
-  /** Returns the keys in hex, or none while they are not known yet. `secret` is that of the roster's CA. */
+  /** Syncs the key file with the roster. Returns the keys in hex, or an empty list until they are known. `secret` is the CA's secret. */
   reconcile({ secretKeys: stored }: Roster, secret: string): readonly string[] {
     const { reconciler, directory } = this.#options;
     const load = async () => this.#learn(parseKeys(`${await readWholeFile(directory, FILE)}`));
@@ -52,7 +52,7 @@ export class SecretKeys {
     reconciler.ensure("save the keys for Secrets", known, () =>
       replaceWholeFile(directory, FILE, Buffer.from(known)),
     );
-    // The first box makes the first key. A box also makes one if all boxes that knew the others are gone, so that Kubernetes can start.
+    // Create a key if this box knows none. Either it is the first box, or all boxes that knew the keys are gone and Kubernetes needs one.
     const make = (newest: Roster) =>
       newest.secretKeys.some((each) => decryptKey(each, secret))
         ? []
@@ -80,7 +80,7 @@ export class SecretKeys {
     return formatKeys(this.#keys);
   }
 
-  /** Adds the keys of a recovery key, and records that the operator has them. Rejects with `bad-request`, or as `export` and `changeRoster` do. */
+  /** Adds the keys in `recoveryKey`, and marks them as exported. Rejects with `bad-request`, or like `export` and `changeRoster`. */
   async import(recoveryKey: string): Promise<void> {
     const keys = parseKeys(recoveryKey);
     if (keys.length !== recoveryKey.trim().split(/\s+/).length)

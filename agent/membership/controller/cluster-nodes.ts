@@ -32,7 +32,7 @@ export interface ClusterNode {
 
 type NodeBody = Pick<ClusterNode, "name" | "seenDay" | "isLeaving">;
 
-/** A node with an unreadable record still belongs to the cluster. */
+/** The defaults for an unreadable record. A node with such a record still belongs to the cluster. */
 const UNKNOWN_NODE: NodeBody = { name: "", seenDay: 0, isLeaving: false };
 const NODE_BODY = json(lenientObject<NodeBody>({ name: text, seenDay: int, isLeaving: bool }, UNKNOWN_NODE));
 
@@ -44,7 +44,7 @@ export class ClusterNodes {
     this.#objects = objects;
   }
 
-  /** Lists the records that this node has applied. Rejects like `ObjectsService.list`. */
+  /** Lists the records in this node's replica, which may be stale. Rejects like `ObjectsService.list`. */
   async list(): Promise<readonly ClusterNode[]> {
     const nodes: ClusterNode[] = [];
     for (let after: ObjectListOptions["after"]; ; ) {
@@ -77,13 +77,13 @@ export class ClusterNodes {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }]);
   }
 
-  /** Removes the node and revokes its access, even for someone who has its disk; see `revokeNode`. Rejects like `change`. */
+  /** Removes the node and revokes its access (see `revokeNode`), so that even a stolen disk is useless. Rejects like `change`. */
   async expel({ nodeId, revision }: ClusterNode): Promise<void> {
     const expulsion = await revokeNode(nodeId, this.#objects);
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);
   }
 
-  /** Makes all nodes ignore this node's messages. Resolves with false if there is no cluster key. Rejects like `ObjectsService`. */
+  /** Makes all nodes ignore messages from `nodeId`. Resolves with false if there is no cluster key. Rejects like `ObjectsService`. */
   async silence(nodeId: string): Promise<boolean> {
     // Retry on a conflict, since the leader also writes the key record when it replaces the cluster key.
     return retryConflict(async () => {
@@ -115,21 +115,18 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** How often to read the node list. It rarely changes, and only the discovery of missing nodes depends on it being current. */
+/** How often to read the node list. The list rarely changes, and a stale copy only delays the search for missing nodes. */
 const READ_MS = 60_000;
 /** The shorter interval that applies until this node has joined a cluster and has read the node list. */
 const RETRY_MS = 5_000;
 
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodes: Pick<ClusterNodes, "list">;
-  /** Returns the members with a replica. With manual placement the cluster keeps no node records, so these are the only nodes reported. */
+  /** Returns the members that have a replica. With manual placement there are no node records, so only these nodes are reported. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
 }
 
-/**
- * Periodically calls `report` with the names of the cluster's nodes by node ID, even without a quorum. A name is empty if the cluster has
- * not recorded it.
- */
+/** Periodically calls `report` with the cluster's nodes, as a map from ID to name (empty if not recorded). Works without a quorum. */
 export function watchClusterNodes(
   { nodes, members, scope, logger }: WatchClusterNodesOptions,
   report: (names: ReadonlyMap<string, string>) => void,
@@ -165,7 +162,7 @@ export interface RecordsInput {
   /** True once this leader has waited long enough for nodes to return from a site-wide outage. Until then, offline standbys are kept. */
   readonly isSettled: boolean;
   readonly isHere: (nodeId: string) => boolean;
-  /** True if the node's presence shows it as up. This reveals a death sooner than `isHere`, which relies on responses to replication. */
+  /** True if the node's presence shows it as up. This detects a dead node sooner than `isHere`, which waits for Raft responses to stop. */
   readonly isPresent: (nodeId: string) => boolean;
   /** Returns the node's announced name, or an empty string if it is unknown. */
   readonly nameOf: (nodeId: string) => string;
@@ -183,7 +180,7 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
   const { nodes, holders, voters, isSettled, isHere, isPresent, nameOf, wallMs } = input;
   const today = dayOf(wallMs);
   const known = new Set(nodes.map(({ nodeId }) => nodeId));
-  // Record the founders, which never send a join request. Also record a live node that has a replica but whose record was removed.
+  // Add the founders, because they never send a join request. Also add any live node that has a replica but whose record was removed.
   const isLiving = (nodeId: string): boolean => isHere(nodeId) && isPresent(nodeId);
   const missing = [...holders].filter(
     (nodeId) => !known.has(nodeId) && (known.size === 0 || isLiving(nodeId)),
@@ -195,8 +192,8 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
     if (node.isLeaving && isSpare && !isHere(node.nodeId))
       return { kind: "expel", node, why: "the node left the cluster" };
     const days = today - node.seenDay;
-    // An offline node is normally removed on the day after `FORGOTTEN_DAYS` have passed. If its record is older than that, or dated in the
-    // future, then all nodes were off or a clock was changed, so restart the count.
+    // An offline node is normally removed as soon as `days` exceeds `FORGOTTEN_DAYS`. So if its record is even older, or is dated in the
+    // future, then the whole site was off or a clock was changed. In that case, start counting again from today.
     const isMisdated = days < 0 || days > FORGOTTEN_DAYS + 1;
     if (isHere(node.nodeId) || isMisdated) {
       const name = nameOf(node.nodeId) || node.name;

@@ -14,10 +14,10 @@ import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes
 
 export interface ClusterPlannerOptions extends Context {
   readonly replica: Pick<Replica, "raft" | "status" | "leadership" | "members" | "hasIntactReplica">;
-  /** See `MemberReports`. */
+  /** Returns the status reports that the other members sent to this leader; see `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   readonly nodes: ClusterNodes;
-  /** Grows whenever the replica's objects may have changed. Writes of SQL or etcd keys leave it alone. */
+  /** Returns a counter that increases whenever the replica's objects may have changed. SQL and etcd writes do not affect it. */
   readonly objectsVersion: () => number;
   /** Returns this node's own name, score and uptime. */
   readonly self: () => PlannerViewInput["self"];
@@ -33,13 +33,13 @@ const SETTLED_MS = 3_600_000;
 /** Collects the leader's view of the cluster's nodes, and decides which of them should be voters, standbys and the leader. */
 export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
-  /** When this leader first found each lost node to be down or forked. */
+  /** For each lost node, the time at which this leader first found it to be down or forked (see `isForked`). */
   #lostSinceMs = new Map<string, number>();
   /** Tracks which nodes are online. Followers do this too, because any node may become the leader. */
   readonly #history = new PresenceHistory();
   #memory: PlannerMemory | null = null;
   #decision: readonly string[] = [];
-  /** Null while this node does not lead. */
+  /** The time at which this node began planning as the leader. Null while it is not the leader. */
   #leadsSinceMs: number | null = null;
   #listed: { readonly version: number; readonly nodes: readonly ClusterNode[] } | null = null;
 
@@ -71,7 +71,7 @@ export class ClusterPlanner {
       this.#history.note(nodeId, up && presence?.clusterId === clusterId, clock.nowMs());
   }
 
-  /** Drops the planning state. Call this when this node is not the leader, because the state would be stale by the time it leads again. */
+  /** Drops the planning state, which would be stale by the time this node leads again. Call this whenever this node is not the leader. */
   forget(): void {
     this.#lostSinceMs.clear();
     this.#leadsSinceMs = null;
@@ -100,7 +100,7 @@ export class ClusterPlanner {
   async admit(nodeId: string): Promise<void> {
     const { nodes, clock, logger } = this.#options;
     const all = await this.#list();
-    // Record the founders first: once any record exists, a node without one does not belong to the cluster.
+    // Record the founders first. Once any record exists, a founder without a record would no longer count as part of the cluster.
     if (all.length === 0) await this.#updateRecords(all);
     const known = await nodes.get(nodeId);
     if (known?.isLeaving === true) await nodes.change(known, { isLeaving: false });
@@ -111,8 +111,8 @@ export class ClusterPlanner {
   }
 
   /**
-   * Resolves with true once the cluster no longer relies on the node, and with false while the handover is in progress. Rejects with
-   * `last-node` if no other node can take over its data or its vote, and like `ObjectsService`.
+   * Marks the node as leaving. Resolves with true once the cluster no longer relies on the node, and with false during the handover.
+   * Rejects with `last-node` if no other node can take over its data or its vote, and can also reject like `ObjectsService`.
    */
   async release(nodeId: string): Promise<boolean> {
     const { nodes, clusterId, bus, replica, logger } = this.#options;
@@ -132,7 +132,7 @@ export class ClusterPlanner {
         : [];
     });
     if (barred.length === others.length) {
-      // Cancel a departure that is under way: the nodes that could take over have since gone down or become ineligible.
+      // If the node is already leaving, cancel its departure, because the other nodes have since gone down or become ineligible.
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
       throw others.length === 0 ? lastNode() : lastVoter(barred);
     }
@@ -142,7 +142,7 @@ export class ClusterPlanner {
     return false;
   }
 
-  /** Lists the cluster's nodes. The result is cached until an object changes, or the leader would run a query on each tick. */
+  /** Lists the cluster's nodes. The result is cached until an object changes, so that the leader does not run a query on each tick. */
   async #list(): Promise<readonly ClusterNode[]> {
     const version = this.#options.objectsVersion();
     if (this.#listed?.version !== version)
@@ -176,7 +176,6 @@ export class ClusterPlanner {
     return change !== null;
   }
 
-  /** Returns the name and the score note that a node announces. */
   #announced(nodeId: string): { readonly name: string; readonly note: ScoreNote } {
     const { bus, replica, self } = this.#options;
     if (nodeId === nodeIdOf(replica.raft.id)) return self();
@@ -190,7 +189,7 @@ export class ClusterPlanner {
     const nowMs = clock.nowMs();
     const seen = { nodes, clusterId, replica: status, reports: reports(), peers: bus.peers(), nowMs };
     const lost = nodes.filter(({ nodeId }) => !isAlive(nodeId, seen) || isForked(nodeId, status));
-    // The grace period of a node that was already down at the election starts now, because it may not have found the new leader yet.
+    // If a node was already down at the election, start its grace period only now, because it may not have found the new leader yet.
     this.#lostSinceMs = new Map(lost.map(({ nodeId }) => [nodeId, this.#lostSinceMs.get(nodeId) ?? nowMs]));
     const { step, memory, decision } = plan({
       nowMs,
@@ -220,7 +219,7 @@ export class ClusterPlanner {
   }
 }
 
-/** Returns an error handler for a step that the next tick retries. It rethrows bugs. */
+/** Returns an error handler for a step that the next tick retries. The handler logs a `TrivetError` and rethrows other errors (bugs). */
 export function logFailure(logger: Logger, message: string): (error: unknown) => void {
   return (error) => {
     if (!isTrivetError(error)) throw error;
@@ -244,7 +243,7 @@ function lastNode(): TrivetError {
   );
 }
 
-/** Builds the error for a voter that cannot leave because no other node may vote. `barred` says why, for each of the other online nodes. */
+/** Builds the error for a voter that cannot leave because no other node may vote. `barred` has one reason per other online node. */
 function lastVoter(barred: readonly string[]): TrivetError {
   const [first = "", ...more] = barred;
   const others = more.length === 0 ? first : `${first}, and ${more.length} more cannot vote either`;

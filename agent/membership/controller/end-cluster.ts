@@ -13,11 +13,11 @@ import type { MemberStorage } from "../data/open-storage.ts";
 import { isAutomaticWrite } from "../own-kinds.ts";
 
 /**
- * To dissolve a blank cluster, so that its nodes join another with the same name, the leader writes this object. The body holds the log
- * index that the leader expects the entry to get. If a client's write takes that index first, the object is void and the cluster stays.
- * Otherwise every member stops applying at this entry, so no later write is acknowledged.
+ * The leader writes this object to dissolve a blank cluster (one that no client or operator has written to), so that its nodes can join
+ * another cluster with the same name. The body holds the log index that the leader expects the entry to get. If a client's write takes that
+ * index first, the object has no effect. Otherwise every member stops applying at this entry, so no later write is acknowledged.
  *
- * Members do not trust the leader: each one leaves only if its own log has no write by a client or an operator up to this entry.
+ * Each member also checks for itself: it leaves only if its own log has no write by a client or an operator up to this entry.
  */
 export const END_KEY = { kind: "cluster", namespace: "", name: "dissolved" } as const;
 const TIMEOUT_MS = 5_000;
@@ -33,7 +33,7 @@ export interface ClusterEndOptions {
   readonly clock: Clock;
 }
 
-/** Dissolves this leader's cluster if no client or operator has written to it and another cluster outranks it. `size` counts its nodes. */
+/** Dissolves the cluster if no client or operator has written to it and another cluster outranks it. `size` is its number of nodes. */
 export async function maybeEndCluster(options: ClusterEndOptions, size: number): Promise<void> {
   const { replica, writes, clusterId, bus, clock } = options;
   const { lastIndex, term } = replica.raft;
@@ -41,12 +41,12 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
   const body = bodyAt(lastIndex + 1);
   const write = { kind: "put", key: END_KEY, body, revision: null } as const;
   const proposal = { kind: "objects", session: null, writes: [write] } as const;
-  // Propose only locally and in this term: in another leader's log, the entry could follow a write that this node has not seen.
+  // Do not forward the proposal or let it outlive this term. In another leader's log, it could follow a write that this node has not seen.
   const deadline = new Deadline(clock, TIMEOUT_MS);
   await deadline.race(replica.proposer.propose(proposal, deadline, term), writeTimeout);
 }
 
-/** True if this object, whose entry is in `log`, validly dissolves the cluster. */
+/** True if the object is a valid request to dissolve the cluster (see `END_KEY`). `log` must contain the entry that wrote the object. */
 export function isClusterEnd({ kind, namespace, name, revision, body }: StoredObject, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
@@ -54,7 +54,7 @@ export function isClusterEnd({ kind, namespace, name, revision, body }: StoredOb
   );
 }
 
-/** True if the stored data belongs to a dissolved cluster. The previous process may have died before it could leave that cluster. */
+/** True if the stored data belongs to a dissolved cluster. That happens if the previous process died before it could leave the cluster. */
 export async function hasEnded({
   store,
   recovered,
@@ -72,7 +72,7 @@ interface FollowTokenOptions extends Context {
   readonly storage: MemberStorage;
 }
 
-/** Runs at startup. If this node is alone in a blank cluster and has a join token for another cluster name, it leaves its cluster. */
+/** At startup, leaves the cluster if this node is its only member, no user has written to it, and the join token names another cluster. */
 export async function maybeFollowToken(options: FollowTokenOptions): Promise<void> {
   const { token, data, storage, random, logger } = options;
   const { clusterId, clusterName, hasOtherMembers } = data;

@@ -14,12 +14,12 @@ import { findIncarnations, type Members, type PresentMembers, withLearner } from
 
 /**
  * A node sends `cluster/join` to the leader to join a running cluster, or to rejoin as a new member. The leader does one of these:
- * - If another incarnation of the node is a member, it adds the new one as a learner, and later swaps the two (see `nextRepair`).
- * - Otherwise it records the node (see `ClusterNodes`). The planner may then give the node a replica and a vote.
- * - If this incarnation was removed permanently, it responds with `retired` and changes nothing.
+ * - If another incarnation of the node is a member, the leader adds the new one as a learner, and later swaps the two (see `nextRepair`).
+ * - If this incarnation was removed permanently, the leader responds with `retired` and changes nothing.
+ * - Otherwise the leader records the node (see `ClusterNodes`). The planner may then give the node a replica and a vote.
  *
- * The request is idempotent, so an interrupted join can start over. It includes the leader's term, because a delayed duplicate could reach
- * a restarted leader after the node has changed its member ID again. Adding the stale member would then evict the current one.
+ * The request is idempotent, so an interrupted join can start over. It includes the leader's term, so that a restarted leader rejects a
+ * delayed duplicate. The node may have a newer member ID by then, and adding the old ID would evict the current member.
  */
 const JOIN = "cluster/join";
 
@@ -38,7 +38,7 @@ interface JoinTarget extends LeaderRole {
   readonly isActive: (member: string) => boolean;
   /** True if the member was removed from the configuration. A removed ID is never used again. */
   readonly isRetired: (member: string) => boolean;
-  /** True for a node whose release cannot read the cluster's data. */
+  /** True if the node runs a release that is too old to read the cluster's data. */
   readonly isTooOld: (nodeId: string) => boolean;
   /** Resolves once the new configuration is committed. Rejects if another change is in progress. */
   readonly changeMembers: (members: Members) => Promise<void>;
@@ -62,7 +62,7 @@ async function handleJoin(from: string, memberId: string, target: JoinTarget): P
     await target.admit(from);
     return "joined";
   }
-  // An agent with a copy of the node's key must not evict a live member. A member that has really stopped soon becomes inactive.
+  // Refuse while the old member is active, so that an agent with a copied key cannot evict it. A stopped member soon becomes inactive.
   if (known.some((member) => member !== memberId && target.isActive(member))) throw stillActive();
   if (target.isTooOld(from))
     throw new TrivetError(
@@ -96,7 +96,7 @@ function stillActive(): TrivetError {
 }
 
 const CHECK_MS = 1_000;
-/** A member without a leader for this long asks whether it still belongs to the cluster. This is longer than any election. */
+/** After this long without a leader, a member asks whether it still belongs to the cluster. This is longer than any election. */
 const LEADERLESS_MS = 3_000;
 /** How often a member without a leader, such as a spare, checks that it still belongs to the cluster. */
 const RECHECK_MS = 30_000;
@@ -105,7 +105,7 @@ interface MembershipCheckOptions extends Omit<Requester, "signal">, Omit<Context
   readonly memberId: string;
   /** True while this incarnation is waiting to replace an earlier one. */
   readonly isRejoining: () => boolean;
-  /** True while the node is leaving, when it must not send join requests. */
+  /** True while the node is leaving. It must not send join requests during that time. */
   readonly isLeaving: () => boolean;
   /** True if a leader is replicating to this member. */
   readonly hasLeader: () => boolean;
@@ -116,8 +116,8 @@ interface MembershipCheckOptions extends Omit<Requester, "signal">, Omit<Context
 }
 
 /**
- * Sends join requests when the cluster may not know this member. A new incarnation must ask to replace the old one. A member that was
- * removed while offline can only find out by asking, because the leader no longer contacts it.
+ * Sends join requests when the cluster may not know this member. A new incarnation must ask to replace the old one. Also, a member that was
+ * removed while offline learns of its removal only by asking, because the leader no longer contacts it.
  */
 export class MembershipCheck {
   readonly #options: MembershipCheckOptions;

@@ -15,7 +15,7 @@ import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
  * 2. It repeats the request until the leader responds that the cluster no longer relies on it.
  * 3. It quarantines its data and exits.
  *
- * If the node is interrupted, it stays marked as leaving until it either repeats the request or joins again, which clears the mark.
+ * If the node is interrupted, it stays marked as leaving. It can then repeat the request to finish, or join again to clear the mark.
  */
 export const LEAVE = "cluster/leave";
 
@@ -30,8 +30,8 @@ interface LeaverOptions extends MemberRequester {
 }
 
 /**
- * Retries until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot leave, with
- * `no-cluster` if it is no longer a member, and when the signal aborts.
+ * Repeats the leave request until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot
+ * leave, and with `no-cluster` if it is no longer a member. Also rejects when the signal aborts.
  */
 export function untilReleased(options: LeaverOptions): Promise<void> {
   return retry(options, RETRY_MS, async () => {
@@ -41,7 +41,7 @@ export function untilReleased(options: LeaverOptions): Promise<void> {
   });
 }
 
-/** Handles this node's own leave request while it is the leader. It keeps leading until another node takes over. */
+/** Handles this node's own leave request while it is the leader. The node remains the leader until another node takes over. */
 async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
   try {
     return await requirePlanner(planner).release(nodeId);
@@ -66,14 +66,15 @@ function isFinal(code: ErrorCode): boolean {
   return code === "last-node" || code === "members-fixed";
 }
 
-/** A shorter ID prefix could match a node by accident. */
+/** The shortest ID prefix that selects a node. A shorter one could match by accident. */
 const PREFIX_MIN = 4;
 
 /**
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
  * node returns, it joins as a new node, and needs the new cluster key if the cluster has one.
  *
- * A node that is still running, such as a compromised one, can only be removed by force. That needs a cluster key, but not the node's help.
+ * A node that is still running, such as a compromised one, can only be removed by force. That requires a cluster key, and works without the
+ * node's cooperation.
  *
  * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
  */
@@ -83,7 +84,7 @@ export async function removeNode(
     readonly nodes: Pick<ClusterNodes, "list" | "get" | "expel">;
     readonly peers: ReadonlyMap<string, Pick<Peer, "up">>;
     readonly ownNodeId: string;
-    /** Resolves with true once the node's messages are ignored, or with false if that is impossible. Null unless removal is forced. */
+    /** Makes the cluster ignore the node's messages, and resolves with false if that is impossible. Set only for a forced removal. */
     readonly silence: ((nodeId: string) => Promise<boolean>) | null;
   },
 ): Promise<ClusterNode> {
@@ -98,7 +99,7 @@ export async function removeNode(
   const isOwn = node.nodeId === ownNodeId;
   const isThere = isOwn || peers.get(node.nodeId)?.up === true;
   if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
-  // Retry on conflict. The planner writes node records too, and so does the key rotation that `silence` starts.
+  // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.
   await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
   return node;
 }

@@ -17,7 +17,7 @@ import { LEAVE } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
 const TICK_MS = 1_000;
-/** The shorter tick interval that is used after a change of the members or the objects, because one membership change often leads to another. */
+/** The tick interval after the members or the objects have changed. It is shorter because one membership change often leads to another. */
 const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
@@ -27,11 +27,11 @@ const JOIN_TIMEOUT_MS = 8_000;
 interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | "clusterId"> {
   readonly replica: Replica;
   readonly store: { readonly format: number };
-  /** See `MemberReports`. */
+  /** Returns the status reports that the other members sent to this leader; see `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   /** See `ClusterPlannerOptions`. */
   readonly objectsVersion: () => number;
-  /** See `Member.version`. */
+  /** Returns a string that changes whenever the membership may need attention; see `Member.version`. */
   readonly version: () => string;
   /** Null with manual placement. */
   readonly planner: ClusterPlanner | null;
@@ -41,8 +41,8 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
 }
 
 /**
- * While this node is the leader, moves the cluster step by step towards the desired membership. Replacing the old member of a node that has
- * rejoined takes priority over the planner's steps. Also handles the requests to join, leave and lead.
+ * While this node is the leader, moves the cluster step by step towards the desired membership. If a node has rejoined as a new member,
+ * replacing its old member comes before the planner's steps. This function also handles the requests to join, leave and lead.
  */
 export function controlMembership(options: ControllerOptions): void {
   const { replica, objectsVersion, scope, logger } = options;
@@ -50,7 +50,7 @@ export function controlMembership(options: ControllerOptions): void {
   const hasWork = changeFilter(options.clock);
   let lastVersion = 0;
   const tick = async (): Promise<number> => {
-    // The grace period of a lost node ends without any event.
+    // Never skip a tick while a node is lost, because no event signals the end of that node's grace period.
     if (!hasWork(options.version()) && !options.planner?.hasLostNodes) return TICK_MS;
     // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
@@ -140,7 +140,7 @@ function isSameNode(one: string, other: string): boolean {
   return nodeIdOf(one) === nodeIdOf(other);
 }
 
-/** A node sends this when an operator wants it to lead. The leader brings it up to date and hands over (Raft dissertation, 3.10). */
+/** A node sends this when an operator wants it to lead. The leader catches the node up, then hands over (Raft dissertation, 3.10). */
 const LEAD = "cluster/lead";
 const TAKE_LEAD_MS = 5_000;
 

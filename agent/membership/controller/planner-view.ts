@@ -21,14 +21,14 @@ export interface PlannerViewInput {
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
   readonly history: Pick<PresenceHistory, "of">;
   readonly peers: ReadonlyMap<string, Peer>;
-  /** For each lost node, when it was first found to be down or forked. Uses the same clock as `nowMs`. */
+  /** For each lost node, the time at which it was first found to be down or forked (see `isForked`), on the same clock as `nowMs`. */
   readonly lostSinceMs: ReadonlyMap<string, number>;
   readonly nowMs: number;
-  /** See `Store.format`. */
+  /** The cluster's format number; see `FORMAT`. */
   readonly format: number;
 }
 
-/** True if the node is alive: a member must be responding to the leader, and any other node must be up according to its presence. */
+/** True if the node is alive. A member counts as alive if it responds to the leader, and any other node if its presence shows it as up. */
 export function isAlive(
   nodeId: string,
   { replica, peers, clusterId }: Pick<PlannerViewInput, "replica" | "peers" | "clusterId">,
@@ -53,12 +53,13 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
   return nodes.map(({ nodeId, name, isLeaving }) => {
     const peer = peers.get(nodeId);
     const ours = findIncarnations(replica, nodeId);
-    // A member ID that the node announces for another cluster does not count here.
+    // Ignore the member ID that the node announces if the announcement is for another cluster.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
     const announced = isOurs ? peer.presence?.memberId : undefined;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
-    // If a node's release is too old for the data, hide its member ID so that it cannot be added. An ineligible node could still be added.
+    // If a node's release is too old for the data, hide its member ID so that the planner cannot add it. Marking the node as ineligible is
+    // not enough, because the planner may add an ineligible node as a last resort.
     const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
@@ -72,7 +73,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       name: (nodeId === leader ? self.name : peer?.presence?.name) || name || nodeId.slice(0, 8),
       memberId,
       formerMemberId: ours.find((member) => member !== memberId) ?? null,
-      // Report at least 1 ms for a lost node, even if this leader has only just started counting, because 0 means reachable.
+      // 0 means reachable, so report at least 1 ms for a lost node, even if this leader has only just noticed the loss.
       lostMs: isLost ? Math.max(1, nowMs - (lostSinceMs.get(nodeId) ?? nowMs)) : 0,
       isForked: hasOtherHistory,
       isCaughtUp: memberId !== null && hasCaughtUp(memberId, { ...replica, reports }),
@@ -88,8 +89,8 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
 }
 
 /**
- * Returns the member ID that a node is running as. The planner permanently removes the node's other IDs in `configured` (newest last). The
- * `announced` ID comes from presence, which can be stale, so it is trusted only if the cluster has never had that member.
+ * Returns the member ID that a node currently uses. `configured` has the node's IDs in the configuration, newest last, and the planner
+ * permanently removes all but the returned one. `announced` comes from presence and can be stale, so it counts only if it is a new ID.
  */
 function currentMember(
   configured: readonly string[],
@@ -132,7 +133,7 @@ export function hasCaughtUp(memberId: string, view: LeaderView): boolean {
   return hasApplied && peer.match + LAG_MAX >= view.commitIndex;
 }
 
-/** Returns the member's progress if it has responded to this leader. `isActive` is not enough: a new leader starts with it set to true. */
+/** Returns the member's progress if it has responded to this leader. `isActive` alone is no proof, since it starts out as true. */
 function respondingPeer(memberId: string, { peers }: Pick<LeaderView, "peers">): PeerProgress | undefined {
   return peers?.find(({ member, isActive, match }) => member === memberId && isActive && match > 0);
 }

@@ -73,7 +73,7 @@ async function describeOwner(path: string, file: string): Promise<string | null>
     // Print the real path, because systemd puts a service's directory behind a symlink, which chown does not follow.
     return `${file} belongs to ${name}, but this agent runs as user ${uid}. As root, run \`chown -R ${uid}:${gid} ${await realpath(path)}\``;
   } catch (failure) {
-    // The parent directory may be inaccessible too.
+    // The owner cannot be determined, for example because the parent directory is inaccessible too.
     if (systemErrorCode(failure) === undefined) throw failure;
     return null;
   }
@@ -86,7 +86,7 @@ export function foreignCluster(path: string, known: string, given: string): Triv
   );
 }
 
-/** A member that lost its log has forgotten its votes and acknowledgements, so it must never use its old ID again. */
+/** Builds the error for a lost log. The member has forgotten its votes and acknowledgements, so it must never use its old ID again. */
 export function logLost(path: string, found: string): TrivetError {
   return new TrivetError(
     "log-lost",

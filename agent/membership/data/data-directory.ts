@@ -37,13 +37,13 @@ import {
 
 /** Options for `DataDirectory.beginIncarnation`. */
 export interface Renewal {
-  /** The node also leaves its cluster, and starts like a new node. */
+  /** If true, the node also leaves its cluster, and starts like a new node. */
   readonly leavesCluster?: boolean;
-  /** The cluster to join next. It may be unreachable only briefly, so the node waits for it before founding a new cluster. */
+  /** The ID of the cluster to join next. If that cluster is unreachable, the node waits a while for it before founding a new one. */
   readonly follows?: string | null;
-  /** Delete the old data, because it will never be needed. If a crash interrupts this, the data stays in quarantine. */
+  /** If true, the old data is deleted, because it will never be needed. If a crash interrupts this, the data stays in quarantine. */
   readonly isWorthless?: boolean;
-  /** Keep the old data permanently, because no other node has it. This is the default when the node moves to another cluster. */
+  /** If true, the old data is kept permanently, because no other node has it. This is the default when moving to another cluster. */
   readonly isKept?: boolean;
 }
 
@@ -113,7 +113,7 @@ export class DataDirectory {
     return this.#raft;
   }
 
-  /** Set if the member's log is lost, so this incarnation must not vote again. Null does not prove that the log files are intact. */
+  /** Set if the member's log is lost. This incarnation must then never vote again. Null does not prove that the log files are intact. */
   get lostLog(): TrivetError | null {
     return this.#lostLog;
   }
@@ -140,7 +140,7 @@ export class DataDirectory {
     return this.#record.epoch;
   }
 
-  /** Stores a newer epoch. The bus switches to one if another agent with this node's identity has used the current epoch or a later one. */
+  /** Stores a newer epoch. The bus calls this if another agent with this node's identity has used the current epoch or a later one. */
   takeEpoch(epoch: number): Promise<void> {
     return this.#write({ epoch });
   }
@@ -166,7 +166,7 @@ export class DataDirectory {
     return this.#record.follows;
   }
 
-  /** Undoes `joinCluster`. Only safe before this member has sent any message, because the next start removes its log. */
+  /** Undoes `joinCluster`. The next start then removes the log, so this is safe only if the member has not sent any message yet. */
   leaveCluster(): Promise<void> {
     return this.#write({ clusterId: null, hasOtherMembers: false });
   }
@@ -180,7 +180,7 @@ export class DataDirectory {
     if (hasOtherMembers !== this.#record.hasOtherMembers) await this.#write({ hasOtherMembers });
   }
 
-  /** True from `beginIncarnation` until `finishRejoin`: the cluster may not know this incarnation yet. */
+  /** True between the calls to `beginIncarnation` and `finishRejoin`, while the cluster may not know this incarnation yet. */
   get isRejoining(): boolean {
     return this.#record.rejoin !== null;
   }
@@ -216,8 +216,8 @@ export class DataDirectory {
   }
 
   /**
-   * Records that the cluster continues as `clusterId` with this node as its only member (see `recoverCluster`). The new ID shuts out the
-   * other nodes. Until `recovered` is called, every start resumes the recovery.
+   * Records that the cluster continues as `clusterId` with this node as its only member (see `recoverCluster`). The other nodes still have
+   * the old ID, so their messages are ignored. Until `recovered` is called, every start resumes the recovery.
    */
   succeed(clusterId: string): Promise<void> {
     return this.#write({ clusterId, isRecovering: true, hasOtherMembers: false, rejoin: null });
@@ -266,12 +266,12 @@ export class DataDirectory {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
   }
 
-  /** Records on disk that the log has lost its last entries. The next start could not tell, since only the leader's log shows the loss. */
+  /** Records on disk that the log has lost its last entries. Only the leader's log reveals that loss, so the next start would miss it. */
   async recordLostLog(reason: string): Promise<void> {
     this.#lostLog = await writeDamageNote(this.#directory, LOG_LOST, reason);
   }
 
-  /** Prunes the quarantine, unless nothing was added since the last call. Call this only once the node has a complete, trusted replica. */
+  /** Prunes the quarantine if it may have grown since the last call. Call this only once the node has a complete, trusted replica. */
   async pruneQuarantine(): Promise<void> {
     if (this.#isQuarantinePruned) return;
     await pruneQuarantine(this.path);
@@ -318,7 +318,7 @@ async function checkLogFiles(
   const logFiles = await raft.list();
   if (known === null && logFiles.length > 0)
     throw logLost(directory.path, "there is a log in raft/ but no node.json");
-  // Raft starts only after the node has joined a cluster. Until then the log is unused, and may be left over from a crashed founding.
+  // A node without a cluster has never run Raft on this log. Any files are left over from a crash while founding a cluster, so remove them.
   if (known?.clusterId === null) for (const name of logFiles) await raft.remove(name);
   if (known === null || known.clusterId === null || logFiles.length > 0) return null;
   return known.rejoin?.stage === "empty" ? null : logLost(directory.path, "the log in raft/ is missing");

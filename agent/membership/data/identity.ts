@@ -9,7 +9,7 @@ export const IDENTITY_FILE = "identity.key";
 /** A node is identified by an Ed25519 key, which stays the same when its address or name changes. */
 export interface Identity {
   readonly privateKey: KeyObject;
-  /** See `nodeIdOfKey`. */
+  /** A hash of the public key; see `nodeIdOfKey`. */
   readonly nodeId: string;
 }
 
@@ -31,7 +31,7 @@ export async function openIdentity(directory: Directory, owner: string | null = 
   return identity;
 }
 
-/** Throws `identity-unreadable`. `path` is the data directory, and is only used in the error message. */
+/** Parses a key file, or throws `identity-unreadable`. `path` is the data directory, and is only used in the error message. */
 export function parseIdentity(pem: Buffer, path: string): Identity {
   const unreadable = (cause?: unknown) =>
     new TrivetError(

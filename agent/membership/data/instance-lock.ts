@@ -11,7 +11,7 @@ const LOCK_FILE = "lock";
 /** The longest socket path on macOS. Node truncates longer paths, so sibling directories could end up sharing a lock. */
 const PATH_BYTES_MAX = 103;
 const isLinux = process.platform === "linux";
-/** libuv's flag for an exclusive open on Windows (uv/win.h). Node passes it on, but has no constant for it. */
+/** libuv's flag for an exclusive open on Windows (uv/win.h). Node passes the flag through to libuv, but has no constant for it. */
 const UV_FS_O_EXLOCK = 0x1000_0000;
 
 export interface InstanceLock {
@@ -20,14 +20,14 @@ export interface InstanceLock {
 
 /**
  * Ensures that only one process uses a data directory. The lock is two listening sockets, which the kernel closes when the process dies:
- * - A name in Linux's abstract socket namespace (unix(7)), derived from the directory's device and inode. Taking it is atomic and leaves no
- *   file, but it is invisible from other network namespaces, such as containers.
- * - The socket `lock` in the directory. It is visible everywhere. After a kill the file remains, and refuses connections.
+ * - A name in Linux's abstract socket namespace (unix(7)), derived from the directory's device and inode. Binding the name is atomic and
+ *   leaves no file, but the name is invisible from other network namespaces, such as containers.
+ * - The socket file `lock` in the directory, which is visible everywhere. If the process is killed, the file stays but refuses connections.
  *
  * macOS has only the second socket. On Windows, the lock is the file `lock`, opened without sharing.
  *
  * Rejects with `data-locked` if another process holds the lock, and with `data-unreadable` if the lock file belongs to another user.
- * `user` names the program and its directory flag for error messages. `file` is the name of the socket in the directory.
+ * Error messages use the program name and the directory flag in `user`. `file` is the name of the socket in the directory.
  */
 export async function lockDirectory(
   directory: string,
@@ -63,7 +63,7 @@ export async function lockDirectory(
 
 /** Listens on the socket file at `path`, replacing a stale one. Resolves with null if another process is listening on it. */
 async function listenInDirectory(directory: string, path: string): Promise<Server | null> {
-  // Socket paths are limited in length, so go through the directory's file descriptor. Without /proc, use a relative path.
+  // Socket paths have a length limit, so go through the directory's file descriptor on Linux, and use a relative path elsewhere.
   const handle = await open(directory);
   try {
     const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
@@ -78,7 +78,7 @@ async function listenInDirectory(directory: string, path: string): Promise<Serve
   }
 }
 
-/** Null if the address is in use. */
+/** Listens on the socket address `path`. Resolves with null if the address is in use. */
 async function listen(path: string): Promise<Server | null> {
   const server = createServer((socket) => socket.destroy());
   try {
@@ -91,10 +91,7 @@ async function listen(path: string): Promise<Server | null> {
   return server.on("error", () => undefined).unref();
 }
 
-/**
- * True only if no process has the socket open (ECONNREFUSED). A suspended or busy process still holds the lock. Rejects if this user may
- * not connect.
- */
+/** True if the socket is dead (ECONNREFUSED). A suspended or busy process still holds the lock. Rejects if permission is denied. */
 async function isStale(path: string): Promise<boolean> {
   try {
     await probeSocket(path);

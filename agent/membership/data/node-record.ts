@@ -17,7 +17,7 @@ const RECORD_FILE = "node.json";
 export interface NodeRecord {
   /** Ties the record to the node's identity key. */
   readonly nodeId: string;
-  /** 8 hex digits, created with the log. A node with a new log is a new member. */
+  /** The random part of the member ID: 8 hex digits. It changes when the log is replaced, because a node with a new log is a new member. */
   readonly incarnation: string;
   /** Null until the node belongs to a cluster. */
   readonly clusterId: string | null;
@@ -27,11 +27,11 @@ export interface NodeRecord {
   readonly follows: string | null;
   /** The node ID of the founder whose new cluster this node last promised to join; see `foundOrJoin`. */
   readonly promisedTo: string | null;
-  /** Advances with each start, so that peers recognize messages of earlier processes; see `CurrentEpoch`. */
+  /** Increases with each start, so that peers can recognize messages from this node's earlier processes; see `CurrentEpoch`. */
   readonly epoch: number;
   /** True if this node knows of other members. If it loses its data, they may still have a copy. */
   readonly hasOtherMembers: boolean;
-  /** True from when a recovery makes this node the only member until the log records that change; see `recoverCluster`. */
+  /** True while a recovery has made this node the only member, but the log does not record that change yet; see `recoverCluster`. */
   readonly isRecovering: boolean;
   /** Set while this incarnation is replacing one whose log was damaged. */
   readonly rejoin: RejoinRecord | null;
@@ -104,7 +104,7 @@ export const DATABASES_DAMAGED: DamageNote = { file: "databases-damaged.txt", co
 /** Marks the log as truncated. Startup cannot detect that, because a log that has lost its tail looks like a valid shorter log. */
 export const LOG_LOST: DamageNote = { file: "log-lost.txt", code: "log-lost" };
 
-/** Null if the note does not exist. */
+/** Resolves with the error that the note describes, or with null if the note does not exist. */
 export async function readDamageNote(directory: Directory, note: DamageNote): Promise<TrivetError | null> {
   const bytes = await readWholeFile(directory, note.file);
   return bytes === null

@@ -27,7 +27,7 @@ export interface StoreOwner {
 export interface MemberStorage {
   /** Opens the log and the databases, and checks that they match. A failed call leaves the log unchanged, and may be retried. */
   open(owner: StoreOwner): Promise<Storage>;
-  /** The storage may be opened again afterwards. */
+  /** Closes the log and the databases. They may be opened again afterwards. */
   close(): Promise<void>;
 }
 
@@ -89,9 +89,9 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "s
 }
 
 /**
- * Opens the storage. If it is damaged and the cluster has other members, waits until a quorum of them confirms that it holds the data,
- * quarantines the damaged part, and tries again. The node then has either an empty log as a new member, or empty databases that the replica
- * fills from a snapshot. Damage that only shows up on the retry is handled the same way.
+ * Opens the storage. If it is damaged and the cluster has other members, this function waits until a quorum of them is confirmed to hold
+ * the data. It then quarantines the damaged part and tries again. The node ends up either as a new member with an empty log, or with empty
+ * databases that are later filled from a snapshot. Damage that only shows up on the retry is handled the same way.
  *
  * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
@@ -137,11 +137,11 @@ function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
 const MAY_REJOIN = "cluster/may-rejoin";
 
 const RETRY_MS = 1_000;
-/** The leader's time limit for confirming a quorum. It is below the timeout of `sendToLeader`, so the requester learns why it failed. */
+/** The leader's time limit for confirming a quorum. It is shorter than the timeout of `sendToLeader`, so the requester gets the error. */
 const CONFIRM_TIMEOUT_MS = 8_000;
 
 interface QuorumTarget extends LeaderRole {
-  /** Resolves once a quorum without `withoutNode` confirms that it holds all committed entries. Rejects within `timeoutMs` otherwise. */
+  /** Resolves once a quorum that excludes `withoutNode` is known to hold all committed entries. Otherwise rejects within `timeoutMs`. */
   readonly confirmQuorum: (withoutNode: string, timeoutMs: number) => Promise<void>;
 }
 
@@ -186,13 +186,13 @@ interface ConfirmingLeader {
 }
 
 /**
- * Resolves once a quorum without `withoutNode` holds all entries that were committed at the time of the call. It commits a barrier, and
- * then asks the other members whether they hold everything up to the barrier.
+ * Resolves once a quorum that excludes `withoutNode` holds all entries that were committed at the time of the call. The leader commits a
+ * barrier, and then asks the other members whether they hold everything up to the barrier.
  *
  * The quorum must come from a committed configuration. An uncommitted one can be rolled back, and the same members might not be a quorum of
  * the previous configuration (simulator seed 696).
  *
- * Rejects with `no-quorum` within `timeoutMs`, with `change-pending`, and like `Proposer.propose`.
+ * Rejects with `no-quorum` within `timeoutMs`, or with `change-pending` if the configuration changes. Also rejects like `Proposer.propose`.
  */
 export async function confirmQuorum(
   { replica, census, clock }: ConfirmingLeader,
@@ -206,7 +206,7 @@ export async function confirmQuorum(
   if (configurationIndex > position.index) throw changePending();
   const count = { configuration, position, withoutNode, timeoutMs: deadline.remainingMs };
   if (!(await census(count))) throw noQuorum();
-  // Only a node that is still the leader knows the current configuration.
+  // Check that this node still leads in the same term, because otherwise it may have missed a configuration change.
   if (!leadership.isLeader || raft.term !== position.term) throw noQuorum();
   if (raft.configurationIndex !== configurationIndex) throw changePending();
 }

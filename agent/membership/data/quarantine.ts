@@ -7,7 +7,7 @@ import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
 
 /** Damaged data is moved unchanged to `<data>/quarantine/<slot>/` instead of being deleted, so an operator can still salvage it. */
 const QUARANTINE = "quarantine";
-/** How many quarantine slots survive pruning, not counting permanent ones. The limit is low because slots can be large. */
+/** How many slots (numbered quarantine directories) survive pruning, besides the permanent ones. Slots can be large, so keep few. */
 const KEPT_MAX = 2;
 /** The name suffix of a slot that is never removed. */
 const LEFT = "-left";
@@ -66,7 +66,7 @@ export async function moveToQuarantine(
   return path;
 }
 
-/** Renames `from` to `to`. If an interrupted start already moved this directory, `from` is an empty leftover and is removed instead. */
+/** Renames `from` to `to`. If the directory was already moved before a crash, `from` is an empty leftover and is removed instead. */
 async function move(from: string, to: string): Promise<void> {
   try {
     await rename(from, to);
@@ -88,7 +88,7 @@ export async function copyToQuarantine(
 ): Promise<string> {
   const parent = join(dataPath, QUARANTINE);
   const path = join(parent, String(slot));
-  // A partial copy must never be mistaken for a complete one.
+  // Copy into a temporary directory first, so that a partial copy is never mistaken for a complete one.
   const partial = join(parent, PARTIAL);
   const sizes = await Promise.all(names.map((name) => sizeOnDisk(join(dataPath, name))));
   const bytes = sizes.reduce((sum, size) => sum + size, 0);
@@ -119,7 +119,6 @@ function noBackupSpace(lackBytes: number): TrivetError {
   );
 }
 
-/** Syncs all files and directories under `path`. */
 async function syncAll(path: string): Promise<void> {
   for (const entry of await readdir(path, { withFileTypes: true })) {
     const each = join(path, entry.name);
@@ -148,7 +147,7 @@ export async function pruneQuarantine(dataPath: string): Promise<void> {
   for (const slot of removable.sort((a, b) => b - a).slice(KEPT_MAX)) await removeSlot(dataPath, slot);
 }
 
-/** Call this only if the slot's data will never be needed. */
+/** Deletes a slot. Call this only if the slot's data will never be needed. */
 export async function removeSlot(dataPath: string, slot: number): Promise<void> {
   await rm(join(dataPath, QUARANTINE, String(slot)), { recursive: true });
 }

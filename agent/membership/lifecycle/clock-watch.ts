@@ -3,11 +3,11 @@ import { uint } from "../../platform/codec.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 
-/** Asks another node what its wall clock shows. The request carries the sender's own time. */
+/** The request for another node's wall clock time. It also carries the sender's time. */
 const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
 const TICK_MS = 5_000;
-/** The interval between polls of another node's clock. It can be long, because a node whose clock jumps tells the others by itself. */
+/** The interval between polls of another node's clock. It can be long, because a node whose clock jumps notifies the others. */
 const POLL_MS = 300_000;
 const JUMP_MS_MIN = 1_000;
 /** Clocks disagree if they are at least this far apart. Synchronized clocks are much closer. */
@@ -70,7 +70,7 @@ export class ClockWatch {
     return agreedMs === null ? Math.round(Math.max(...times) - Math.min(...times)) : 0;
   }
 
-  /** `agreedMs` is the majority's wall clock minus this node's monotonic clock, or null if there is no majority. */
+  /** Returns the known clocks, and `agreedMs`: the majority's wall clock minus this node's monotonic clock, or null without a majority. */
   #compare(): { readonly clocks: readonly KnownClock[]; readonly agreedMs: number | null } {
     this.#followOwn();
     const clocks = [...this.#known, { id: this.#options.nodeId, aheadMs: this.#ownMs }];
@@ -88,7 +88,7 @@ export class ClockWatch {
   #tick(): void {
     const { logger } = this.#options;
     const offMs = this.offMs();
-    // Poll often while this clock is off, because the other clocks may have been changed too.
+    // Poll often while this node's clock seems wrong. The other clocks may have changed too, which would make their recorded times stale.
     this.#pollOthers(offMs === 0 ? POLL_MS : TICK_MS);
     if (this.#isOff === (offMs !== 0) || this.#known.length === 0) return;
     this.#isOff = offMs !== 0;

@@ -14,7 +14,7 @@ const TIMEOUT_MS = 10_000;
 interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId" | "memberId">, Context {
   readonly replica: Pick<Replica, "raft" | "leadership" | "proposer">;
   readonly bus: Pick<Bus, "peers">;
-  /** How long all nodes must have announced `FORMAT` before the upgrade. This leaves time to downgrade even the last box of a rollout. */
+  /** How long all nodes must announce `FORMAT` before the format is raised. Until then, even the last updated box can be downgraded. */
   readonly upgradeDelayMs: () => number;
 }
 
@@ -33,7 +33,10 @@ export function upgradeFormatWhenAgreed(options: ClusterFormatOptions): void {
   tick(null);
 }
 
-/** True if all nodes announce `FORMAT`, even spares, which may become members. False if a member is unreachable: it may be downgrading. */
+/**
+ * True if all reachable nodes announce `FORMAT`, including spares, because they may become members. An unreachable member makes the result
+ * false, because it may be in the middle of a downgrade.
+ */
 function doAllAgree({ bus, replica, clusterId, memberId }: ClusterFormatOptions): boolean {
   const present = peersIn(bus.peers(), clusterId);
   const reachable = new Set([nodeIdOf(memberId), ...present.map(({ nodeId }) => nodeId)]);

@@ -14,16 +14,16 @@ import { byNodeId, chooseFounder, type FoundingIntent, type Newcomer, parseNewco
 import { clustersWithLeader } from "../leader-requests.ts";
 import { announcedConditions } from "../view/conditions.ts";
 
-/** A newcomer sends this to any member to learn whether it is in the cluster's configuration. The body is the newcomer's member ID. */
+/** A newcomer sends this to any member, to ask whether the cluster's configuration includes the newcomer. The body is its member ID. */
 const WHICH_CLUSTER = "cluster/which";
 const INVITATION = struct({
   clusterId: text,
   founders: nullable(list(where(text, "a member ID", isMemberId))),
 });
-/** A founder sends this to a newcomer for permission to make it a voter of a new cluster. The body is the newcomer's member ID. */
+/** A founder sends this to ask a newcomer for a promise to be a voter of the new cluster. The body is the newcomer's member ID. */
 const MAY_NAME = "cluster/may-name";
 
-/** Reported if a newcomer does not handle `MAY_NAME` yet. That is normal: a node announces its presence before it opens its storage. */
+/** Logged if a newcomer has no `MAY_NAME` handler yet. That is normal: a node announces its presence before it opens its storage. */
 const NOT_READY = "The node is not ready yet.";
 
 /** Newcomers retry at this interval, and whenever a peer changes. */
@@ -31,9 +31,9 @@ const RETRY_MS = 500;
 const REQUEST_TIMEOUT_MS = 2_000;
 
 /**
- * How long a newcomer's promise lasts. With the promise, the newcomer lets one founder, and no other, include it in a cluster. It expires
- * so that a dead founder cannot block the others forever, and the founder must finish long before then. The newcomer stores the promise
- * before it responds, and after a restart honours it for the full duration again.
+ * How long a newcomer's promise lasts. The promise allows exactly one founder to include the newcomer in a cluster. It expires so that a
+ * dead founder cannot block the others forever. A founder must therefore finish well within this time. The newcomer stores the promise on
+ * disk before it responds. After a restart, it honours the stored promise for the full duration again.
  */
 const PROMISE_MS = 30_000;
 /** The time limit from a founder's first request until its cluster is durable. */
@@ -42,13 +42,13 @@ const FOUNDING_MS_MAX = 10_000;
 export type Founded =
   /** `endMs` is the monotonic time until which the other nodes' promises can be relied on. It is null if this node is alone. */
   | { readonly kind: "founder"; readonly voters: readonly string[]; readonly endMs: number | null }
-  /** `founders` are the voters in the cluster's first entry. It is null if the configuration may have changed since. */
+  /** `founders` lists the voters in the cluster's first log entry, or is null if the configuration may have changed since that entry. */
   | { readonly kind: "invited"; readonly clusterId: string; readonly founders: readonly string[] | null }
   /** This incarnation was removed from the cluster, but the node may join as a new one. */
   | { readonly kind: "retired" };
 
 interface FoundingOptions extends Omit<Context, "random"> {
-  /** Returns the current intent, which this node also announces to the others. */
+  /** Returns this node's current conditions for founding a cluster. The node also announces them in its presence. */
   readonly intent: () => FoundingIntent;
   readonly bus: Bus;
   readonly nodeId: string;
@@ -62,10 +62,10 @@ interface FoundingOptions extends Omit<Context, "random"> {
 /**
  * Joins an existing cluster, or founds one together with other newcomers (`bootstrap-expect: N`).
  *
- * The founder (see `chooseFounder`) acts when it sees N newcomers and no cluster. Nodes may see different sets of peers, so each chosen
- * voter must first promise not to join another founder. The founder then writes the configuration as the first entry of its log. The others
- * learn that they are included from the founder or from each other, and begin their logs with the same entry. From then on any majority of
- * them can run the cluster, even without the founder.
+ * The founder (see `chooseFounder`) starts once it sees N newcomers and no cluster. Nodes may see different peers and choose different
+ * founders, so each future voter must first promise not to join another founder. The founder then writes the configuration as its first log
+ * entry. The other voters learn of the cluster from the founder or from each other, and begin their logs with the same entry. From then on,
+ * any majority of the voters can run the cluster, even without the founder.
  *
  * Rejects with `stopping` if the scope closes first.
  */
@@ -96,10 +96,10 @@ class Founding {
     options.scope.defer(options.bus.handle(MAY_NAME, (from, body) => this.#promiseTo(from, body)));
   }
 
-  /** Resolves with null if this node has to wait. */
+  /** Makes one attempt to join or found a cluster. Resolves with null if this node has to wait. */
   async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
-    // Wait while another agent has the same identity. Otherwise this agent could take the other's place in an existing or new cluster.
+    // Wait while another agent has the same identity. Otherwise this agent could take that agent's place in an existing or new cluster.
     if (bus.duplicate !== null) {
       this.#logOnce("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
       return null;
@@ -120,7 +120,7 @@ class Founding {
       });
       return null;
     }
-    // A cluster may already exist and not have been discovered yet.
+    // Wait for the discovery period to end, because there may be a cluster that this node has not found yet.
     const { clock, discoveryMs } = this.#options;
     if (clock.nowMs() < this.#startedMs + discoveryMs()) return null;
     const founder = chooseFounder(newcomers);
@@ -163,7 +163,7 @@ class Founding {
     }
   }
 
-  /** Promises `founder` to join no other cluster, or renews that promise. Resolves with false if another founder holds the promise. */
+  /** Gives this node's promise to `founder`, or renews it. Resolves with false if another founder still holds the promise. */
   async #givePromise(founder: string): Promise<boolean> {
     const { promises, clock } = this.#options;
     const holder = clock.nowMs() < this.#promise.endMs ? this.#promise.founder : null;
@@ -204,8 +204,8 @@ class Founding {
   }
 
   /**
-   * Asks each cluster that has a leader to admit this node. Resolves with null if all refuse, and appends their refusals to `reasons`. A
-   * cluster also recognizes a former member that has lost everything but its identity key.
+   * Asks each cluster that has a leader to admit this node. This also works for a former member that has lost everything but its identity
+   * key. Resolves with null if all clusters refuse, and appends their refusals to `reasons`.
    */
   async #join(reasons: string[]): Promise<Founded | null> {
     const { bus, nodeId, memberId, scope } = this.#options;
@@ -271,8 +271,8 @@ export interface EstablishOptions extends Pick<Context, "clock" | "random"> {
 }
 
 /**
- * Durably creates a new cluster on its founder. The log is written first, and the cluster exists once the node record is written too. After
- * a crash between the two writes, the next start removes the log.
+ * Durably creates a new cluster on the founder. The log is written first, then the node record, and only the second write makes the cluster
+ * exist. After a crash between the two writes, the next start removes the log.
  *
  * Rejects with `founding-late` if the disk was too slow. No cluster exists then, and the process must exit because the log is not empty.
  */

@@ -37,7 +37,7 @@ const TICK_MS = 1_000;
 /** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
 const DISCOVERY_MS = 10_000;
 
-/** How long a forced removal waits until this node ignores the removed node's messages. There is no wait unless the disk is slow. */
+/** The longest that a forced removal waits for this node to start ignoring the removed node. Only a slow disk causes a wait. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
 
@@ -57,7 +57,7 @@ interface MembershipOptions extends NodeLifecycleOptions {
 
 /** This node's interface to its cluster: the status, the data services, and the operator's membership commands. */
 export class Membership {
-  /** These services use the local replica or another node's. While the node has no cluster, requests wait until their deadline. */
+  /** The data services below use the local replica or another node's. Without a cluster, a request waits for one until its deadline. */
   readonly sql: SqlService;
   readonly objects: ObjectsService;
   readonly kv: KvService;
@@ -71,7 +71,7 @@ export class Membership {
   readonly #otherClustersMs = new Map<string, number | null>();
   /** Null without a cluster key. */
   readonly keys: KeyManager | null;
-  /** The recorded node names by node ID, needed because an offline node cannot announce its name. Empty until they are first read. */
+  /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
   names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<void> | null = null;
   #isCheckingSuccessor = false;
@@ -119,7 +119,7 @@ export class Membership {
     await begun;
   }
 
-  /** Null while this node has no running member, or its member is about to stop because of damage. */
+  /** The running member. Null if there is none, or if it is about to stop because its data is damaged. */
   get #present(): Member | null {
     const { member, damage } = this.#lifecycle;
     return damage === null ? member : null;
@@ -184,7 +184,7 @@ export class Membership {
     const nodes = new ClusterNodes(this.objects);
     const silence = async (nodeId: string): Promise<boolean> => {
       if (!(await nodes.silence(nodeId))) return false;
-      // Wait until the node appears to be down. Otherwise the planner would recreate the node's record after the removal.
+      // Wait until the silenced node appears to be down. Otherwise the planner would recreate its record after the removal.
       const deadline = new Deadline(clock, SILENCE_MS_MAX);
       while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
         await pause(clock, SILENCE_POLL_MS, this.#options.scope.signal);
@@ -199,8 +199,7 @@ export class Membership {
    * data is backed up first. Rejects with `not-lost` while a majority of the voters is online. May also reject with `no-cluster`, `damaged`
    * or an error from `Recovery.run`.
    *
-   * If this node's log conflicts with the leader's, `kept` selects the history to keep. Rejects with `two-histories` if `kept` is then
-   * null.
+   * If this node's log conflicts with the leader's, `kept` must select the history to keep, or the call rejects with `two-histories`.
    */
   async recover(kept: History | null): Promise<Recovered> {
     const { clusterId } = this.#options.data;
@@ -220,7 +219,7 @@ export class Membership {
     const { data, keys, clock, random, logger, services, onLeft } = this.#options;
     const requester = this.#asRequester();
     const { member, clusterId } = requester;
-    // Fail with `members-fixed` before any pod is moved.
+    // With manual placement a node cannot leave. Throw `members-fixed` now, before the services move any pod.
     const planner = requirePlanner(member.planner);
     const isPresent = (): boolean => this.#present === member;
     const release = () => untilReleased({ ...requester, planner, isPresent, clock });
@@ -256,7 +255,7 @@ export class Membership {
     logger.log("warn", message, { cluster: host, left, quarantine });
   }
 
-  /** Moves this node to another cluster with the same name if a recovery has replaced its own, or if it is stranded without any data. */
+  /** Moves this node to another cluster if a recovery has replaced its current cluster, or if `NodeLifecycle.isOrphan` is true. */
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
     if (data.clusterId === null || this.#isCheckingSuccessor) return;
@@ -299,7 +298,7 @@ export class Membership {
     return servers;
   }
 
-  /** Announces this node's state, and acts on the state of the others. Builds no status while there is a leader and nothing changes. */
+  /** Announces this node's state, and reacts to the other nodes' state. Skips most ticks while there is a leader and nothing changes. */
   #tick(hasWork: (inputs: string) => boolean): void {
     const { bus, data, scope, logger } = this.#options;
     const own = this.#ownState();
@@ -314,7 +313,7 @@ export class Membership {
     scope.spawn(this.#maybeFollow());
   }
 
-  /** Saves whether the cluster has other members, which the next start must know if the log is unreadable. Also prunes the quarantine. */
+  /** Saves whether the cluster has other members, because the next start may be unable to read the log. Also prunes quarantined data. */
   async #recordMembers(): Promise<void> {
     const { data } = this.#options;
     const { member } = this.#lifecycle;
@@ -322,7 +321,7 @@ export class Membership {
     if (status === undefined) return;
     const members = allMembers(status);
     if (members.length > 0) await data.recordOtherMembers(members.some((each) => each !== data.memberId));
-    // The rejoin is complete once the old member has left the configuration.
+    // The rejoin is complete once this node's previous member ID has left the configuration.
     const ours = findIncarnations(status, data.identity.nodeId);
     if (ours.length === 1 && ours[0] === data.memberId) await data.finishRejoin();
     if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.pruneQuarantine();

@@ -38,12 +38,12 @@ import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
 
-/** How long a member must be without a leader before `isOrphan` can be true. It covers any election and the discovery of the new leader. */
+/** How long a member must lack a leader before `isOrphan` can be true. This is enough time to elect and discover a new leader. */
 const ORPHAN_MS = 15_000;
 
-/** A node that could found a cluster alone first searches this long for an existing one. */
+/** How long a node searches for an existing cluster before it founds one alone. */
 const DISCOVERY_MS = 3_000;
-/** How long a node searches for a specific cluster before it founds its own. That cluster may be restarting or briefly unreachable. */
+/** How long a node waits for a specific cluster before founding its own. The wait is long because that cluster may be restarting. */
 const LONG_DISCOVERY_MS = 600_000;
 
 /** These options are passed on to each member unchanged. */
@@ -77,8 +77,8 @@ interface Running {
 }
 
 /**
- * Starts this node's member by resuming, founding or joining a cluster, and restarts it if its data is damaged or it is removed. Each
- * restart stops the member, closes the storage, changes the data directory, and starts from the resulting state.
+ * Starts this node's member by resuming, founding or joining a cluster. Restarts the member if its data is damaged or the cluster removes
+ * it. A restart stops the member, closes the storage, changes the data directory, and starts from the resulting state.
  */
 export class NodeLifecycle {
   readonly #options: NodeLifecycleOptions;
@@ -90,12 +90,12 @@ export class NodeLifecycle {
   #begun: Promise<void> = Promise.resolve();
   #running: Running | null = null;
   #damage: Damage | null = null;
-  /** The change in progress, if any. */
+  /** The data directory change that `change` or `leave` is running, if any. */
   #changing: Promise<unknown> | null = null;
   #isLeaving = false;
-  /** When this node stops waiting for a specific cluster; see `LONG_DISCOVERY_MS`. */
+  /** The time at which this node stops waiting for a specific cluster; see `LONG_DISCOVERY_MS`. */
   #waitEndMs = Number.POSITIVE_INFINITY;
-  /** The member IDs of the cluster that this node has left, and which of them was its own. Set while it looks for that cluster again. */
+  /** This node's old member ID, and all members of the cluster that it has left. Set only while the node waits to rejoin that cluster. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
 
   constructor(options: NodeLifecycleOptions, onChange: () => void) {
@@ -118,7 +118,7 @@ export class NodeLifecycle {
     return this.#running && chooseServers(this.#running.member, this.#running.others);
   }
 
-  /** The damage that is being repaired, or null. If a member is still running meanwhile, it only hands over leadership. */
+  /** The damage that is being repaired, or null. While it is set, a member may keep running, but only to hand over leadership. */
   get damage(): Damage | null {
     return this.#damage;
   }
@@ -138,8 +138,8 @@ export class NodeLifecycle {
   }
 
   /**
-   * Stops the member, runs `change` with the storage closed, and restarts the member even if `change` fails. Settles like `change`. If
-   * another change is in progress, does nothing and resolves with null: any problem that remains will be detected again.
+   * Stops the member, runs the `change` callback with the storage closed, and restarts the member even if the callback fails. Returns the
+   * callback's result. If another change is in progress, does nothing and resolves with null; a remaining problem will be detected again.
    */
   async change<T>(why: string, change: () => Promise<T>): Promise<T | null> {
     const { scope, logger } = this.#options;
@@ -180,11 +180,11 @@ export class NodeLifecycle {
   }
 
   /**
-   * True if this member has no leader and no reason to wait for one. Its log must be blank, and one of these must hold:
-   * - Another cluster with the same name could admit it. Its own cluster may have dissolved while it was offline. Leaving loses nothing,
-   *   because any write that was acknowledged with this member's help would be in its log.
-   * - It has never received anything, and no reachable node has a replica. The node that admitted it may be gone for good.
-   * - Its cluster has lost its quorum, and the reachable nodes that are in this cluster or in none outnumber the missing members.
+   * True if this member has no leader and no reason to wait for one. Its log must have no client or operator writes. There are three cases:
+   * - Another cluster with the same name could admit this node, whose own cluster may have dissolved while it was offline. Leaving loses
+   *   nothing, because any write that this member helped to commit would be in its log.
+   * - The member has never received anything, and no reachable node has a replica. The node that admitted it may be gone for good.
+   * - The cluster has lost its quorum, and its reachable nodes plus the nodes without a cluster outnumber its missing members.
    */
   get isOrphan(): boolean {
     const { bus, data } = this.#options;
@@ -254,7 +254,7 @@ export class NodeLifecycle {
     this.#startMember(clusterId, { ...storage, recovered }, false, signal);
   }
 
-  /** Null while this node belongs to a cluster. */
+  /** The data that this node announces so that all nodes choose the same founder. Null while this node belongs to a cluster. */
   get foundingIntent(): FoundingIntent | null {
     return this.#options.data.clusterId === null ? this.#intent() : null;
   }
@@ -331,7 +331,7 @@ export class NodeLifecycle {
     this.#onChange();
   }
 
-  /** Records that the rejoin is complete. A failure, such as a full disk, is only logged, and the next join response retries the write. */
+  /** Records that the rejoin is complete. A failure, such as a full disk, is only logged, since the next join response causes a retry. */
   async #finishRejoin(): Promise<void> {
     const { data, logger } = this.#options;
     await data.finishRejoin().catch((error: unknown) => {
@@ -342,7 +342,7 @@ export class NodeLifecycle {
   async #retired(): Promise<void> {
     const { data, random } = this.#options;
     const { clusterId } = data;
-    // Keep the data unless deleting it is provably safe: it may be the last complete replica, or hold entries that another disk has lost.
+    // Delete the data only if that is provably safe. It may be the last complete replica, or hold entries that another disk has lost.
     const isWorthless =
       clusterId !== null && (await this.isExpendable(clusterId)) && (await this.#isHeldByLeader(clusterId));
     const why =
@@ -366,12 +366,12 @@ export class NodeLifecycle {
     return (await this.member?.isHeldBy(leader)) ?? false;
   }
 
-  /** Leaves a cluster that is blank as far as this node knows, in order to join or found another with the same name. */
+  /** Leaves a cluster that has no client or operator writes as far as this node knows, to join or found another with the same name. */
   async clusterEnded(): Promise<void> {
     const { data, random, bus } = this.#options;
     const { clusterId } = data;
     const peers = bus.peers();
-    // An unreachable cluster may still have data. Treat it as gone only if it was blank, or if none of its members has its data any more.
+    // An unreachable cluster may still have data. Treat it as gone only if it was announced as blank, or if no other member has its data.
     const isGone = clusterId === null || wasBlank(peers, clusterId) || isForgotten(peers, this.#memberIds);
     const absent = isGone ? null : clusterId;
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
@@ -398,7 +398,7 @@ export class NodeLifecycle {
   /** True for damage that a restart would detect and repair without an operator. */
   #isRepairable({ code }: TrivetError, member: Member): boolean {
     if (code === "log-lost") return true;
-    // Repair the databases only if another member or the log can restore them. If not, the next start serves whatever is still readable.
+    // Repair the databases only if another member or the log can restore them. Otherwise exit; a restart serves what is still readable.
     const isLogWhole = member.replica.status().firstIndex === 1;
     return code === "store-damaged" && (this.#options.data.hasOtherMembers || isLogWhole);
   }

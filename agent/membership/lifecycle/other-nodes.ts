@@ -48,7 +48,7 @@ export class OtherNodes implements LeaderTracker {
     return this.#holders.some(({ isSound }) => isSound);
   }
 
-  /** See `announcedMembers`. */
+  /** The Raft configuration that a reachable leader announces, or null. */
   get members(): AnnouncedMembers | null {
     const { bus, clusterId } = this.#options;
     return announcedMembers(bus.peers(), clusterId);
@@ -84,12 +84,12 @@ export class OtherNodes implements LeaderTracker {
 
 /**
  * Chooses where this node's requests are served:
- * - A node with a sound replica handles both reads and writes.
+ * - A node with a sound (fault-free) replica handles both reads and writes.
  * - A node with a faulty replica handles writes, and forwards reads if another node has a sound replica.
  * - A node that is fetching its first snapshot handles writes, and forwards reads.
  * - A spare forwards both.
  *
- * A node that handles a write sends it to the leader that it replicates from. A spare learns the leader from the others' presence.
+ * Handling a write means sending it to the leader that Raft knows. A spare instead finds the leader in the other nodes' presence.
  */
 export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
   const { raft, state } = member.replica;

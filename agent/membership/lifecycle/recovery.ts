@@ -13,21 +13,21 @@ import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
 
 /**
  * `trivet recover` restores a cluster that has lost its quorum:
- * 1. The node sends its last log position to every reachable node in `cluster/may-recover`.
- * 2. Each node responds whether it has newer data. If it has none, it promises not to start a recovery itself for a while.
- * 3. The node backs up its data, takes a successor cluster ID, and makes itself the only member.
- * 4. The other nodes see the successor, quarantine their data, and join it.
+ * 1. The recovering node sends its last log position to every reachable node in a `cluster/may-recover` request.
+ * 2. Each node replies whether it has newer data. A node without newer data promises not to start its own recovery for a while.
+ * 3. The recovering node backs up its data, takes a new cluster ID (see `newSuccessorId`), and makes itself the only member.
+ * 4. The other nodes see the new cluster, quarantine their data, and join that cluster.
  */
 const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 /** Asks a node for the index of its last log entry. */
 const LAST_INDEX = "cluster/last-index";
 const REQUEST_TIMEOUT_MS = 3_000;
-/** An unforced recovery is refused this long after startup. The network may come up late, and the nodes need time to elect a leader. */
+/** For this long after startup, recovery is refused unless `isChosen` is set. The network may come up late, and elections take time. */
 const STARTUP_MS = 30_000;
 /**
- * After agreeing to another node's recovery, a node refuses to start its own for this long. The other node needs less time than this to
- * announce its new cluster. Two clusters that were recovered independently would never merge.
+ * After agreeing to another node's recovery, a node refuses to start its own for this long, because two independently recovered clusters
+ * would never merge. This is enough time for the other node to announce its new cluster.
  */
 const PROMISE_MS = 60_000;
 
@@ -56,8 +56,8 @@ export class Recovery {
   }
 
   /**
-   * Continues the cluster with this node's data and no other member. Resolves with the new cluster ID and the backup path. `isChosen` skips
-   * the checks of the other nodes, because the operator has chosen this history over theirs.
+   * Continues the cluster with this node's data and no other member. Resolves with the new cluster ID and the backup path. `isChosen` means
+   * that the operator has chosen this node's history, so the other nodes are not checked for a leader or for newer data.
    *
    * Rejects with `members-fixed`, `unusable-replica`, `better-replica`, `silent-replica`, `unheard-nodes`, `recovering`, `not-lost`,
    * `no-backup-space`, `busy` or a disk error. Nothing has changed in that case.
@@ -65,7 +65,7 @@ export class Recovery {
   async run(clusterId: string, isChosen: boolean): Promise<Recovered> {
     const { lifecycle, data, random, clock, diskWatch } = this.#options;
     const { member } = lifecycle;
-    // Without a planner, returning nodes could not join.
+    // Recovery needs automatic placement, because only the planner can add the other nodes back when they return.
     requirePlanner(member?.planner ?? null);
     const own = member?.localData;
     if (own === undefined || !own.isUsable || data.isRejoining)
@@ -142,7 +142,7 @@ export class Recovery {
     const { bus, lifecycle } = this.#options;
     if (reachableSuccessor(bus.peers(), clusterId) !== null) throw recovering();
     if (announcedLeaders(bus.peers(), clusterId).length > 0) throw stillHasLeader();
-    // Anyone can publish undecryptable messages. A key mismatch counts only if the sender is a member, which could have newer data.
+    // A member with another key cannot be asked, but may have newer data. Ignore non-members, since anyone can send undecryptable messages.
     const { member } = lifecycle;
     const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
     const mismatch = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));

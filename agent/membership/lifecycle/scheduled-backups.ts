@@ -18,10 +18,10 @@ const REFUSED_RETRY_MS = 60_000;
 const NO_DATA_RETRY_MS = 10_000;
 /** The time allowed for this node to catch up with the cluster. */
 const CATCH_UP_MS = 60_000;
-/** The longest sleep between checks of the schedule. The clock may jump, since a box without a clock battery boots with the wrong time. */
+/** The longest sleep between schedule checks. It is capped because the clock may jump, for example on a box without a clock battery. */
 const SLEEP_MS_MAX = 3_600_000;
 
-/** These match a file name after its prefix. `WHOLE` is a finished backup. `PARTIAL` is an interrupted one, or its leftover SQLite lock. */
+/** Patterns for a file name after its prefix. `WHOLE` matches a finished backup, and `PARTIAL` an interrupted one or its SQLite lock. */
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
@@ -30,7 +30,7 @@ interface BackupReport {
   readonly newestMs: number | null;
   /** The number of failed attempts since startup. */
   readonly failures: number;
-  /** Explains an overdue backup and what to do. Null if no backup is due or this node has no replica. */
+  /** Explains a failed or overdue backup and what to do. Null if the backups are up to date or this node has no replica. */
   readonly fault: string | null;
 }
 
@@ -49,8 +49,8 @@ interface ScheduledBackupsOptions extends Omit<Context, "random"> {
 }
 
 /**
- * Writes periodic backups named like `<prefix>-20261219T180501Z.db`. A file gets its name once it is complete, verified and durable, and
- * only then are the oldest files removed. The names determine when the next backup is due, so the schedule survives restarts.
+ * Writes periodic backups named like `<prefix>-20261219T180501Z.db`. A file gets its final name once it is complete, verified and durable.
+ * Only then are the oldest files removed. The next backup is scheduled from the file names, so the schedule survives restarts.
  */
 export class ScheduledBackups implements Service {
   readonly #options: ScheduledBackupsOptions;
@@ -60,7 +60,7 @@ export class ScheduledBackups implements Service {
   #hasData = true;
   /** The reason why the last attempt failed; null if it did not fail. */
   #reason: string | null = null;
-  /** When the backups were last known to be up to date. */
+  /** The last time at which the backups were known to be up to date. */
   #upToDateMs: number;
 
   constructor(options: ScheduledBackupsOptions) {
@@ -89,7 +89,7 @@ export class ScheduledBackups implements Service {
         ? `there is no backup in ${directory}`
         : `the latest backup is ${this.#pathOf(formatTimeStamp(this.#newestMs))}`;
     const fault = reason && `${newest}. ${reason}`;
-    // A node without a replica makes no backups, so it reports no time. Otherwise an alert on the age of its newest file would never clear.
+    // A node without a replica makes no backups, so report null. Otherwise an alert on the age of its last backup would never clear.
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
@@ -100,7 +100,7 @@ export class ScheduledBackups implements Service {
 
   metrics(text: MetricsText): void {
     const report = this.report;
-    // Report 0 only if a missing backup is a fault. A node without a replica needs no backup, so it reports no value.
+    // If there is no backup, report 0 only if that is a fault. Otherwise report no value, as for a node without a replica.
     const newestMs = report.newestMs ?? (report.fault === null ? null : 0);
     text.gauge(
       "trivet_backup_last_success_timestamp_seconds",

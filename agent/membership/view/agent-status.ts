@@ -29,7 +29,7 @@ export interface AgentStatus {
     readonly health: string;
     /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
     readonly problems: readonly string[];
-    /** During a membership change there are two voter sets. This count and the next describe the less healthy set. */
+    /** During a membership change there are two voter sets. `voters` and `votersReachable` then describe the less healthy set. */
     readonly voters: number;
     readonly votersReachable: number;
     /** How many more voters can fail without stopping writes; -1 without a quorum. */
@@ -52,7 +52,7 @@ export interface AgentStatus {
     readonly appliedIndex: number;
     /** True if the database has been stuck on the entries after `appliedIndex` for so long that this node is unusable. */
     readonly isStuck: boolean;
-    /** The heartbeat interval in use. Slow links or disks can raise it, and the election timeout, above the configured values. */
+    /** The heartbeat interval in use. On slow links or disks, this and `electionTimeoutMs` can exceed the configured values. */
     readonly heartbeatMs: number;
     readonly electionTimeoutMs: number;
     /** The snapshot that this node is downloading, if any. */
@@ -65,7 +65,7 @@ export interface AgentStatus {
     /** Describes known corruption in this node's replica, or null. The replica stays in service until another node can send a snapshot. */
     readonly replicaDamage: string | null;
   };
-  /** The key space of etcd's clients. */
+  /** The keys that clients have stored through the etcd API. */
   readonly etcd: {
     /** The size including history. It is 0 if nothing was ever written or this node has no replica. */
     readonly bytes: number;
@@ -118,13 +118,13 @@ export interface MemberStatus {
   readonly reachable: boolean;
   /** How long the member has been unreachable; null if it is reachable. */
   readonly awayMs: number | null;
-  /** The host at which this node reaches the member. Null for this node itself, and if there is no link to the member's broker. */
+  /** The host name or address of the member's broker. Null for this node itself, or if this node has no link to that broker. */
   readonly host: string | null;
   /** The member's URLs, as in `AgentStatus.node`. */
   readonly api: string | null;
   readonly https: string | null;
   readonly etcd: string | null;
-  /** The leader's view of the member's log. Null on other nodes, and for the leader itself. */
+  /** The leader's view of the member's log. Only the leader's status has it, and it is null in the leader's own entry. */
   readonly replication: ReplicationStatus | null;
 }
 
@@ -168,8 +168,8 @@ const WILDCARD = /(?<=^\w+:\/\/)(?:0\.0\.0\.0|\[::\])/;
 const HOST = /(?<=^\w+:\/\/)(?:\[.*\]|[^:/]+)/;
 
 /**
- * Returns the base URL at which this client can reach a member's API, or null if there is none or it is unknown. The URL uses the same kind
- * of listener (local or network) as the client's request, because the client may lack a token or a trusted CA for the other kind.
+ * Returns the base URL at which a client can reach a member's API, or null if there is none or it is unknown. The URL is for the same kind
+ * of listener (local or network) that the client used on this node, because the client may lack a token or trusted CA for the other kind.
  */
 export function apiUrlFor(
   { nodeId, api, https }: MemberStatus,
@@ -197,7 +197,7 @@ export function localApiUrls(status: AgentStatus): readonly string[] {
 
 /**
  * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
- * `behind` is the reason why the node could not catch up with the leader. It is null if the node did, and undefined without `?sync`.
+ * `behind` says why the node could not catch up with the leader. It is null if the node caught up, and undefined if `?sync` was not given.
  */
 export function checkReadiness(
   { unready: { leader, store } }: Pick<AgentStatus, "unready">,

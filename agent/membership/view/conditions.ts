@@ -7,7 +7,7 @@ import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replic
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { Damage } from "../data/open-storage.ts";
 
-/** The conditions that a node can report. Other nodes display each text after the node's name. */
+/** The problems that a node can report about itself. Other nodes display the text after the affected node's name. */
 export const CONDITIONS = {
   "identity-shared": "shares its identity with another agent",
   damaged: "has corrupt data",
@@ -158,7 +158,7 @@ function clockConditions({ offMs, apartMs, steppedBackMs }: ClockState): readonl
   return conditions;
 }
 
-/** Report `log-full` once an entry has waited this long. That is longer than the log needs to free up space by itself. */
+/** Report `log-full` once an entry has waited this long to be appended. The log normally frees up space by itself in less time. */
 const LOG_FULL_MS = 10_000;
 
 function replicaConditions(replica: ReplicaStatus): readonly Condition[] {

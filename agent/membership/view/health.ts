@@ -18,9 +18,9 @@ interface HealthInput {
   /** How long ago the most recently lost voter became unreachable. */
   readonly unreachableMs: number;
   readonly hasLeader: boolean;
-  /** True if the leader is low on disk space. It hands over leadership if another voter has more. */
+  /** True if the leader is low on disk space. The leader then hands over to a voter with more free space, if there is one. */
   readonly isFull: boolean;
-  /** Explains why this node reaches no other node, and what to do. Null if there is no known local cause. */
+  /** Explains why this node cannot reach the other nodes, and what to do. Null if no cause is known on this node. */
   readonly cutOff: readonly string[] | null;
 }
 
@@ -67,7 +67,7 @@ function more(failures: number): string {
   return failures === 1 ? "1 more failure" : `${failures} more failures`;
 }
 
-/** A longer list would not help an operator, and anyone can forge node IDs. */
+/** The most node IDs to list in one message. More would not help an operator, and anyone can forge node IDs. */
 const NAMES_MAX = 3;
 
 const KEY_MISMATCH = {
@@ -97,7 +97,7 @@ export const HOW_TO_JOIN = [
   GET_TOKEN,
 ];
 
-/** Advice on moving a node out of a cluster without a quorum. A token alone cannot move it while the cluster has other members. */
+/** Advice on moving a node out of a cluster that has no quorum. A join token alone is not enough while that cluster has other members. */
 export const HOW_TO_MOVE = [
   "If the rest of this node's cluster is permanently lost, you can move this node to the other cluster: run `trivet recover` here, then give it a join token.",
   GET_TOKEN,
@@ -115,8 +115,8 @@ export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly s
 }
 
 /**
- * Returns advice if this node runs no broker and cannot reach any, or else null. A node that runs a broker gets no advice: the other nodes
- * can still connect to it, and its links may be down only because those nodes are down.
+ * Returns advice if this node runs no broker and cannot reach any; otherwise null. A node that runs a broker gets no advice, because other
+ * nodes can still connect to it. Its own links may be down only because the other nodes are down.
  */
 export function describeCutOff(
   broker: string | null,
@@ -143,7 +143,7 @@ interface UnreadyInput {
 /** An entry that waits longer than this suggests that the log is out of space. Brief waits are normal when the log starts a new file. */
 const ENTRY_WAIT_MS = 1_000;
 
-/** A leader with these conditions still serves writes. With any other condition, it rejects them or fails to respond. */
+/** A leader that has only these conditions still serves writes. With any other condition, it rejects writes or fails to respond. */
 const HARMLESS_IN_LEADER: readonly ConditionCode[] = [
   "rejoining",
   "page-damaged",

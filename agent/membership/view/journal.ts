@@ -3,7 +3,7 @@ import type { AgentStatus, MemberStatus } from "./agent-status.ts";
 
 /** A cluster event that is of interest to an operator. */
 export interface JournalEvent {
-  /** Wall clock of this node, milliseconds. */
+  /** The time of the event on this node's wall clock, in milliseconds. */
   readonly atMs: number;
   /** `leader`: a new leader was elected. `node`: a node's reachability changed. `members`: a node's role changed. */
   readonly kind: "leader" | "node" | "members";
@@ -57,7 +57,7 @@ export class Journal {
     if (before === null || before.members.length === 0 || now.members.length === 0) return;
     for (const member of now.members) {
       const isSame = ({ memberId }: MemberStatus): boolean => memberId === member.memberId;
-      // A member that is giving up its vote is listed twice. Its first role counts.
+      // A voter that is becoming a standby is listed twice, as `outgoing` and as `learner`. Use only the first entry.
       if (now.members.find(isSame) !== member) continue;
       const known = before.members.find(isSame);
       const { nodeId } = member;

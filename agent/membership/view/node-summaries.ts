@@ -14,7 +14,7 @@ export interface NodeSummary {
   /** `voter`, `standby`, `spare`, or a role that a later version adds. */
   readonly role: string;
   readonly isUp: boolean;
-  /** See `MemberStatus`. Also null for a spare. */
+  /** How long the node has been unreachable. Null if it is reachable or is a spare. */
   readonly awayMs: number | null;
   readonly host: string | null;
   readonly isLeader: boolean;
@@ -25,7 +25,7 @@ export interface NodeSummary {
   readonly score: number | null;
   /** The failure domain, such as a rack; null if the operator has not set one. */
   readonly domain: string | null;
-  /** See `ScoreNote`. */
+  /** The approximate free space on the node's data disk; null if not reported. */
   readonly freeBytes: number | null;
   /** How many of the leader's log entries the node lacks. Null for the leader, for a node that is down, and if unknown. */
   readonly behind: number | null;
@@ -34,8 +34,8 @@ export interface NodeSummary {
 type Known = Pick<AgentStatus, "version" | "node" | "cluster" | "raft" | "members" | "links">;
 
 /**
- * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` is the cluster's node list, or
- * null if unknown. A node that is down and not in `recorded` is omitted, because a removed node's presence lingers for a while.
+ * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` holds the node IDs in the
+ * cluster's records, or is null if unknown. It is used to omit removed nodes, which are down but whose presence lingers for a while.
  */
 export function nodeSummaries(
   { version, node, cluster, raft, members, links }: Known,
@@ -79,12 +79,12 @@ export function nodeSummaries(
   });
 }
 
-/** Returns null if `url` is not a valid URL. */
+/** Returns the host name in `url`, or null if `url` is not a valid URL. */
 export function hostOf(url: string | null): string | null {
   return url !== null && URL.canParse(url) ? new URL(url).hostname : null;
 }
 
-/** Describes the node's current role, or its absence, for display. */
+/** Returns a label for display: the node's current role, or "unreachable". */
 export function partOf({ isUp, isLeader, role, awayMs = null }: NodeSummary): string {
   if (!isUp) return awayMs === null ? "unreachable" : `unreachable for ${describeTime(awayMs)}`;
   return isLeader ? "leader" : role;
@@ -93,7 +93,7 @@ export function partOf({ isUp, isLeader, role, awayMs = null }: NodeSummary): st
 /** Only the leader knows how many entries each node lags behind. The other nodes fetch those numbers on demand with this request. */
 const LAG = "cluster/lag";
 const LAG_RESPONSE = mapOf(uint);
-/** Short, because the rest of the overview waits for this response. */
+/** The timeout is short, because the `/overview` response waits for this request. */
 const REQUEST_TIMEOUT_MS = 500;
 
 /** The number of the leader's log entries that each node has not stored yet, by node ID. */

@@ -33,8 +33,8 @@ export function announcedFormat(presence: PresenceBody | null | undefined): numb
 }
 
 /**
- * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. These limit writes, since
- * every replica must be able to apply every entry. Nodes that are down are ignored, because they may never return.
+ * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. Writes must fit within
+ * these values, since every replica must be able to apply every entry. Nodes that are down are ignored, because they may never return.
  */
 export function announcedResources(peers: Iterable<Peer>, clusterId: string | null) {
   return [...peers].flatMap(({ up, presence }) => {
@@ -87,7 +87,7 @@ export function buildPresence(
         : roleOf(members.find(({ memberId }) => memberId === node.memberId)?.role),
     raft: {
       term: raft.term,
-      // A spare announces no leader, because it only knows one from others' presence. Two spares could echo a stale leader forever.
+      // A spare announces no leader, because it only learns the leader from other nodes. Two spares could echo a stale leader forever.
       leader: raft.role === "spare" ? null : (raft.leader?.nodeId ?? null),
     },
     extra,
@@ -131,14 +131,14 @@ export interface AnnouncedMembers extends PresentMembers {
   readonly term: number;
 }
 
-/** Returns null if no reachable leader announces a configuration. */
+/** Returns the configuration that a reachable leader announces, or null if there is none. */
 export function announcedMembers(peers: Peers, clusterId: string): AnnouncedMembers | null {
   const leader = reachableLeader(peers, clusterId);
   const announced = leader && membersAnnouncedBy(peers.get(nodeIdOf(leader.member)));
   return announced && { leader: leader.member, term: leader.term, ...announced };
 }
 
-/** Returns the configuration announced with the highest term, even if that leader is down; null if there is none. */
+/** Returns the announced configuration with the highest term, even if the leader that announced it is down. Null if there is none. */
 export function lastAnnouncedMembers(peers: Peers, clusterId: string): PresentMembers | null {
   const announcers = [...peers.values()]
     .filter(({ presence }) => presence?.clusterId === clusterId)
@@ -158,7 +158,7 @@ function membersAnnouncedBy(peer: Peer | undefined): PresentMembers | null {
   return members && { outgoing: [], ...members };
 }
 
-/** Returns the other nodes that have a replica. They are sorted by ID, starting after `nodeId`, so that nodes spread their requests. */
+/** Returns the other nodes that have a replica, in ID order. The list starts after `nodeId` and wraps around, to spread the load. */
 export function replicaHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
   const holders = peersIn(peers, clusterId).filter(({ presence }) =>
     ["voter", "standby"].includes(presence.role),
@@ -177,8 +177,8 @@ function isUpIn(peer: Peer | undefined, clusterId: string): peer is AnnouncedPee
 }
 
 /**
- * True if the member is in its own configuration. Without a leader, it must also be in the configuration that other nodes announce, if any.
- * That second check is needed because a member that was removed while offline is never notified.
+ * True if the member is listed in its own copy of the configuration. A member without a leader must also be listed in the announced
+ * configuration (`heard`), if there is one. That second check is needed because a member that was removed while offline is never notified.
  */
 export function isMember(
   replica: PresentMembers & { readonly memberId: string; readonly leader: string | null },
@@ -190,7 +190,7 @@ export function isMember(
   return announced === null || isAmong(memberId, announced);
 }
 
-/** Decides where this node's reads go. If its replica is faulty and no other is sound, the result is "here", and the reads then fail. */
+/** Decides where this node's reads go. If the local replica is faulty and no other node has a sound one, reads stay "here" and fail. */
 export function routeReads(state: {
   readonly isMember: boolean;
   readonly replicaFault: ReplicaFault | null;

@@ -4,8 +4,8 @@ import type { AgentStatus } from "./agent-status.ts";
 import type { Condition } from "./conditions.ts";
 
 /**
- * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the methods
- * that it needs. Those that report its state are called about once a second, so they must only read from memory.
+ * An optional part of the agent, such as fleet, failover or Kubernetes, which the core knows only through this interface. A service
+ * implements only the methods that it needs. Methods that report state are called about once a second, so they must only read from memory.
  */
 export interface Service {
   /** The base URLs that the service listens on, for `AgentStatus.node`. */
@@ -16,16 +16,16 @@ export interface Service {
   status?(): object | null;
   /** Adds the service's metrics to `/metrics`. */
   metrics?(text: MetricsText): void;
-  /** Conditions of this node. They are shown and announced together with those of the core. */
+  /** The service's problems on this node. They are shown and announced together with the node's other conditions. */
   conditions?(): readonly Condition[];
   /** Problems anywhere in the site, one sentence each. They are reported to the fleet's operator. */
   problems?(): readonly string[];
   /** Receives this node's status and conditions within a second of a change in the cluster, and otherwise every 5 seconds. */
   onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
-  /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
+  /** Wraps this node's departure from the cluster. The service must either call `leave`, or reject to prevent the departure. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
   readonly routes?: readonly ServiceRoute[];
-  /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets of this service. */
+  /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets that belong to this service. */
   decrypt?(kind: string, body: Uint8Array): string | null;
 }
 
@@ -38,7 +38,7 @@ export interface ServiceRoute {
   readonly roles: Readonly<Record<string, Role>>;
   /** The maximum size of the request body. If it is omitted, the body is not read and `handle` gets an empty one. */
   readonly bodyBytesMax?: number;
-  /** A `TrivetError` becomes an error response. */
+  /** Returns the JSON response. A thrown `TrivetError` becomes an error response. */
   handle(body: Uint8Array): object | Promise<object>;
 }
 

@@ -39,7 +39,7 @@ export interface StatusInput {
   readonly clusterId: string | null;
   readonly expect: number;
   readonly conditions: readonly Condition[];
-  /** See `KvView`. */
+  /** The sizes of the etcd key space and of its database file. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
   /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
@@ -57,7 +57,7 @@ export interface StatusInput {
   readonly keys: KeyStatus | null;
 }
 
-/** Assembles the agent's status. Pure. */
+/** Assembles the agent's status. This is a pure function. */
 export function buildStatus(known: StatusInput): AgentStatus {
   const { clusterId, peers } = known;
   const heard = clusterId === null ? null : announcedMembers(peers, clusterId);
@@ -143,7 +143,7 @@ function withConditions(input: StatusInput, health: Health, members: readonly Me
   problems.push(...describeKeyMismatches(input.keyMismatches));
   const hasOthers = strangers.length > 0 || input.keyMismatches.some(({ fault }) => fault === "wrong-key");
   if (members.length === 1 && hasOthers && input.keys !== null) problems.push(...HOW_TO_JOIN);
-  // If a member uses another key, the cluster may be healthy and have removed this node. Do not advise a recovery in that case.
+  // If a member uses another key, the cluster may be healthy and may have removed this node. Do not advise a recovery in that case.
   const mayBeRemoved = input.keyMismatches.some(({ nodeId }) =>
     members.some((member) => member.nodeId === nodeId),
   );
@@ -217,7 +217,7 @@ function isFull(codes: readonly ConditionCode[]): boolean {
   return codes.includes("disk-low") || codes.includes("disk-critical");
 }
 
-/** A node that was never seen has been absent at least since this node started. */
+/** Returns how long a node has been unreachable. For a node that this node has never seen, that is at least this node's uptime. */
 function absenceMs({ peers, awayMs, uptimeMs }: StatusInput, nodeId: string): number {
   return awayMs(nodeId) ?? (peers.has(nodeId) ? 0 : uptimeMs);
 }
@@ -242,7 +242,7 @@ function nameOf({ name, nodeId }: MemberStatus): string {
   return name || nodeId.slice(0, 8);
 }
 
-/** True if the member no longer responds to the leader. The leader announces such members, since it notices long before the bus does. */
+/** True if the member no longer responds to the leader. The leader announces silent members, since it detects them long before the bus. */
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);
@@ -263,7 +263,7 @@ function membersStatus(input: StatusInput): readonly MemberStatus[] {
     const peer = peers.get(nodeId);
     const { name = names.get(nodeId) ?? "", api = null, extra } = peer?.presence ?? {};
     const { https, etcd } = extra ?? {};
-    // A node that is up may no longer be this member: it may have lost its log and rejoined with a new ID, or joined another cluster.
+    // The node may be up but no longer run this member: it may have lost its log and rejoined with a new ID, or joined another cluster.
     const isSame = peer?.presence?.memberId === memberId && peer.presence.clusterId === clusterId;
     const reachable = peer?.up === true && isSame && !isSilentAtLeader(replica, peers, memberId);
     return {

@@ -13,7 +13,7 @@ import type { FileSystemState } from "./measures.ts";
 const BYTES_MAX = 64 * 1024;
 /** A busy log syncs hundreds of times a second. One sample per second is enough, and a brief stall then counts only once. */
 const SAMPLE_MS = 1_000;
-/** A sync that has been running this long is counted right away, since it may never finish. */
+/** Once a sync has been running this long, `p95Ms` reflects it without waiting for its end, since it may never finish. */
 const HANGS_MS = 5_000;
 
 /** Estimates the disk's sync latency from the writes that the log makes anyway. */
@@ -51,7 +51,7 @@ export class SyncTimes {
     return this.#running.size > 0 ? 0 : this.#clock.nowMs() - this.#busyMs;
   }
 
-  /** Starts timing a write and its sync. The returned function ends it: pass the byte count, or null if the write was not synced. */
+  /** Starts timing a write and its sync. Call the returned function afterwards with the byte count, or with null to discard the sample. */
   begin(): (bytes: number | null) => void {
     const sinceMs = this.#clock.nowMs();
     const running = { sinceMs };
@@ -136,11 +136,11 @@ function endAfter(end: (bytes: number | null) => void, synced: Promise<void>, by
   return synced;
 }
 
-/** A sample above the estimate raises the estimate's logarithm by this much. After warm-up, one step changes a score by 3 % at most. */
+/** A sample above the estimate raises the estimate's logarithm by this much. At a latency of 20 ms, that lowers the score by about 3 %. */
 const STEP_UP = 0.285;
 /** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
-/** The downward step doubles after this many low samples in a row. With a correct estimate, that happens by chance 1 time in 5. */
+/** The downward step doubles after this many low samples in a row. If the estimate is correct, such a run has a probability of 1 in 5. */
 const LOW_RUN = 30;
 
 /** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
@@ -150,11 +150,11 @@ const EARLY_KEPT = 12;
 const EARLY_RANK = 2;
 
 /**
- * A streaming estimate of the 95th percentile.
+ * A streaming estimate of the 95th percentile. Each sample moves the estimate one step up or down.
  *
- * A single outlier of any size raises the estimate by a third at most. The step doubles with each consecutive high sample, because two in a
- * row occur by chance in only 1 of 400 cases, and three in 1 of 8,000. Five slow writes are thus enough to show that a disk has become 100
- * times slower. The estimate deliberately falls much more slowly.
+ * A single outlier of any size raises the estimate by a third at most. The step doubles with each consecutive high sample, because such
+ * runs are unlikely if the estimate is correct: 1 in 400 for two samples, and 1 in 8,000 for three. Five slow writes are thus enough to
+ * show that a disk has become 100 times slower. The estimate deliberately falls much more slowly than it rises.
  *
  * During warm-up only the newest samples count, because a machine that has just booted is unusually busy.
  */
@@ -217,8 +217,8 @@ interface DiskProbeOptions extends Pick<Context, "scope" | "clock"> {
 }
 
 /**
- * Measures sync latency while the log is idle, by periodically writing and syncing 4 KiB. It always overwrites the same block, because the
- * log also writes to preallocated blocks.
+ * Measures sync latency while the log is idle, by periodically writing and syncing 4 KiB. It always overwrites the same block, to mimic the
+ * log, which writes to preallocated blocks.
  *
  * A disk that becomes slow is detected within 90 s, by the next probe and the quick probes that follow it.
  */
@@ -292,7 +292,7 @@ export class DiskProbe {
     return clock.nowMs() - sinceMs;
   }
 
-  /** A full disk is not a fault. It already shows in the free space. */
+  /** Records a failed probe as a fault. A full disk is not a fault, because the free space measurement already covers it. */
   #fail(error: unknown): void {
     const code = systemErrorCode(error);
     if (code === undefined) throw error;

@@ -6,10 +6,10 @@ import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
 const SPEED_MS = 600_000;
-/** The newest sample's weight in a moving average. The last three samples, or three minutes, then make up half of the average. */
+/** The newest sample's weight in a moving average. With this weight, the last three samples (three minutes) make up half of the average. */
 const SHARE = 0.2;
 const SPEED_SHARE = 0.5;
-/** How many consecutive samples must show battery power. This filters out brief drops of the mains. */
+/** The box counts as running on battery after this many consecutive samples show it. This filters out brief power outages. */
 const BATTERY_SAMPLES = 2;
 
 export interface MachineWatchOptions {
@@ -140,7 +140,7 @@ export async function readCpuTimes(files: SystemFiles): Promise<CpuTimes | null>
   return { cores, total, idle: idle + waiting, own: await readOwnTicks(files) };
 }
 
-/** The fallback for systems without /proc. Avoid it on Linux, where Node also reads each core's frequency, which can block for 10 ms. */
+/** The fallback for systems without /proc. Avoid it on Linux, where `cpus()` also reads each core's frequency and can block for 10 ms. */
 export function osCpuTimes(): CpuTimes | null {
   const cores = cpus().map(({ times }) => times);
   if (cores.length === 0) return null;
@@ -155,8 +155,8 @@ export function osCpuTimes(): CpuTimes | null {
 }
 
 /**
- * Returns the fraction of the CPU that other programs left unused between two samples. This process's own use counts as unused. Otherwise
- * the node that does the cluster's work would score worse for it, and the work would keep moving between nodes.
+ * Returns the fraction of the CPU that other programs left unused between two samples. The agent's own CPU time counts as unused. Otherwise
+ * doing the cluster's work would lower a node's score, and the work would keep moving between nodes.
  */
 export function cpuLeftBetween(before: CpuTimes, after: CpuTimes): number | null {
   const total = after.total - before.total;
@@ -181,7 +181,7 @@ export async function readMedium(
   if (mount === null) return { fileSystem: null, lifeLeftPercent: null };
   const device = `sys/dev/block/${mount.device}`;
   const [, name] = /^DEVNAME=(.+)$/m.exec((await files.read(`${device}/uevent`)) ?? "") ?? [];
-  // ext4 stores on disk the number of errors since fsck last repaired it.
+  // ext4 keeps a persistent count of the errors since fsck last repaired the file system.
   const errors = name === undefined ? null : await files.read(`sys/fs/ext4/${name}/errors_count`);
   const state = errors === null || errors === "0" ? "sound" : "errors";
   return {
@@ -206,8 +206,8 @@ async function readLifeLeft(files: SystemFiles, device: string): Promise<number 
 }
 
 /**
- * Returns the bytes available without swapping, on the machine or in the agent's cgroup, whichever is less. Returns null without /proc,
- * because on macOS Node reports almost no free memory even on a healthy machine.
+ * Returns the bytes available without swapping, on the machine or in the agent's cgroup, whichever is less. Without /proc it returns null
+ * instead of using Node's figure, because on macOS Node reports almost no free memory even on a healthy machine.
  */
 export async function readMemory(files: SystemFiles): Promise<number | null> {
   const [ofBox, ofGroup] = [await readMachineMemory(files), await readCgroupMemory(files)];
@@ -260,7 +260,7 @@ const PI_LIMIT = 80;
 interface Throttling {
   /** True if heat or undervoltage is throttling the CPU now. Null if unknown. */
   readonly isThrottled: boolean | null;
-  /** The total time of thermal throttling since boot. The kernel counts this on x86. Null where it does not. */
+  /** The total time of thermal throttling since boot. The kernel counts it on x86. Null if there is no such counter. */
   readonly throttledMs: number | null;
   readonly celsius: number | null;
 }

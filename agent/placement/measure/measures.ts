@@ -14,7 +14,7 @@ export interface Measures {
   readonly runningMs: number | null;
   /** The number of crashes, kills and power cuts during `runningMs`. */
   readonly uncleanRestarts: number | null;
-  /** How often during `runningMs` this node was cut off from all other nodes; see `LostLinks`. */
+  /** The number of times during `runningMs` that this node was cut off from all other nodes. See `LostLinks`. */
   readonly lostLinks: number | null;
   /** How fast one thread compresses a fixed text, MB/s. */
   readonly cpuSpeed: number | null;

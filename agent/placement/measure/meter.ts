@@ -11,7 +11,7 @@ import { UptimeRecord } from "./uptime-record.ts";
 const ROUND_MS = 60_000;
 /** The first round is delayed so that it does not compete with the agent's startup. */
 const FIRST_MS = 2_000;
-/** The first rounds come quickly, to collect a baseline and to measure other nodes as they are discovered. */
+/** The first rounds of measurements use this shorter interval, to collect a baseline and to ping other nodes as they are discovered. */
 const EARLY_ROUND_MS = 5_000;
 const EARLY_ROUNDS = 6;
 /** After startup, only every Nth round of measurements pings the other nodes. Pings cost traffic, and their times rarely change. */
@@ -25,7 +25,6 @@ interface Neighbour {
   readonly epoch: number;
 }
 
-/** The other nodes, as the meter sees them. */
 export interface Neighbours {
   reachable(): readonly Neighbour[];
   /** Calls `listener` when a node becomes reachable or unreachable. Returns a function that unsubscribes. */
@@ -35,14 +34,14 @@ export interface Neighbours {
 }
 
 interface MeterOptions extends MachineWatchOptions, Context {
-  /** Opens a directory on the data disk for the meter's own files. It is retried until it succeeds. */
+  /** Opens a directory on the data disk for the meter's own files. After a failure, the meter calls this again later. */
   readonly directory: () => Promise<Directory>;
   /** Returns the last known free space, or null if it is unknown. */
   readonly freeBytes: () => number | null;
   readonly neighbours: Neighbours;
   /** The sync latencies that the log records. */
   readonly syncTimes: SyncTimes;
-  /** True if the agent is stopping because of an error. A crash lowers the box's score. A failed start (e.g. a busy port) is no crash. */
+  /** True if the agent is stopping because of a crash, which lowers the box's score. A failed start (e.g. a busy port) does not count. */
   readonly hasCrashed: () => boolean;
 }
 
@@ -132,7 +131,7 @@ export class Meter {
 
 /** The most nodes to ping in one round. In a large cluster, a small sample is enough. */
 const SAMPLED_MAX = 5;
-/** The faster of two pings is used, since the first may have been queued after other traffic. */
+/** Each node is pinged twice and the faster time is used, since the first ping may have waited behind other traffic. */
 const PINGS = 2;
 
 /** Returns the median round-trip time to a random sample of other nodes in milliseconds, or null if none responds. */
@@ -155,12 +154,12 @@ async function measureRoundTrip({ neighbours, clock, random, scope }: MeterOptio
 
 /** Nodes that are lost within this window count as lost together. The window is needed because each connection times out separately. */
 const TOGETHER_MS = 30_000;
-/** This node counts as cut off only if it lost at least this many nodes. With just one, there is no telling which side lost its link. */
+/** This node counts as cut off only if it lost at least this many nodes. If it lost just one, the fault could be on either side. */
 const OTHERS_MIN = 2;
 
 /**
- * Tells a lost link on this node from an outage of the other nodes. This node was cut off if it lost all other nodes, several of them at
- * once, and one of those then returns without having restarted. After a site-wide power cut, all of them would have restarted.
+ * Distinguishes a failure of this node's network link from an outage of the other nodes. This node was cut off if it lost all other nodes,
+ * several of them at once, and one of them later returns without having restarted. A site-wide power cut would have restarted them all.
  */
 export class LostLinks {
   #up: readonly Neighbour[] = [];
@@ -196,8 +195,8 @@ const DEADLINE_MS = 10_000;
 const DMI = "sys/class/dmi/id";
 
 /**
- * Detects the model on systems other than Linux. It runs in a child process because `systeminformation` is large and starts other programs.
- * That package is available only in a checkout. The bundle and the npm package omit it, since production boxes run Linux.
+ * A script that detects the hardware model on systems other than Linux. It runs in a child process because `systeminformation` is large and
+ * starts other programs. Only a source checkout has that package. Releases omit it, since production boxes run Linux.
  */
 const DETECT_MODEL = `
   import { cpus } from "node:os";

@@ -44,12 +44,12 @@ export class UptimeRecord {
     this.#history = addIncident(this.#history, "lostLinks");
   }
 
-  /** Saves the history if a write is due. Call this periodically. */
+  /** Call this periodically. */
   async saveIfDue(): Promise<void> {
     if (this.#clock.nowMs() - this.#writtenMs >= WRITE_MS) await this.#write();
   }
 
-  /** `isClean` is true for a requested shutdown, and false after a failure. */
+  /** Saves the history for the last time. `isClean` is true for a requested shutdown, and false after a failure. */
   async close(isClean: boolean): Promise<void> {
     this.#history = { ...this.#history, isRunning: !isClean };
     await this.#write();
@@ -101,7 +101,7 @@ export const UPTIME_HISTORY = json(
 
 export const NEW_HISTORY: UptimeHistory = { runMs: 0, isRunning: false, days: [] };
 
-/** Records a start. If the previous process did not shut down cleanly, this counts as an unclean restart. */
+/** Records a start, and counts it as an unclean restart if the previous process did not shut down cleanly. */
 export function recordStart(history: UptimeHistory): UptimeHistory {
   const begun = { ...history, isRunning: true };
   return history.isRunning ? addIncident(begun, "unclean") : begun;

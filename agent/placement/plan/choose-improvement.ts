@@ -10,8 +10,8 @@ import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./rost
  *     standby  a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
  *     lead     another voter becomes the leader
  *
- * Each change either improves the spread over failure domains, or keeps it and clearly improves the scores. Changes therefore
- * never undo each other or form a cycle.
+ * Each change either spreads the nodes more evenly over failure domains, or clearly improves the scores without making the spread worse.
+ * Changes therefore never undo each other or form a cycle. `present` is the node that has the role now, and `next` is its replacement.
  */
 export interface Improvement {
   readonly kind: "vote" | "standby" | "lead";
@@ -21,7 +21,7 @@ export interface Improvement {
   readonly relief: number;
 }
 
-/** Scores below this count as equally bad, because a percentage margin on a tiny score is meaningless. */
+/** A node's score is raised to this floor before the swap margin is applied, because a percentage of a tiny score is meaningless. */
 const SCORE_FLOOR = 10;
 
 /** Lists the possible improvements. It suggests no new standby while the cluster has more replicas than it needs. */
@@ -79,7 +79,7 @@ function pairs(
   );
 }
 
-/** False if either score is unknown. */
+/** Whether `next` outscores `present` by more than the swap margin. False if either score is unknown. */
 function isClearlyBetter(
   present: Candidate,
   next: Candidate,
@@ -122,7 +122,6 @@ export function chooseImprovement(
   return best;
 }
 
-/** Describes a pending or due improvement and its reason. */
 export function explainImprovement({ improvement, dueInMs }: DueImprovement): string {
   const { kind, present, next, relief } = improvement;
   const scores = `score ${Math.round(next.score ?? 0)} vs ${Math.round(present.score ?? 0)}`;

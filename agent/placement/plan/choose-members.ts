@@ -10,21 +10,20 @@ import {
 } from "./roster.ts";
 
 /**
- * If one more failure would cost the quorum, a lost voter is dropped after only this fraction of `shrinkMs`. The voter set then finishes
- * shrinking before the next failure, even if failures are only `shrinkMs` apart.
+ * If one more failure would cost the quorum, a lost voter is dropped earlier, after this fraction of `shrinkMs`. That way, even if boxes
+ * fail only `shrinkMs` apart, the voter set finishes shrinking before the next failure.
  */
 const URGENT_SHARE = 0.75;
 
 const VOTERS_MAX = 5;
 
 /**
- * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`. The order of preference
- * is:
+ * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`. The order of preference is:
  *
  *     1. reachable voters        2. standbys that may vote        3. unreachable voters, for a limited time
  *
  * The number of voters is always odd. Four voters tolerate no more failures than three, and have one more voter that can fail. So with two
- * or four nodes, one is a standby. It can replace the next failed voter, which lets the cluster survive one more failure.
+ * or four nodes, one node is a standby. The standby can replace the next failed voter, which lets the cluster survive one more failure.
  *
  * Returns the current voters if no change is needed or possible.
  */
@@ -37,7 +36,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const delayMs = shrinkDelayMs(voters, policy);
   const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
 
-  // Count only reachable, eligible nodes when deciding to add voters. An unreachable or ineligible voter still keeps its seat for now.
+  // Add voters only if there are enough reachable, eligible nodes. However, an unreachable or ineligible voter keeps its vote for now.
   const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
   const most = votersMax(policy);
   const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
@@ -77,13 +76,13 @@ function keepBest(present: readonly Candidate[], count: number, leader: string):
   return kept;
 }
 
-/** Caps the number of standbys when nodes keep joining and failing. The cap is generous, yet the configuration still fits in a datagram. */
+/** Caps the number of standbys when nodes keep joining and failing. Even at this cap, the Raft configuration fits in one datagram. */
 const STANDBYS_MAX = 16;
 
 interface StandbyChoice {
   /** The standbys to configure now. Missing replicas have been added and permanently lost members removed. */
   readonly standbys: readonly Candidate[];
-  /** The same as `standbys`, but without the replicas that the cluster does not need. */
+  /** The `standbys` list without the replicas that the cluster does not need. */
   readonly enough: readonly Candidate[];
 }
 
@@ -130,14 +129,17 @@ function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementP
   return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
 }
 
-/** Picks a spare to hold the second replica if none meets the usual criteria. An ineligible or flapping node beats having one replica. */
+/** Picks a spare for the second replica if none passes `mayJoin`. A copy on an ineligible or flapping node is better than no copy. */
 function anySpare({ spares }: Roster): readonly Candidate[] {
   const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
   const eligible = there.filter(({ ineligible }) => ineligible === null);
   return pickSpread(eligible.length > 0 ? eligible : there, 1, []);
 }
 
-/** Sorts the standbys most worth keeping first: forked ones (they may hold unique data), then by shortest absence, with unfit ones last. */
+/**
+ * Sorts standbys from most to least worth keeping. Forked ones come first, because they may hold unique data, and unfit ones come last.
+ * Otherwise the shorter absence comes first.
+ */
 function compareLoss(one: Candidate, other: Candidate): number {
   if (one.isForked !== other.isForked) return one.isForked ? -1 : 1;
   if (one.isUnfit !== other.isUnfit) return one.isUnfit ? 1 : -1;
@@ -185,8 +187,8 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
 }
 
 /**
- * Rates how much replacing the voter `present` with `next` evens out the failure domains. The result is 0 unless the domain of `present`
- * has a majority of the voters. Otherwise it is how many more voters that domain has now than the domain of `next` would have afterwards.
+ * Rates how much replacing the voter `present` with `next` evens out the failure domains. Returns 0 if the domain of `present` has no
+ * majority of the voters. Otherwise returns that domain's voter count before the swap, minus the count in the domain of `next` after it.
  */
 export function swapRelief(
   counts: DomainCounts,

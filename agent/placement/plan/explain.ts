@@ -6,8 +6,8 @@ import type { Candidate, Roster } from "./roster.ts";
 export function explainVoters(before: readonly Candidate[], after: readonly Candidate[]): string {
   const left = before.filter((each) => !after.includes(each));
   const joined = after.filter((each) => !before.includes(each));
-  // Sort faulty voters first, so that the new voters are shown as replacing them. A healthy voter that is left over was demoted to keep the
-  // number of voters odd.
+  // Sort faulty voters first, so that the new voters are shown as replacing them. If a healthy voter is left without a replacement, it was
+  // demoted to keep the number of voters odd.
   left.sort((one, other) => Number(describeFault(one) === null) - Number(describeFault(other) === null));
   const parts = left.flatMap((voter, nth) => {
     const next = joined[nth];
@@ -20,7 +20,6 @@ export function explainVoters(before: readonly Candidate[], after: readonly Cand
   return `${parts.join("; ")} (voters now: ${describeNames(after)})`;
 }
 
-/** Describes a change of standbys and its reasons. */
 export function explainStandbys(before: readonly Candidate[], after: readonly Candidate[]): string {
   const joined = after.filter((each) => !before.includes(each));
   const left = before.filter((each) => !after.includes(each));
@@ -107,7 +106,7 @@ export function describeTime(timeMs: number): string {
   return rest === 0 ? `${whole} ${unit}` : `${whole} ${unit} ${rest} ${restUnit}`;
 }
 
-/** `a`, `a and b`, `a, b and c`, `a, b, c, d, e, f, g and 990 more`. */
+/** Formats a list of names, such as `a`, `a and b`, `a, b and c` or `a, b, c, d, e, f, g and 990 more`. */
 export function describeNames(candidates: readonly Candidate[]): string {
   const names = candidates.slice(0, NAMES_MAX).map(({ name }) => name);
   const more = candidates.length - names.length;
@@ -119,7 +118,6 @@ function describeScored({ name, score }: Candidate): string {
   return score === null ? name : `${name} (score ${Math.round(score)})`;
 }
 
-/** Chooses the singular or plural form of a verb. */
 export function verb(candidates: readonly Candidate[], one: string, many: string): string {
   return candidates.length === 1 ? one : many;
 }

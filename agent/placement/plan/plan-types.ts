@@ -10,17 +10,17 @@
 export interface PlannedNode {
   readonly nodeId: string;
   readonly name: string;
-  /** The node's current member id. Null if it has no id that may be added to the configuration, since a removed id is never reused. */
+  /** The node's current member id. Null if it has no id that may join the configuration. For example, a removed id is never reused. */
   readonly memberId: string | null;
-  /** An earlier incarnation that is still in the configuration. Its data is lost. */
+  /** An earlier member id of this node that is still in the configuration. That member's data is lost. */
   readonly formerMemberId: string | null;
   /** How long the node has been unreachable or forked (see `isForked`). 0 if it is neither. */
   readonly lostMs: number;
   /** The node has committed entries that the leader lacks. It may hold the only copy, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
-  /** The time since the node started or last reconnected. Every node tracks this for the others, so a new leader knows it. */
+  /** The time since the node started or last reconnected. All nodes track this for their peers, so even a new leader knows it. */
   readonly presentMs: number;
-  /** The number of restarts and disconnections in the last hour, according to the node's presence. */
+  /** How often the node restarted or reconnected in the last hour, as counted by `PresenceHistory`. */
   readonly absences: number;
   /** The node has all committed entries, or lags only briefly. */
   readonly isCaughtUp: boolean;
@@ -36,7 +36,7 @@ export interface PlannedNode {
   readonly domain: string | null;
 }
 
-/** The member ids of the newest configuration. For a joint configuration, these are the incoming members. */
+/** The member ids of the newest Raft configuration. During joint consensus, these are the ids of the new configuration. */
 interface PlannedConfiguration {
   readonly voters: readonly string[];
   readonly learners: readonly string[];
@@ -51,7 +51,7 @@ export interface PlacementPolicy {
   readonly graceMs: number;
   /** If there is no standby, an unreachable voter loses its vote after this long. */
   readonly shrinkMs: number;
-  /** A node replaces another only if its score is higher by this percentage. */
+  /** A node replaces another only if it outscores the other node by more than this percentage. */
   readonly swapMarginPercent: number;
   /** How long a node must outscore another by `swapMarginPercent` before it takes over that role. Also the minimum time between swaps. */
   readonly swapAfterMs: number;

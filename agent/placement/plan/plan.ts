@@ -92,9 +92,9 @@ function ineligibleMembers({ nodes, configuration }: PlannerInput): readonly str
   );
 }
 
-/** Returns the reason why no step is possible now, or null if one is. */
+/** Returns the reason why the planner cannot take a step now, or null if it can. */
 function idleReason({ nodes, configuration, leader }: PlannerInput, roster: Roster): string | null {
-  // With an incomplete node list, every missing voter would appear to have left the cluster.
+  // A node list without the leader is incomplete. Wait, because every missing voter would appear to have left the cluster.
   if (!nodes.some(({ memberId }) => memberId === leader))
     return "waiting for the leader to appear in the node list";
   if (configuration.isChanging) return "a membership change is in progress";

@@ -5,7 +5,7 @@ export interface Candidate
   extends Omit<PlannedNode, "formerMemberId" | "presentMs" | "absences" | "isLeaving"> {
   /** How long the replica has been unavailable. 0 while it is available, and infinite if its node has left the cluster. */
   readonly lostMs: number;
-  /** True if the member's incarnation has ended or its node is leaving. The member must then be removed from the configuration for good. */
+  /** True if the member's data is lost, or its node is leaving or has left. The member must then leave the configuration for good. */
   readonly isOver: boolean;
   /** The node has been ineligible for long enough to lose its role. */
   readonly isUnfit: boolean;
@@ -101,9 +101,9 @@ export function isHealthy({ lostMs, isCaughtUp }: Candidate): boolean {
   return lostMs === 0 && isCaughtUp;
 }
 
-/** A node may become a standby this long before its probation ends (see `STAY_MS`). */
+/** A node may become a standby this long before its probation ends. `STAY_MS` explains probation. */
 const REPLICATE_AHEAD_MS = 30_000;
-/** A standby loses its role if it has more probation left than this. The limit exceeds `REPLICATE_AHEAD_MS` to tolerate two absences. */
+/** A standby loses its role if it has more probation left than this. A node's probation after two absences is just within the limit. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
 /** Whether the node may become a standby, with the aim of voting soon. */
@@ -126,10 +126,10 @@ export function hasHealthyMajority(voters: readonly Candidate[]): boolean {
 }
 
 /**
- * The base probation: how long a node must stay online before it may vote. It doubles with each further absence in the last hour, which
- * keeps flapping nodes from voting.
+ * Probation is the time that a node must stay online before it may vote. This is its length after one absence in the last hour. It doubles
+ * with each further absence, which keeps flapping nodes from voting.
  *
- * A node without absences waits at most half the leader's uptime, so boxes that start a cluster together hardly wait at all.
+ * Without absences, it is this long or half the leader's uptime, whichever is less. So boxes that start a cluster together hardly wait.
  */
 const STAY_MS = 30_000;
 /** At most this many absences are recorded per node. More would change nothing, because the probation is then at its one-hour maximum. */
@@ -156,7 +156,7 @@ export function recordAbsences(
   return records;
 }
 
-/** Returns the node's remaining probation. The node's presence and the leader's record (`seen`) both count absences; the higher wins. */
+/** Returns the node's remaining probation. `PresenceHistory` and the planner (`seen`) both count absences, and the higher count is used. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,

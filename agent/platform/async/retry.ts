@@ -1,12 +1,12 @@
 import { type Clock, pause } from "../clock.ts";
 import type { Random } from "../random.ts";
 
-/** An attempt returns this to be tried again. */
+/** The callback of `retry` returns this to request another attempt. */
 export const AGAIN = Symbol("again");
 
 /**
- * Calls `attempt` until it returns something other than `AGAIN`, and resolves with that. `backoff` gives the waits in between; a number is a
- * fixed wait in milliseconds. Rejects if an attempt does, or with the signal's reason if the signal aborts before the next attempt.
+ * Calls `attempt` until it returns a result other than `AGAIN`, and resolves with that result. `backoff` sets the waits between attempts (a
+ * number is a fixed wait in ms). Rejects if an attempt rejects, or with the signal's reason if `signal` aborts before the next attempt.
  */
 export async function retry<T>(
   { clock, signal }: { readonly clock: Clock; readonly signal?: AbortSignal },

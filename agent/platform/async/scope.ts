@@ -9,30 +9,30 @@ const TICK_MS = 1_000;
 export interface Timeout {
   /** True from `set` until just before the callback, or until it is cancelled. */
   readonly isSet: boolean;
-  /** Calls `callback` after `delayMs`, in place of the pending callback. */
+  /** Calls `callback` after `delayMs`. Cancels any pending callback. */
   set(delayMs: number, callback: () => void): void;
   /** Like `set`, but keeps the pending callback if that is due at the same time or earlier. */
   setIfSooner(delayMs: number, callback: () => void): void;
   cancel(): void;
 }
 
-/** One run of a periodic task. It may return the milliseconds until the next run, in place of the usual interval. */
+/** The callback of a periodic task. It may return a delay in milliseconds, which replaces the usual interval until the next run. */
 // biome-ignore lint/suspicious/noConfusingVoidType: most tasks return nothing.
 type Run = () => void | number | Promise<void | number>;
 
 export interface Task {
   /** Starts a run in the next turn of the event loop, or when the current run ends. Repeated calls before then cause only one run. */
   wake(): void;
-  /** Resolves when the present run, if any, has ended. Never rejects. */
+  /** Resolves when the current run, if any, has ended. Never rejects. */
   idle(): Promise<void>;
 }
 
 /**
- * The lifetime of a part. A part registers its timers, tasks and cleanups with the scope that it is given, and needs no `stop` method.
+ * The lifetime of a component. A component registers its timers, tasks and cleanups with its scope, and so needs no `stop` method.
  * Only the code that created a scope closes it.
  *
  * `close` aborts `signal` and cancels the scope's own timers and tasks. Then it runs the cleanups and closes the children one at a time,
- * the newest first. A child keeps running until its turn comes, so give each part its own child if the parts must stop in order.
+ * newest first. A child keeps running until `close` reaches it, so components that must stop in order should each get their own child.
  *
  * A closed scope may still be used: its timers and tasks never run, its cleanups run at once, and its children are closed from the start.
  */
@@ -43,7 +43,7 @@ export class Scope {
   readonly #pending = new Set<Timeout>();
   /** Cleanups and open children, the oldest first. */
   readonly #cleanups: (() => unknown)[] = [];
-  /** Equals `signal.aborted`, whose getter is too slow for a value that every request reads. */
+  /** A copy of `signal.aborted`. Every request reads this value, and the signal's getter is too slow for that. */
   #isClosed = false;
   #leaveParent: (() => void) | null = null;
   /** Null unless `close` is waiting for a cleanup. */
@@ -85,7 +85,7 @@ export class Scope {
     else this.#cleanups.push(cleanup);
   }
 
-  /** Runs `work` in the background. An error goes to `onFailed`, unless the scope has closed, since closing probably caused the error. */
+  /** Lets `work` run in the background, and passes its error to `onFailed`. After `close`, errors are expected and therefore ignored. */
   spawn(work: Promise<unknown>): void {
     work.catch((error: unknown) => this.#fail(error));
   }
@@ -121,8 +121,9 @@ export class Scope {
   }
 
   /**
-   * Calls `run` after `firstMs`, or synchronously if that is "now". Each later run starts `intervalMs` after the previous one has ended, so
-   * runs never overlap. A wait of a second or more ends on the nearest whole second, so use `timeout` if half a second matters.
+   * Calls `run` periodically. The first run starts after `firstMs`, or synchronously for "now". Each later run starts `intervalMs` after
+   * the previous run has ended, so runs never overlap. A wait of a second or more is rounded to end on a whole second of the clock, so
+   * use `timeout` if an error of half a second matters.
    *
    * An error is handled as in `spawn`, and the task continues. To make `close` wait for a run in progress, pass `Task.idle` to `defer`.
    */

@@ -18,7 +18,7 @@ export class Semaphore {
     try {
       return await work();
     } finally {
-      // The permit goes straight to the next job, so that a newcomer cannot overtake it.
+      // Pass the permit directly to the next waiting job, so that a new job cannot take it first.
       const next = this.#waiting.shift();
       if (next === undefined) this.#free++;
       else next();

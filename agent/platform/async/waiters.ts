@@ -8,7 +8,7 @@ interface Waiter {
   readonly reject: (error: unknown) => void;
 }
 
-/** Promises that each wait for a condition, with a timeout. The owner of the state calls `changed` after each change. */
+/** Lets callers wait, with a timeout, for a condition on some state. The owner of that state must call `changed` after each change. */
 export class Waiters {
   readonly #clock: Clock;
   readonly #waiting = new Set<Waiter>();
@@ -18,7 +18,7 @@ export class Waiters {
     this.#clock = clock;
   }
 
-  /** Resolves once `isMet` holds, or rejects with the result of `onTimeout` after `timeoutMs`. */
+  /** Resolves once `isMet` returns true. After `timeoutMs`, rejects with the error that `onTimeout` returns. */
   until(isMet: () => boolean, timeoutMs: number, onTimeout: () => TrivetError): Promise<void> {
     if (this.#failure !== null) return Promise.reject(this.#failure);
     if (isMet()) return Promise.resolve();
@@ -32,7 +32,7 @@ export class Waiters {
     });
   }
 
-  /** Resolves the waiters whose condition holds now. */
+  /** Resolves the waiters whose condition is now true. */
   changed(): void {
     for (const waiter of this.#waiting) {
       if (!waiter.isMet()) continue;
@@ -42,12 +42,11 @@ export class Waiters {
     }
   }
 
-  /** Throws the error that `fail` was given, if any. */
   throwIfFailed(): void {
     if (this.#failure !== null) throw this.#failure;
   }
 
-  /** Rejects all present and future waiters. */
+  /** Rejects all current and future waiters. */
   fail(error: TrivetError): void {
     this.#failure ??= error;
     for (const { timer, reject } of this.#waiting) {

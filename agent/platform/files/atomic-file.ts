@@ -12,7 +12,7 @@ export function namesWithBackup(name: string): readonly string[] {
   return [name, `${name}.copy`];
 }
 
-/** Reads and parses a file written by `writeWithBackup`, or resolves with null if it does not exist. Rejects like `firstValid`. */
+/** Reads and parses a file written by `writeWithBackup`. Resolves with null if neither copy exists, and rejects if none is valid. */
 export async function readWithBackup<T>(
   directory: Directory,
   name: string,
@@ -48,7 +48,7 @@ export async function writeWithBackup(directory: Directory, name: string, bytes:
   }
 }
 
-/** Reads a small file, or resolves with null if it does not exist. A medium error yields an empty buffer, which callers see as corrupt. */
+/** Reads a small file, or resolves with null if it is missing. Unreadable blocks yield an empty buffer, which callers see as corrupt. */
 export async function readWholeFile(directory: Directory, name: string): Promise<Buffer | null> {
   if (!(await directory.list()).includes(name)) return null;
   try {
@@ -95,7 +95,7 @@ export async function replaceFileAt(path: string, text: string, mode?: number): 
   }
 }
 
-/** A JSON file `{"format": 1, "sha256": "...", "record": {...}}`. The file is malformed if the checksum does not match the record. */
+/** A codec for the JSON file `{"format": 1, "sha256": "...", "record": {...}}`. Decoding fails if the record's checksum is wrong. */
 export function checksummedJson<T>(format: number, codec: Codec<T>): Codec<T> {
   const file = where(
     withFormat(format, object({ sha256: text, record: anyObject })),

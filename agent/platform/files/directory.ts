@@ -6,8 +6,8 @@ import { join } from "node:path";
  * The disk interface for the agent's durable state: one flat directory of files. Nothing else may touch these files while the
  * directory is in use.
  *
- * File contents become durable with `DiskFile.sync()`, and file names separately with `Directory.sync()` (fsync(2)). Before that,
- * a power cut may keep or lose any of the changes, in any order.
+ * `DiskFile.sync()` makes a file's contents durable, and `Directory.sync()` makes the file names durable (fsync(2)). A power cut may keep
+ * or lose any unsynced change, regardless of the order in which the changes were made.
  *
  * Calls reject with the system's error (`code` is EIO, ENOSPC, EACCES, ...).
  */
@@ -42,13 +42,13 @@ export interface DiskFile {
    * successful retry proves nothing, because the kernel may have dropped the dirty pages.
    */
   sync(): Promise<void>;
-  /** See the function `writeDurably`. Implement this only if it is faster than `write` followed by `sync`. */
+  /** An optional fast path for the function `writeDurably` below. Implement it only if it is faster than `write` followed by `sync`. */
   writeDurably?(offset: number, bytes: Uint8Array): Promise<void>;
   /** Closing does not make anything durable. */
   close(): Promise<void>;
 }
 
-/** Like `write` followed by `sync`, but earlier writes need not become durable. The file must not have been renamed since it was opened. */
+/** Writes `bytes` durably, but may leave earlier writes unsynced. The file must not have been renamed since it was opened. */
 export async function writeDurably(file: DiskFile, offset: number, bytes: Uint8Array): Promise<void> {
   if (file.writeDurably !== undefined) return file.writeDurably(offset, bytes);
   await file.write(offset, bytes);
@@ -90,7 +90,7 @@ export function unlessSystemError<T>(work: Promise<T>): Promise<T | null> {
   });
 }
 
-/** Resolves with the bytes in a file or a directory tree. A path that does not exist, or is deleted meanwhile, counts as 0. */
+/** Resolves with the size in bytes of a file or a directory tree. A path that does not exist, or is deleted meanwhile, counts as 0. */
 export async function sizeOnDisk(path: string): Promise<number> {
   const found = await unlessMissing(stat(path));
   if (!found?.isDirectory()) return found?.size ?? 0;
@@ -101,7 +101,7 @@ export async function sizeOnDisk(path: string): Promise<number> {
 /** Windows has neither permission bits (Node reports 0666) nor a way to sync a directory. */
 const isPosix = process.platform !== "win32";
 
-/** True if `mode` gives "others" any access. Group access is ignored, because systemd grants a service its credentials that way. */
+/** True if `mode` gives "others" any access. Group access is ignored, because systemd uses it to give a service its credentials. */
 export function isOpenToOthers(mode: number): boolean {
   return isPosix && (mode & constants.S_IRWXO) !== 0;
 }

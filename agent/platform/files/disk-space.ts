@@ -24,7 +24,7 @@ export function diskSpaceAt(path: string): DiskSpace {
   };
 }
 
-/** ext4 counts up to this many blocks as free that it lets nobody use. */
+/** ext4 keeps up to this many blocks for its own use. It reports them as free, but no process can write to them. */
 const EXT4_OWN_BLOCKS = 4_096;
 
 /** True if this process may use the file system's reserved blocks. See `systemd/kubernetes/reserve-disk.sh`. */
@@ -34,12 +34,12 @@ async function isReserveOurs(path: string): Promise<boolean> {
 }
 
 const PROBE_FILE = "space-probe";
-/** The probe is as large as the space that one SQLite commit may need: slightly more than the pages of a large row. */
+/** The size of the probe file. It matches the space that one SQLite commit may need, which is slightly more than a large row's pages. */
 const PROBE_BYTES = 256 * 1024;
 
 /**
- * Tests whether the file system of `directory` is full by writing a probe file. SQLite reports the same "disk I/O error" for a
- * full disk and a broken disk.
+ * Tests whether the file system of `directory` is full by writing a probe file. The probe is needed because SQLite reports the same
+ * "disk I/O error" for a full disk and a broken disk.
  */
 export function isDiskFull(directory: string): boolean {
   const path = join(directory, PROBE_FILE);

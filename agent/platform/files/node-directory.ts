@@ -56,8 +56,8 @@ export class NodeDirectory implements Directory {
 }
 
 /**
- * Creates a directory and its parents, one level at a time. Node's recursive mkdir loops forever if the kernel returns ENOENT inside an
- * existing directory, as in /proc. Several agents may create the same directory concurrently.
+ * Creates a directory and its parents. Several agents may do so concurrently. Each level is created separately, because Node's recursive
+ * mkdir loops forever if the kernel returns ENOENT inside an existing directory, as in /proc.
  */
 async function makeDurably(path: string): Promise<void> {
   if (await isDirectory(path)) return;
@@ -75,7 +75,7 @@ async function isDirectory(path: string): Promise<boolean> {
   return (await unlessMissing(stat(path)))?.isDirectory() ?? false;
 }
 
-/** The hot path uses the raw descriptor, because `FileHandle`'s promises would account for a tenth of the time of an append. */
+/** Writes and syncs use the raw file descriptor, because `FileHandle`'s promises would account for a tenth of each append's duration. */
 class NodeFile implements DiskFile {
   readonly #path: string;
   readonly #handle: FileHandle;

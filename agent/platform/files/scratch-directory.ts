@@ -19,7 +19,7 @@ export class ScratchDirectory {
     this.#leaveBytes = leaveBytes;
   }
 
-  /** Deletes any files left by an earlier process. Later writes keep about `leaveBytes` free on the disk. */
+  /** Opens the directory and deletes any files left by an earlier process. `write` will leave about `leaveBytes` free on the disk. */
   static async open(path: string, leaveBytes: number): Promise<ScratchDirectory> {
     await rm(path, { recursive: true, force: true });
     return new ScratchDirectory(path, leaveBytes);
@@ -40,7 +40,7 @@ export class ScratchDirectory {
     return file;
   }
 
-  /** Writes a file and resolves with its size. Rejects with `disk-full` or the error from `pieces`, and then removes the file. */
+  /** Writes a file and resolves with its size. On failure, removes the file and rejects with `disk-full` or the error from `pieces`. */
   async write(path: string, pieces: AsyncIterable<Uint8Array>): Promise<number> {
     const file = await open(path, "wx", 0o600);
     let [bytes, checkAt] = [0, 0];

@@ -9,9 +9,9 @@ export interface SystemFiles {
   list(path: string): Promise<readonly string[]>;
 }
 
-/** Reads the files below `root`. Pass "" for the real ones. */
+/** Returns a reader for the status files below `root`. Pass "" to read the real /proc and /sys. */
 export function systemFilesAt(root: string): SystemFiles {
-  // node:path is not used, because it collapses `link/..`, which must resolve to the parent of the link's target.
+  // Avoid node:path, because it would collapse `link/..` as text. That path must resolve to the parent of the symlink's target.
   return {
     // Drivers fail with many different errors (EINVAL, ENODATA, EAGAIN). All of them just mean that the value is unknown.
     read: async (path) => (await unlessSystemError(readFile(`${root}/${path}`, "utf8")))?.trim() ?? null,
@@ -58,7 +58,7 @@ export async function readProcessUsage(): Promise<ProcessUsage> {
   };
 }
 
-/** Converts an IPv4 address from `/proc/net/route`. It is hex in host byte order, which is little-endian on all supported machines. */
+/** Converts an IPv4 address from `/proc/net/route` to dotted form. The input is hex in host order: little-endian on all supported CPUs. */
 export function addressInProc(digits: string): string {
   return Buffer.from(digits, "hex").reverse().join(".");
 }
@@ -73,7 +73,7 @@ interface Mount {
   readonly fsOptions: readonly string[];
 }
 
-/** Finds the mount that contains `path`: the longest matching mount point, and the last one if several are equal (proc(5), mountinfo). */
+/** Finds the mount that contains `path`, in /proc/self/mountinfo (proc(5)). The longest mount point wins. In a tie, the last one wins. */
 export function findMount(path: string, mountinfo: string): Mount | null {
   let found: (Mount & { readonly length: number }) | null = null;
   for (const line of mountinfo.split("\n")) {

@@ -1,9 +1,9 @@
 import { TrivetError } from "../trivet-error.ts";
 
 /**
- * Parses JSON (RFC 8259) like `JSON.parse`, except that a signed 64-bit integer too large for a double becomes a BigInt. `JSON.parse` does
- * the work unless the text may contain such an integer. The slow parser also locates syntax errors, since V8's messages vary between
- * versions.
+ * Parses JSON (RFC 8259) like `JSON.parse`, except that a signed 64-bit integer becomes a BigInt if a double would lose precision. The
+ * slower `JsonParser` runs only if the text may contain such an integer or a `JsonReal`, or to locate a syntax error. `JSON.parse` cannot
+ * be used to locate errors, because V8's messages vary between versions.
  *
  * An escaped lone surrogate, such as the `\ud83d` of a truncated emoji, becomes U+FFFD because UTF-8 cannot represent it.
  *

@@ -10,7 +10,7 @@ export type JsonValue =
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
 
-/** The longest that serializing may block the event loop. The clock is checked every `STEPS_PER_CHECK` steps. */
+/** Serializing yields to the event loop after this long. The clock is checked every `STEPS_PER_CHECK` steps. */
 const TURN_MS = 10;
 const STEPS_PER_CHECK = 32;
 
@@ -19,8 +19,8 @@ interface TextSink {
 }
 
 /**
- * Serializes `value` as JSON, writing integers of any size exactly and omitting keys whose value is undefined. JSON has no infinity, so it
- * is written as 9e999, as SQLite's JSON functions do. `indent` is the number of spaces per level, or 0 for a single line.
+ * Serializes `value` as JSON. Integers of any size are exact, and keys whose value is undefined are omitted. Infinity, which JSON lacks, is
+ * written as 9e999, as in SQLite's JSON functions. `indent` is the number of spaces per level, or 0 for a single line.
  */
 export function writeJson(value: JsonValue, indent = 0): string {
   let text = "";

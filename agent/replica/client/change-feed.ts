@@ -25,7 +25,7 @@ export interface FeedLimits {
 
 const LIMITS: FeedLimits = { keptBytes: 2 * 1024 * 1024, page: { limit: 256, bytesMax: 64 * 1024 } };
 const PAGE_TIMEOUT_MS = 10_000;
-/** The limit on concurrent history reads, which delay writes. */
+/** The maximum number of concurrent history reads. They are limited because they delay writes. */
 const READERS_MAX = 4;
 /** The delay before retrying a history read that failed because the store was busy. */
 const RETRY_MS = 100;
@@ -45,16 +45,16 @@ interface Interval {
 }
 
 interface Watcher extends Interval {
-  /** The first revision that the feed skipped, because of a snapshot or a restore, while this watcher slept. Null if it skipped none. */
+  /** Set if a snapshot or a restore made the feed skip revisions while this watcher slept. It is the first revision that was skipped. */
   missedFrom: number | null;
-  /** Wakes the watcher. It can resume at revision `next`, because the feed saw no change to its keys before that revision. */
+  /** Wakes the watcher. `next` is the revision at which it can resume, because the feed saw no earlier change to the watched keys. */
   readonly wake: (next: number) => void;
 }
 
 /**
- * Delivers the changes of one space to all watchers on this node. A watcher's only state is the next revision that it needs. If the buffer
- * of recent changes covers that revision, the watcher reads the buffer or sleeps until one of its keys changes. Otherwise it reads a page
- * of history from the store. Both sources hold whole revisions in order, so switching never skips or repeats a change.
+ * Delivers the changes of one `Space` to all watchers on this node. A watcher's only state is the next revision that it needs. If the
+ * buffer of recent changes covers that revision, the watcher reads the buffer or sleeps until one of its keys changes. Otherwise it reads a
+ * page of history from the store. Both sources hold whole revisions in order, so switching between them never skips or repeats a change.
  */
 export class ChangeFeed {
   readonly #options: ChangeFeedOptions;
@@ -140,7 +140,7 @@ export class ChangeFeed {
     return { changes: page.changes, revision: page.cutAfter ?? this.#newest, compactedRevision: null };
   }
 
-  /** Resolves with null if the store is too busy. */
+  /** Reads a page of history from the store, starting at revision `from`. Resolves with null if the store is too busy. */
   #readHistory(range: KeyRange, from: number): Promise<KvChanges | null> {
     const place = JSON.stringify([from, intervalOf(range)]);
     const reading =
@@ -202,7 +202,7 @@ export class ChangeFeed {
     this.#recent.splice(0, dropped);
   }
 
-  /** Clears the buffer after a snapshot or a gap. The skipped changes are only available from the history. */
+  /** Clears the buffer after a snapshot or a gap in the revisions. Watchers must read the skipped changes from the store's history. */
   #restart(revision: number): void {
     // mark: change-feed: restarts after changes that it missed
     for (const watcher of this.#watchers) watcher.missedFrom ??= this.#newest + 1;
@@ -226,7 +226,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** True if `changes` lacks any revision from `before + 1` to `after`. A restore skips revisions, and the stream reports no changes at all. */
+/** True if `changes` lacks a revision from `before + 1` to `after`. That happens after a restore, and whenever the stream advances. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

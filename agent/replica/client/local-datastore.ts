@@ -24,7 +24,7 @@ import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
 import { LeaderClient, PROPOSE } from "./leader-client.ts";
 import { ReadRounds } from "./read-rounds.ts";
 
-/** The minimum timeout for reading a page of keys or objects, even near the deadline, because a timeout restarts the store's thread. */
+/** A read of keys or objects gets at least this timeout, even if its deadline is sooner, because a timeout restarts the store's thread. */
 const PAGE_MS_MIN = 1_000;
 
 /** Asks the leader for the index that a linearizable read must wait for. */
@@ -70,7 +70,7 @@ export class LocalDatastore implements Datastore {
     const assertServing = (): void => replica.state.assertServing();
     const newFeed = (space: Space) => new ChangeFeed({ ...options, space, assertServing, limits });
     this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv"), stream: newFeed("stream") };
-    // Objects do not count, because the agent itself always watches them.
+    // Apply entries sooner while a client is watching. Object watches do not count, because the agent itself always watches objects.
     replica.hurryWhile(() => this.#feeds.kv.isWatched || this.#feeds.stream.isWatched);
     scope.defer(
       replica.onInstalled(() => {
@@ -124,13 +124,13 @@ export class LocalDatastore implements Datastore {
     if (!replica.leadership.leadsIn(term)) throw notLeader();
     const deadline = Deadline.at(clock, deadlineMs);
     const applied = replica.proposer.propose(checkProposal(proposal), deadline);
-    // The sender stops listening at the deadline. Waiting longer would occupy one of its request slots.
+    // Give up at the deadline, when the sender stops listening. Waiting longer would only hold one of the sender's request slots.
     return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
   }
 
   /**
    * Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. The replica may be
-   * quarantined meanwhile, so the caller must then check that it still serves, and await nothing before it accesses the store.
+   * quarantined during the wait. So the caller must call `assertServing` afterwards, and then access the store without another `await`.
    */
   #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> | undefined {
     if (level === "linearizable") return this.#rounds.join(deadline);

@@ -1,9 +1,9 @@
 import { type Clock, nextTurn, pause } from "../../platform/clock.ts";
 import { Deadline } from "../deadline.ts";
 
-/** Reads whose deadlines fall into the same interval of this length share a round, so a read may time out this much too late. */
+/** Deadlines are rounded up to a multiple of this value, so that reads can share a round. A read may thus time out up to this much late. */
 const SLOT_MS = 50;
-/** A round waits this long at most for the previous one, whose messages may have been lost. */
+/** The longest time that a round waits for the previous round. The wait is limited because that round's messages may have been lost. */
 const WAIT_MS_MAX = 20;
 
 /**
@@ -23,7 +23,7 @@ export class ReadRounds {
     this.#run = run;
   }
 
-  /** Settles like the next call of `run`. */
+  /** Joins a round that has not started yet. Resolves or rejects with the result of that round's call to `run`. */
   join(deadline: Deadline): Promise<void> {
     const atMs = Math.ceil(deadline.atMs / SLOT_MS) * SLOT_MS;
     const round = this.#waiting.get(atMs) ?? this.#start(atMs);

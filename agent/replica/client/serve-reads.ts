@@ -65,14 +65,14 @@ export const READ_REQUEST = struct<ReadRequest>({
   }),
 });
 
-/** Responses are sent as the store produced them, including field names. Only the kind is validated. */
+/** Returns the codec for a response. A response is sent as the store produced it, with its field names. Only its `kind` is validated. */
 export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
   return checked(`a response to "${kind}"`, (response) => Object(response).kind === kind);
 }
 
 /** The serving node gives up this long before the requester's deadline, so that the requester still receives the actual error. */
 const NOTICE_MS = 250;
-/** The maximum number of waiting watches. Each takes a slot for requests from other nodes, and most slots must stay free for other work. */
+/** The maximum number of waiting watches. Each holds one of the bus's request slots, and most slots must stay free for other requests. */
 const WAITING_MAX = 256;
 /** The size limit of a page of changes. It must stay below the bus's message limit of 16 MiB. */
 const PAGE_BYTES_MAX = 12 * 1024 * 1024;
@@ -107,7 +107,7 @@ export function serveReads({ transport, datastore, isMember, clock }: ServeReads
   });
 }
 
-/** Trims a page to fit in a bus message. An oversized revision is reported as compacted, so its watchers reread the current state. */
+/** Trims a page to fit in a bus message. If one revision alone is too large, reports it as compacted, so that watchers reread the data. */
 function fitForBus(page: KvChanges): KvChanges {
   const bytes = page.changes.reduce((sum, change) => sum + changeBytes(change) + change.key.byteLength, 0);
   if (bytes <= PAGE_BYTES_MAX) return page;

@@ -18,7 +18,7 @@ const FIRST_BATCH_ENTRIES = 16;
 const BATCH_GROWTH_MAX = 8;
 /** If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. */
 const GATHER_MS = 50;
-/** The interval while a client is watching for changes. */
+/** Replaces `GATHER_MS` while a client is watching for changes. */
 const WATCHED_GATHER_MS = 10;
 
 interface ApplierOptions extends Pick<Context, "scope" | "clock"> {
@@ -33,7 +33,7 @@ interface ApplierOptions extends Pick<Context, "scope" | "clock"> {
   readonly onFailed: (error: unknown) => void;
 }
 
-/** A reason to pause the applier: a snapshot is being installed, the disk is full, or the store has failed (permanent). */
+/** A reason to pause the applier: a snapshot is being installed, the disk is full, or the store has failed. A failure is permanent. */
 type Holder = "snapshot" | "disk" | "failure";
 
 /** The applied membership and the index of its log entry. */
@@ -41,7 +41,7 @@ export interface AppliedMembership extends MembershipRecord {
   readonly index: number;
 }
 
-/** Feeds committed entries to the store in order, one batch at a time. After the scope closes, only a running batch still finishes. */
+/** Feeds committed entries to the store in order, one batch at a time. Once the scope closes, no new batch starts. */
 export class Applier {
   /** Returns true while a client waits for changes on this member. */
   isWatched = (): boolean => false;
@@ -156,7 +156,7 @@ export class Applier {
   async #applyBatch(): Promise<void> {
     const { entries, store, onApplied, onBatch } = this.#options;
     const from = this.#appliedIndex + 1;
-    // Every member ends a batch at each multiple of `DIGEST_STRIDE`, so that all have digests at the same indexes to compare.
+    // End the batch at the next multiple of `DIGEST_STRIDE`. Every member does this, so all members record digests at the same indexes.
     const stride = Math.ceil(from / DIGEST_STRIDE) * DIGEST_STRIDE;
     const to = Math.min(this.#target, stride, this.#appliedIndex + this.#batchEntriesMax);
     const batch = entries(from, to, BATCH_BYTES_MAX);
@@ -164,7 +164,7 @@ export class Applier {
     const storeEntries = batch.map((entry): StoreEntry => {
       const { index, term } = entry;
       if (entry.kind === "command") return { index, term, command: entry.command };
-      // After a crash, one of the two database files may be ahead. The store then already has this configuration or a later one.
+      // Skip a configuration that the store has already applied. That can happen after a crash leaves one database ahead of the other.
       if (entry.kind === "noop" || index <= (membership?.index ?? 0)) return { index, term, command: null };
       membership = { index, ...nextRecord(membership, entry.configuration) };
       return { index, term, command: null, configuration: MEMBERSHIP_RECORD.encode(membership) };
@@ -182,7 +182,7 @@ export class Applier {
     onBatch();
   }
 
-  /** Adjusts the batch size, given that the current batch applied `entries` entries in `batchAgeMs`. */
+  /** Sizes the next batch to take about `BATCH_MS`, given that the current batch took `batchAgeMs` to apply `entries` entries. */
   #adjustBatchSize(entries: number): void {
     const fitting = Math.floor((entries * BATCH_MS) / Math.max(1, this.batchAgeMs));
     const most = Math.max(this.#batchEntriesMax, entries * BATCH_GROWTH_MAX);
@@ -197,7 +197,7 @@ function readMembership({ configuration }: ReplicatedState): AppliedMembership |
 
 /** A member counts as behind if it lags by more than this. A busy member normally lags less, even on slow hardware. */
 const BEHIND_MS = 5_000;
-/** A new leader's commit index is trusted only after this long, because its first heartbeats report an index that is too low. */
+/** A member trusts a new leader's commit index only after this long, because the first heartbeats report an index that is too low. */
 const LEADER_KNOWN_MS = 1_000;
 
 interface ApplyPosition {
@@ -248,8 +248,8 @@ export class ApplyLag {
 }
 
 /**
- * Returns true if the database lags too far for this member to lead or to serve useful reads. Time spent on the current batch is excluded,
- * because a slow entry is slow on every member. `isStuck` covers an entry that never finishes.
+ * Returns true if the database lags too far for this member to lead or to serve useful reads. Time spent on the current batch does not
+ * count, because a slow entry is slow on every member. An entry that never finishes is detected by `isStuck` instead.
  */
 export function isBehind(status: { readonly lagMs: number; readonly stalledMs: number }): boolean {
   return status.lagMs - status.stalledMs > BEHIND_MS;

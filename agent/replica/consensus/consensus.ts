@@ -22,13 +22,12 @@ import type { StartupLog } from "./log-startup.ts";
 import { type EntryWait, LogWrites } from "./log-writes.ts";
 import { decodeMessage, encodeMessage } from "./message-codec.ts";
 
-/** Large enough that two members are unlikely to pick the same random term. */
+/** The upper bound of a random jump in the term (see `termLeapMax`). It is large, so that two members rarely pick the same term. */
 const TERM_LEAP_MAX = 1_000_000;
 
-/** `#setTimer` leaves the running timer alone if it would fire before Raft's deadline by less than this share of an election timeout. */
+/** How early the timer may fire before Raft's deadline, as a fraction of the election timeout. See `#setTimer`. */
 const EARLY_SHARE_MAX = 0.75;
 
-/** The changes that one consensus step made. */
 export interface StepChanges {
   /** True if more committed entries are ready to be applied. */
   readonly committed: boolean;
@@ -65,8 +64,8 @@ export interface ConsensusOptions extends Context {
 /**
  * Connects a `Raft` state machine to I/O. Feeds it datagrams, time and completed writes, and carries out its effects.
  *
- * Inputs are batched. Each input only schedules the pump, which runs once after the pending I/O events. A burst of proposals therefore
- * costs one append and one sync.
+ * Inputs are batched. An input only schedules `#pump`, which carries out the effects once after all pending I/O events. A burst of
+ * proposals therefore costs one append and one sync.
  */
 export class Consensus {
   readonly #options: ConsensusOptions;
@@ -117,7 +116,6 @@ export class Consensus {
     this.#schedulePump();
   }
 
-  /** A read-only view of Raft's state. */
   get raft(): Pick<
     Raft,
     | "id"
@@ -261,22 +259,22 @@ export class Consensus {
   }
 
   #send(message: Message): void {
-    // The bus need not confirm delivery of a response that agrees to pause heartbeats. If it is lost, the leader sends another heartbeat.
+    // A response that agrees to pause heartbeats needs no delivery confirmation. If it is lost, the leader just sends another heartbeat.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
     const { transport } = this.#options;
     transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), { isLast });
   }
 
   /**
-   * Sets the timer for Raft's next deadline, unless the timer is already set to fire slightly earlier. Under load the deadline moves often
-   * and by little, so an early wake-up is cheaper than many resets. On an idle member the deadline moves far, so a reset is cheaper.
+   * Sets the timer for Raft's next deadline, unless the timer is already set to fire slightly earlier. Under load the deadline moves in
+   * many small steps, so one early wake-up is cheaper than many resets. When idle, it moves in big steps, so a reset is cheaper.
    */
   #setTimer(nowMs: number): void {
     const { deadlineMs, timing } = this.#raft;
     const earlyMs = deadlineMs - this.#timerDueMs;
     if (this.#timer.isSet && earlyMs >= 0 && earlyMs < timing.electionMs * EARLY_SHARE_MAX) return;
     this.#timerDueMs = deadlineMs;
-    // Defer the pump, so that messages that arrived during a stall are read first.
+    // Schedule the pump instead of running it, so that after a stall the waiting messages are read before Raft checks its timeouts.
     this.#timer.set(Math.max(1, deadlineMs - nowMs), () => this.#schedulePump());
   }
 
@@ -296,8 +294,8 @@ function logLost(error: LostEntries): TrivetError {
 }
 
 /**
- * The clock that consensus uses, in milliseconds. It follows the monotonic clock but never runs far past Raft's next deadline. Otherwise a
- * local stall (a suspended process, a busy machine) would be mistaken for silent peers while their messages are still unread.
+ * The clock that consensus uses, in milliseconds. It follows the monotonic clock but never runs far past Raft's next deadline. Otherwise,
+ * after a local stall (a suspended process, a busy machine), Raft would treat its peers as silent before it had read their messages.
  */
 export class RaftTime {
   readonly #slackMs: number;
@@ -310,8 +308,8 @@ export class RaftTime {
   }
 
   /**
-   * Advances to the monotonic time `nowMs` and returns the consensus time. `deadlineMs` is Raft's next deadline, in consensus time. One
-   * call advances at most `slackMs` beyond that deadline, or beyond the current consensus time if that is later.
+   * Advances to the monotonic time `nowMs` and returns the consensus time. `deadlineMs` is Raft's next deadline, in consensus time. The
+   * result is at most `slackMs` past that deadline. If the deadline has already passed, the time advances by at most `slackMs`.
    */
   advance(nowMs: number, deadlineMs: number): number {
     const elapsedMs = Math.max(0, nowMs - this.#lastMs);

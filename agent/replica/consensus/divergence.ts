@@ -2,9 +2,9 @@ import { hasQuorum, votersOf } from "../../raft/quorum.ts";
 import type { Configuration, MemberId } from "../../raft/types.ts";
 
 /**
- * Finds the member whose state machine has diverged. Every member folds each result into a running hash. After the same entry, the hash is
- * the same on all members, and two hashes that differ never become equal again. So two members agree up to the newest index at which
- * their hashes are equal, and diverged at or before the oldest index at which they differ.
+ * Finds members whose state machine has diverged. Every member folds each result into a running hash, so correct members have the same hash
+ * after the same entry. Once two members' hashes differ, they never become equal again. Equal hashes at an index therefore prove agreement
+ * up to that index, and different hashes prove a divergence at or before it.
  */
 
 /** The running hash of a member's results after the entry at `index`. */
@@ -15,14 +15,14 @@ export interface Digest {
 
 /** Every member ends a batch at each index that is a multiple of this number, so all members have a digest there. */
 export const DIGEST_STRIDE = 1_024;
-/** How many digests of each kind (see `DigestRing`) a member keeps. The leader can check a follower that is this many strides behind. */
+/** How many digests of each kind (see `DigestRing`) a member keeps. The leader can thus check a follower up to this many strides behind. */
 const KEPT = 256;
 /** How many digests of each kind (see `DigestRing`) a member reports to the leader. */
 const REPORTED = 16;
 
 /**
- * Keeps two kinds of digests. Those at multiples of `DIGEST_STRIDE` serve a busy cluster, whose members otherwise end their batches at
- * different entries. Those of the latest batches serve an idle cluster, which may take days to reach the next multiple.
+ * Keeps two kinds of digests. A busy cluster needs digests at multiples of `DIGEST_STRIDE`, because its members otherwise end their batches
+ * at different entries. An idle cluster needs the digests of the latest batches, because it may take days to reach the next multiple.
  */
 export class DigestRing {
   #recent: Digest[] = [];
@@ -96,15 +96,15 @@ interface DivergenceInput {
 export type Divergence =
   /** These members differ from the leader, and no majority agrees with them. */
   | { readonly kind: "members-diverged"; readonly members: readonly MemberId[] }
-  /** A majority of the voters agrees on a state that is not the leader's. `successor` is one of them, preferably one that responds. */
+  /** A majority of the voters agrees on a state that is not the leader's. `successor` is in that majority, and responsive if possible. */
   | { readonly kind: "leader-diverged"; readonly successor: MemberId }
   /** These members differ from the leader, and more reports are needed to decide who is right. */
   | { readonly kind: "undecided"; readonly members: readonly MemberId[] };
 
 /**
  * Decides which members need a snapshot. The correct state is the one that a majority of the voters shares. If there is no such majority,
- * the leader's state is correct, because clients got their results from it. A leader with a corrupt page also needs another member to agree
- * with it. The decision does not wait for unresponsive voters.
+ * the leader's state counts as correct, because clients got their results from it. But a leader with a corrupt page is trusted only if
+ * another member agrees with it. The decision does not wait for unresponsive voters.
  */
 export function findDivergence(input: DivergenceInput): Divergence {
   const { leader, configuration, digests, responsive, isLeaderDamaged } = input;
@@ -114,10 +114,10 @@ export function findDivergence(input: DivergenceInput): Divergence {
   const digestsOf = (member: MemberId): readonly Digest[] => digests.get(member) ?? [];
   const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
     allCommon(digestsOf(one), digestsOf(other));
-  // Returns the oldest index at which `member` differs from the leader. Other voters might never catch up with the newest such index.
+  // Returns the oldest index at which `member` differs from the leader. A newer index would not do: other voters might never reach it.
   const divergedAt = (member: MemberId): number | null =>
     commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
-  // Agreement before `index` proves nothing, because the two may have diverged since.
+  // True if two members agree at `index` or later. Earlier agreement proves nothing, because they may have diverged since.
   const agree = (one: MemberId, other: MemberId, index: number): boolean =>
     one === other || digestsAgree(digestsOf(one), digestsOf(other), index);
   const diverged = [...digests.keys()].filter((member) => divergedAt(member) !== null);

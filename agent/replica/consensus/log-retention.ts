@@ -3,8 +3,8 @@ import type { Raft } from "../../raft/raft.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
 /**
- * The log may exceed its retained size by this factor while its entries are still needed: by the receiver of a snapshot, by a follower
- * that is catching up, or by this member's replica if that is slow or out of service.
+ * The log may grow to this multiple of `retainBytes` while its old entries are still needed. They may be needed by the receiver of a
+ * snapshot, by a follower that is catching up, or by this member's own replica if it is slow or out of service.
  */
 const HELD_FACTOR = 4;
 
@@ -36,7 +36,7 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
   readonly checkpoint: () => Promise<LogPosition>;
   /** The receiver of a snapshot needs the entries after this index. Null if there is no receiver. */
   readonly heldIndex: () => number | null;
-  /** True if a full log makes writes wait for the snapshot's receiver. If false, a full log aborts the transfer with `endSnapshot`. */
+  /** Applies when the log fills up during a snapshot transfer. If true, writes wait. If false, `endSnapshot` aborts the transfer. */
   readonly waitsForReceiver: () => boolean;
   readonly endSnapshot: () => void;
   /** Followers that are catching up need the entries after this index. Infinity if there are none. */
@@ -76,8 +76,8 @@ export class LogRetention {
   }
 
   /**
-   * True while the log exceeds its bound. If the replica cannot apply the entries, the member must then refuse new ones. It must not drop
-   * unapplied entries instead, because it has acknowledged them, and the leader counts on this member to have them.
+   * True while the log exceeds its bound. If the log is full because the replica cannot apply entries, the member must refuse new entries.
+   * It must not drop unapplied entries to make room, because it has acknowledged them and the leader relies on that.
    */
   get isFull(): boolean {
     return this.#options.log.logBytes > this.#boundBytes;
@@ -86,7 +86,7 @@ export class LogRetention {
   #isDue(): boolean {
     const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
     if (log.logBytes > this.#thresholdBytes) return true;
-    // Compact a full log during a snapshot transfer, even below the threshold. It may be blocking writes, and would then never grow.
+    // During a snapshot transfer, always compact a full log. It may be blocking writes, and would then never grow to the threshold.
     if (this.isFull && heldIndex() !== null) return true;
     return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log.logBytes > retainBytes;
   }
@@ -121,7 +121,7 @@ export class LogRetention {
     endSnapshot();
   }
 
-  /** Returns the index after which followers need entries. If those would overfill the log, returns infinity: followers get a snapshot. */
+  /** Returns the index after which followers need entries. If those overfill the log, returns infinity, so followers get a snapshot. */
   #neededByFollowers(log: RetainedLog): number {
     const needed = this.#options.neededFrom();
     const surplus = chooseBase(log, this.#boundBytes, log.lastIndex);

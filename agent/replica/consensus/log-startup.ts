@@ -27,8 +27,8 @@ export async function foundCluster(log: ReplicaLog, voters: readonly MemberId[])
 }
 
 /**
- * Durably initializes an invited member's log before it joins. The log gets no entries, only term 1, which is safe because that term has no
- * election. If a later start finds a log without a term, it therefore knows that the log was lost.
+ * Durably initializes an invited member's log before it joins. Writes no entries, only term 1, which is safe because that term has no
+ * election. The term is a marker: if the member later starts with a log that has no term, it knows that its log was lost.
  */
 export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
   const hardState = { term: 1, vote: null, commit: 0 };
@@ -37,10 +37,10 @@ export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
 }
 
 /**
- * Appends a configuration that makes the local member `voter` the only member. All entries in its log will be committed, because some may
- * have been acknowledged. Call this only if the other members are permanently fenced.
+ * Appends a configuration that makes the local member `voter` the only member. Every entry in the log will then be committed, because some
+ * may have been acknowledged to clients. Call this only if the other members are permanently shut out of the cluster.
  *
- * etcd clients may have seen revisions that only the other members had, so the revision is raised before any other write.
+ * Also raises the etcd revision before any other write, because etcd clients may have seen revisions that only the other members had.
  */
 export async function recoverCluster(
   log: ReplicaLog,
@@ -61,12 +61,12 @@ export async function recoverCluster(
   return { base, entries: [...entries, entry, ...raising], hardState: next };
 }
 
-/** Returns the commands that raise the etcd revision after a recovery. Returns none if no key was ever written, so etcd stays unused. */
+/** Returns the commands that raise the etcd revision after a recovery. If no key was ever written, returns none, to leave etcd unused. */
 function commandsToRaise(
   entries: readonly Entry[],
   store: Pick<Store, "kv" | "lastTimeMs">,
 ): readonly Command[] {
-  // The store may not have applied the whole log.
+  // Check the log as well as the store, because the store may not have applied the whole log.
   const logged = entries.flatMap((entry) => (entry.kind === "command" ? COMMAND.decode(entry.command) : []));
   if (store.kv.bytes === 0 && !logged.some((command) => command.kind === "kv" || "keysChunk" in command))
     return [];
@@ -125,9 +125,9 @@ export interface StorePositions {
 }
 
 /**
- * Returns true if the databases are consistent with the log: their newest entry is in the log, or precedes the log's start (in which case
- * the databases are incomplete). An entry is applied only once it is durable in the log, or through a snapshot (see `alignLog`). So only
- * corruption can leave the log behind the databases.
+ * Returns true if the databases do not contradict the log. Their newest entry must be in the log or before its start. In the second case
+ * the databases are incomplete, but not in conflict. Only corruption can leave the log behind the databases, because an entry is applied
+ * only after it is durable in the log, or as part of a snapshot (see `alignLog`).
  */
 export function isOneHistory({ newest, pendingInstall }: StorePositions, recovered: StartupLog): boolean {
   const { base, entries } = pendingInstall === null ? recovered : alignedTo(pendingInstall, recovered);
@@ -137,9 +137,9 @@ export function isOneHistory({ newest, pendingInstall }: StorePositions, recover
 }
 
 /**
- * Throws `log-behind-store` if the log lacks entries that the databases have applied. The log cannot detect by itself that its last batches
- * are missing, or were corrupt and mistaken for a torn write (see `findLog`). If the databases never applied those batches, only the leader
- * can detect the loss (`LostEntries`).
+ * Throws `log-behind-store` if the log lacks entries that the databases have applied. The log alone cannot reveal that its last batches are
+ * missing, or that they were corrupt and dropped as a torn write (see `findLog`). If the databases never applied those batches, only the
+ * leader can detect the loss (`LostEntries`).
  */
 export function assertOneHistory(store: StorePositions, recovered: StartupLog): void {
   if (isOneHistory(store, recovered)) return;
@@ -154,8 +154,8 @@ export function assertOneHistory(store: StorePositions, recovered: StartupLog): 
 }
 
 /**
- * Returns the error for databases that are corrupt after an unclean shutdown. Only the databases can prove that the log is complete (see
- * `assertOneHistory`). The risk is real: on an SD card that ignores syncs, one power cut can truncate the log and corrupt the databases.
+ * Returns the error for databases that are corrupt after an unclean shutdown. The log then cannot be trusted either, because only the
+ * databases can prove that it is complete (see `assertOneHistory`). On an SD card that ignores syncs, one power cut can damage both.
  */
 export function logUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(

@@ -5,11 +5,11 @@ import { COMMAND } from "../../store/command.ts";
 
 type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 
-/** Up to this much clock skew between leaders is absorbed without moving time backwards. */
+/** If the leader's clock is at most this far behind the last timestamp, log time slows down instead of stepping back. See `LogTime`. */
 export const SLOWED_MS_MAX = 5_000;
 /** The smallest wall clock jump that counts. Smaller jumps do not matter, because leases last whole seconds. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader cannot tell idle time from a clock jump, so it assumes a jump only if the last command is at least this far off. */
+/** A new leader cannot distinguish idle time from a clock jump, so it treats only a gap this large since the last command as a jump. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
 const STEP_REPORTED_MS = 3_600_000;
@@ -43,8 +43,8 @@ export class LogTime {
   }
 
   /**
-   * Returns how far the wall clock has jumped since the last command: positive for forwards, negative for backwards, 0 for no jump. Session
-   * and lease times move by the same amount. If another leader wrote the last command, a gap of an hour or more counts as a jump.
+   * Returns how far the wall clock has jumped since the last command: positive for forwards, negative for backwards, 0 for no jump. The
+   * caller shifts session and lease times by that amount. Across a change of term, only a gap of an hour or more is a jump.
    */
   leapMs(log: ReadableLog, appliedMs: number): number {
     this.#follow(log, appliedMs);

@@ -49,8 +49,8 @@ export interface EntryWait {
  * Running out of space (`log-full`, `log-busy`, `entryRefusal`) is not fatal. The rejected write and all later writes wait in a queue, and
  * are retried, oldest first, until there is space.
  *
- * Two kinds of write need no extra space and skip the queue: a new log base (from compaction or a snapshot), which frees space, and the
- * latest term and vote, which an election may depend on. Elections on a full disk therefore do not grow the queue.
+ * Two kinds of write need no extra space and skip the queue. One is a new log base (from compaction or a snapshot), because it frees space.
+ * The other is the latest term and vote, because an election may depend on them.
  */
 export class LogWrites {
   readonly #options: LogWritesOptions;
@@ -61,9 +61,9 @@ export class LogWrites {
   readonly #queue: PendingWrite[] = [];
   /** True while the log is out of space. New writes are then queued instead of submitted. */
   #isBlocked = false;
-  /** When and why the log ran out of space. Null after the next successful write. */
+  /** When and why the log ran out of space. It is reset to null by the next successful write. */
   #shortage: { readonly sinceMs: number; readonly reason: string } | null = null;
-  /** True from scheduling a retry until it has run. */
+  /** True while a retry is scheduled or running. */
   #isRetrying = false;
   /** Entries up to this index are committed, and have been or are about to be compacted. */
   #baseIndex = 0;
@@ -72,7 +72,7 @@ export class LogWrites {
   /** The last hard state that skipped the queue while entries waited for space. The older writes in the queue must not revert it. */
   #ahead: HardState | null = null;
   #goingAhead: Promise<boolean> | null = null;
-  /** The log's durable commit index. A write that skips the queue uses it, because a newer index may cover queued entries. */
+  /** The log's durable commit index. Writes that skip the queue use this index, because a newer one may cover entries not yet written. */
   #commit: number;
 
   constructor(options: LogWritesOptions) {
@@ -187,7 +187,7 @@ export class LogWrites {
   }
 
   async #tryAgain(): Promise<void> {
-    // First finish the writes that need no space. If they shared a batch with entries that do not fit, the log would reject them too.
+    // First finish the writes that need no space. If they were batched with entries that do not fit, the log would reject the whole batch.
     const hasGone = await this.#goAhead();
     this.#isRetrying = false;
     if (this.#scope.isClosed) return;
@@ -258,7 +258,7 @@ export class LogWrites {
     };
   }
 
-  /** Returns the newer of `hardState` and `#ahead`. The higher term is newer, and within a term a vote never changes (Raft 5.2). */
+  /** Returns the newer of `hardState` and `#ahead`. Compares terms first. Within a term, a vote is newer than no vote (Raft 5.2). */
   #newest(hardState: HardState): HardState {
     const ahead = this.#ahead;
     if (ahead === null || hardState.term > ahead.term) return hardState;

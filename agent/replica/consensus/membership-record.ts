@@ -9,12 +9,12 @@ import {
 } from "../../raft/types.ts";
 import type { StoredConfiguration } from "../../store/data/types.ts";
 
-/** The number of retired IDs to remember. Incarnations are random, so an older ID is very unlikely to be generated again. */
+/** The number of former members' IDs to remember. Forgetting older IDs is safe, because a random ID is very unlikely to come up again. */
 export const RETIRED_MAX = 4096;
 
 /**
- * The current and former members, as recorded in the store and in snapshots. A former member's ID must never rejoin, because its vote may
- * have been lost. A member is one incarnation of a node.
+ * The current and former members, as recorded in the store and in snapshots. A former member's ID must never rejoin, because the member may
+ * have lost the record of its vote, and could then vote twice in one term.
  */
 export interface MembershipRecord {
   readonly configuration: Configuration;

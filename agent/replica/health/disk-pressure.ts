@@ -39,16 +39,17 @@ interface DiskPressureOptions extends Pick<Context, "scope" | "clock"> {
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
   /** Returns true if `member`, which may be this member, would write wrong timestamps as the leader. */
   readonly isClockWrong: (member: MemberId) => boolean;
-  /** Returns true for essential writes, which are accepted unless the disk is critical. They are small and may lead to freeing space. */
+  /** Returns true for an essential write. Such writes are accepted on a `low` disk. They are small and may help to free up space. */
   readonly isEssential: (proposal: Proposal) => boolean;
   readonly onFailed: (error: unknown) => void;
 }
 
 /**
- * Keeps the databases from filling the disk so far that they cannot shrink again:
+ * Keeps enough disk space free for the databases to be able to shrink again. The watermark is the `disk-watermark` setting, and the reserve
+ * is a fraction of it (see `reserveBytes`).
  *
  * - Above the watermark, a write may use the free space down to the reserve.
- * - Below the watermark, only writes that free space are accepted, and free pages are returned to the file system.
+ * - Below the watermark, only writes that free up space are accepted, and free pages are returned to the file system.
  * - Within the reserve, nothing is stored (see `DiskState`). Only other programs can fill the disk this far.
  *
  * A leader that is short of space transfers leadership. So does a leader whose clock is wrong.
@@ -121,13 +122,13 @@ export class DiskPressure {
       .catch((error: unknown) => onFailed(error))
       .finally(() => {
         this.#isHandingOver = false;
-        // A failed transfer may keep failing, so ignore a wrong clock for a while. Wrong timestamps are better than no writes.
+        // If the transfer failed, it may fail again. So keep leading for a while despite a wrong clock, rather than rejecting all writes.
         this.#leadsUntilMs = clock.nowMs() + HAND_OVER_RETRY_MS;
         this.#checkClock();
       });
   }
 
-  /** Picks the next leader: a voter with free space and a correct clock. If our own disk is low, a wrong clock is the second choice. */
+  /** Picks a voter with free space and a correct clock as the next leader. If this node's disk is low, even a wrong clock is acceptable. */
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();
@@ -168,7 +169,7 @@ export class DiskPressure {
     return { bytesMax: Math.max(0, freeBytes - reserveBytes(watermarkBytes)) / 2, mayGrow: !isShort };
   }
 
-  /** True for a command that is accepted below the watermark. The dry run then checks that SQL does not grow the database. */
+  /** True if a command may free up space, and so is accepted below the watermark. For SQL, the dry run also checks that nothing grows. */
   #mayFreeSpace(proposal: Proposal): boolean {
     switch (proposal.kind) {
       case "sql":
@@ -181,7 +182,7 @@ export class DiskPressure {
         return proposal.request.kind !== "resend" && !publishes(proposal.request);
       case "load": {
         // The node that received the upload has already checked that it fits. Subtract 1, because a load's first chunk is empty. The final
-        // entry has no chunk, and needs new space only if it adds tables.
+        // entry has no chunk. It needs more space only if the load adds to the existing data instead of replacing it.
         const fits = (proposal.session.sequence - 1) * LOAD_CHUNK_BYTES_MAX <= this.#limit(true).bytesMax;
         return proposal.chunk === null ? !proposal.adds : fits;
       }
@@ -191,7 +192,7 @@ export class DiskPressure {
     }
   }
 
-  /** Starts a vacuum if the disk needs the free pages, or if there are many. */
+  /** Starts a vacuum, which returns free pages to the file system, if the disk is short of space or the databases have many free pages. */
   #maybeVacuum(): void {
     const { disk, store, onFailed } = this.#options;
     const { fileBytes, usedBytes } = store.size;
@@ -207,7 +208,7 @@ export class DiskPressure {
       });
   }
 
-  /** The free space at the last poll, minus what the databases have grown since. Growth between polls can exceed the whole watermark. */
+  /** The free space at the last poll, minus the databases' growth since then. That growth matters, because it can exceed the watermark. */
   get #freeBytes(): number {
     const { disk, store } = this.#options;
     return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtPoll - store.size.fileBytes;

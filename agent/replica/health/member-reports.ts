@@ -28,9 +28,8 @@ const REPORT = "replica/report";
 const REPORT_MS = 1_000;
 const REPORT_TIMEOUT_MS = 2_000;
 /**
- * How long the leader waits for other members' reports to settle a divergence. This allows several reports from each. The wait must be
- * limited, because a responsive member may never report new results: its disk may be full, its database stuck, or it may be fetching a
- * snapshot.
+ * How long the leader waits for reports to settle a divergence. Each member can report several times in that period. The wait is limited
+ * because a responsive member may never report new results, if its disk is full, its database is stuck or it is fetching a snapshot.
  */
 const UNDECIDED_MS = 10_000;
 
@@ -101,8 +100,8 @@ interface MemberReportsOptions extends Context {
  * Reports changes in a member's health to the leader: its result hashes, its disk state, and whether its database is stuck or lagging.
  *
  * The leader uses the hashes to detect divergence (see `findDivergence`). A diverged follower learns this from the response to its report.
- * A diverged leader transfers leadership to a member whose results match the majority's. It then gets a snapshot from that successor, so a
- * successor that had also diverged would send back the same bad state.
+ * A diverged leader transfers leadership and then fetches a snapshot from its successor. The successor must therefore match the majority,
+ * or the snapshot would contain the same bad state.
  */
 export class MemberReports {
   readonly #options: MemberReportsOptions;
@@ -116,7 +115,7 @@ export class MemberReports {
   #term = 0;
   /** When the current replica was opened or installed. Used to ignore a verdict that was meant for an earlier replica. */
   #replicaSinceMs: number;
-  /** A summary of the last report that the leader answered with `same`. A report is sent at every tick until it matches this summary. */
+  /** A summary of the last report that the leader answered with `same`. No report is sent while this summary is still accurate. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
@@ -252,7 +251,7 @@ export class MemberReports {
     }
   }
 
-  /** Decides which replicas have diverged. A dispute waits for reports from all responsive members, but for at most `UNDECIDED_MS`. */
+  /** Decides which replicas have diverged. If that is still unclear, allows the responsive members up to `UNDECIDED_MS` to report. */
   #decide(): Divergence {
     const { clock, logger, replica } = this.#options;
     const { peers } = replica.status();
@@ -302,8 +301,8 @@ export class MemberReports {
   }
 
   /**
-   * Discards the reports when the term changes or this member stops leading. They are kept during a leadership transfer, which may fail,
-   * because members do not resend a confirmed report.
+   * Discards the reports when the term changes or this member stops leading. The reports are kept during a leadership transfer, because the
+   * transfer may fail, and members do not resend a report that the leader has confirmed.
    */
   #followTerm(): void {
     const { term, role } = this.#options.replica.raft;

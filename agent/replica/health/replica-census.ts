@@ -32,7 +32,7 @@ interface CensusRequest {
   readonly configuration: Configuration;
   /** The entry up to which the voters must have all data. It is committed, unless `isDoubtful` is set. */
   readonly position: LogPosition;
-  /** True if `position` may be uncommitted or from another history. A voter then counts only if its log still contains that entry. */
+  /** True if `position` may be uncommitted or from a conflicting log. A voter then counts only if its own log still contains that entry. */
   readonly isDoubtful?: boolean;
   /** The ID of a node to leave out: its members are not asked, and are assumed to have no data. */
   readonly withoutNode?: string;
@@ -43,11 +43,11 @@ interface CensusRequest {
 export type ReplicaCensus = (request: CensusRequest) => Promise<boolean>;
 
 /**
- * Returns a function that checks whether a quorum has the data, and responds to the same check from other members. A node runs the check
- * before it discards what might be the last replica.
+ * Returns a function that checks whether a quorum has the data. Also registers the handler that answers other members' checks. A node runs
+ * the check before it discards what might be the last replica.
  *
- * Every check queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
- * while its intact log keeps acknowledging entries.
+ * Every check queries the members again. Earlier reports may be out of date. Raft acknowledgements prove nothing either, because a member
+ * that has lost its databases still acknowledges entries as long as its log is intact.
  */
 export function startCensus({
   memberId,

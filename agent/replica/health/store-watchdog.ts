@@ -14,9 +14,9 @@ import { notLeader } from "../sql-errors.ts";
 import { type MemberReport, successorAmong } from "./member-reports.ts";
 
 const TICK_MS = 1_000;
-/** Before accepting its own corrupt replica, the leader waits this long (several report intervals) for news of an intact one. */
+/** A leader with a corrupt replica waits this long (several report intervals) for a report of an intact replica. See `#checkDamage`. */
 const ACCEPT_DAMAGE_MS = 10_000;
-/** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
+/** The leader rejects writes once its database has stalled this long. Even a slow entry, such as indexing a large table, ends sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
 
 interface StoreWatchdogOptions extends Context {
@@ -38,11 +38,11 @@ interface StoreWatchdogOptions extends Context {
  */
 export class StoreWatchdog {
   readonly #options: StoreWatchdogOptions;
-  /** True if the database seemed stuck on the previous tick. One tick proves nothing: a long query may have just finished unnoticed. */
+  /** True if the database seemed stuck on the previous tick. Two ticks are required, because a long query may have only just finished. */
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
-  /** When the leader first saw that its own replica is corrupt and no other member's is intact. Null while that is not the case. */
+  /** The time since which the leader's replica has been corrupt while no other member has an intact replica. Otherwise null. */
   #bestSinceMs: number | null = null;
 
   constructor(options: StoreWatchdogOptions) {

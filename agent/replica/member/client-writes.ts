@@ -16,8 +16,8 @@ export type ReadLog = Pick<Raft, "firstIndex" | "commitIndex" | "entries">;
 const ROW_VERBS = ["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"];
 
 /**
- * Detects whether the log contains data from a client, as opposed to the cluster's own writes. Writes to a missing table do not count,
- * because they failed. A program that starts before its schema exists produces such writes.
+ * Detects whether the log contains data from a client, as opposed to the cluster's own writes. SQL that reads or writes rows does not count
+ * by itself, because it fails unless earlier SQL created the table. A program that starts before its schema exists sends such SQL.
  */
 export class ClientWrites {
   readonly #log: ReadLog;
@@ -76,9 +76,9 @@ function needsTable(sql: string): boolean {
 }
 
 /**
- * The keys that Trivet's Kubernetes creates by default. Nodes that boot before their network is up each bootstrap their own cluster and
- * write these keys within seconds. That must not prevent the clusters from merging. All other keys count as user data, so a new default key
- * in a future Kubernetes release can block a merge, but cannot cause data loss.
+ * The keys that Trivet's Kubernetes creates by default. If nodes boot before their network is up, each bootstraps its own cluster and
+ * writes these keys within seconds. The keys must not prevent those clusters from merging later. All other keys count as user data. So if a
+ * future Kubernetes release adds a default key, that key can block a merge, but no data is lost.
  */
 const DEFAULTS = [
   "(?:apiregistration.k8s.io|csinodes|events|flowschemas|ipaddresses|leases|minions)/.*",

@@ -13,7 +13,7 @@ export const INDIVISIBLE_DRY_RUN_MS = 60_000;
 /** A new row changes one page of each B-tree, and a page split may add a second. */
 const PAGES_PER_ROW = 2;
 
-/** True for a schema change that a client cannot split. That includes rebuilding a table with foreign keys off. */
+/** True for a schema change that a client cannot split into smaller writes. One example is rebuilding a table with foreign keys off. */
 export function isIndivisible(proposal: SqlProposal): boolean {
   const { traits } = proposal;
   if (!traits.some(({ mayChangeSchema }) => mayChangeSchema)) return false;
@@ -21,8 +21,8 @@ export function isIndivisible(proposal: SqlProposal): boolean {
 }
 
 /**
- * Returns an upper bound on the bytes that a write puts on disk, or infinity unless it only inserts constants into plain tables. Such an
- * insert needs no dry run, because its time and memory are proportional to its size.
+ * If a write only inserts constants into plain tables, returns an upper bound on the bytes that it puts on disk. Otherwise returns
+ * infinity. Such an insert needs no dry run, because its time and memory are proportional to its size.
  */
 export function insertedBytesMax(
   { statements, traits }: SqlProposal,
@@ -40,13 +40,16 @@ export function insertedBytesMax(
   return Math.min(dataBytes, changedPages * PAGE_BYTES) + newBytes;
 }
 
-/** True if no unapplied entry can change the schema: this leader's last schema change and all earlier leaders' entries are applied. */
+/** True if the schema is up to date: the store has applied all entries of earlier leaders, and this leader's last schema change. */
 export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, schemaIndex: number): boolean {
   const next = appliedIndex + 1;
   return next > raft.lastIndex || (next > schemaIndex && raft.termAt(next) === raft.term);
 }
 
-/** Returns a write's byte limit. An indivisible write may rewrite the whole database, as every node needs that much room for a snapshot. */
+/**
+ * Returns how many bytes a write may put on disk. An indivisible write may rewrite the whole database. That is acceptable because every
+ * node already needs that much free space to receive a snapshot.
+ */
 export function writtenBytesMax(proposal: SqlProposal, { dataBytes }: Pick<Store, "dataBytes">): number {
   return Math.max(WRITTEN_BYTES_MAX, isIndivisible(proposal) ? dataBytes : 0);
 }

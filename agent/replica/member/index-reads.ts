@@ -10,7 +10,7 @@ import { notLeader, overloaded, stopping } from "../sql-errors.ts";
 
 /** The limit on reads that are waiting for their read index. */
 const WAITING_MAX = 4096;
-/** How long reads wait after startup for a leader to commit or replace the log's last entries. Allows for a slow election. */
+/** After startup, reads wait up to this long for a leader to commit or replace the log's last entries. This allows for a slow election. */
 const LEADER_TIMEOUT_MS = 30_000;
 
 interface IndexReadsOptions {
@@ -86,7 +86,7 @@ export class IndexReads {
     }
     if (appliedIndex() >= index) return;
     this.#options.hurry(index);
-    // Tell consensus that the entry is committed. Otherwise this member would have to wait for the leader's next message.
+    // Notify consensus that the entry is committed. Otherwise this member would have to wait for the leader's next message.
     if (consensus.raft.commitIndex < index) consensus.learnCommitted(position);
     await waiters.until(
       () => appliedIndex() >= index,

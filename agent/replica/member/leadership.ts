@@ -11,7 +11,7 @@ import { nodeIdOf } from "../member-id.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { noLeader, writeTimeout } from "../sql-errors.ts";
 
-/** How long a former leader stays up after a transfer. Long enough for other nodes to learn of it and for their requests to arrive. */
+/** How long a former leader stays up after a transfer, so that other nodes can learn of the new leader and pending requests can arrive. */
 const LINGER_MS = 300;
 
 /**
@@ -52,7 +52,6 @@ export class Leadership {
     return isTransferring || (leader === id && state.fault !== null) ? null : leader;
   }
 
-  /** The current leader and its term. */
   get current(): Leader | null {
     const { leader: member } = this;
     return member === null ? null : { member, term: this.#options.consensus.raft.term };
@@ -62,7 +61,7 @@ export class Leadership {
     return this.leader === this.#options.consensus.raft.id;
   }
 
-  /** True if Raft's role is leader. Unlike `isLeader`, it ignores transfers and faults, which can end without `onChange` firing. */
+  /** True if Raft's role is leader. Unlike `isLeader`, it ignores transfers and faults. Those can end without `onChange` firing. */
   get isElected(): boolean {
     return this.#options.consensus.raft.role === "leader";
   }
@@ -86,7 +85,7 @@ export class Leadership {
     return this.#isUnfit(member);
   }
 
-  /** Resolves once `isMet` holds for the current leader. Rejects with `no-leader` after `timeoutMs`, or with `stopping`. */
+  /** Resolves once `isMet` returns true for the current leader. Rejects with `no-leader` after `timeoutMs`, or with `stopping`. */
   wait(isMet: (leader: MemberId | null) => boolean, timeoutMs: number): Promise<void> {
     return this.#options.waiters.until(() => isMet(this.leader), timeoutMs, noLeader);
   }
@@ -97,7 +96,7 @@ export class Leadership {
     return () => this.#listeners.delete(listener);
   }
 
-  /** Handles a lost connection. If the node was the leader, this is an early hint that it failed, but not proof. See `Raft.leaderLost`. */
+  /** Handles a lost connection to a node. If that node is the leader, it may have failed, so campaign early. See `Raft.leaderLost`. */
   nodeLost(nodeId: string): void {
     const { consensus, random } = this.#options;
     const { leader, configuration, id, timing } = consensus.raft;
@@ -111,7 +110,7 @@ export class Leadership {
     consensus.leaderLost(leader, delayMs);
   }
 
-  /** Handles a change in a node's presence. The leader contacts that node immediately, even during quiescence. */
+  /** Handles a change in a node's presence. The leader contacts that node immediately, even if heartbeats to it are paused. */
   nodeChanged(nodeId: string): void {
     const { consensus } = this.#options;
     for (const { member } of consensus.raft.peers ?? [])
@@ -171,8 +170,8 @@ export class Leadership {
   }
 
   /**
-   * Returns a random successor, or null. The choice is random because early in a term the leader does not know which members have a
-   * replica. Two members without one could otherwise pass leadership back and forth forever (simulator seed 2502).
+   * Returns a random successor, or null. Early in a term, the leader does not know which members have a replica. With a fixed choice, two
+   * members without a replica could pass leadership back and forth forever (simulator seed 2502).
    */
   #drawSuccessor(): MemberId | null {
     const successors = this.#successors();

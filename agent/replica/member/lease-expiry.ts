@@ -13,11 +13,11 @@ import type { Proposer } from "./proposer.ts";
 
 /** A new leader expires no leases for this long, so that clients have time to find it. */
 const GRACE_MS = 5_000;
-/** The delay between log entries while work remains. */
+/** The delay between two `lease-expire` entries while work remains. */
 const AGAIN_MS = 250;
 /** The delay after a rejected entry. */
 const RETRY_MS = 5_000;
-/** Sleeps are capped because the wall clock can be adjusted. Also, Node fires timers longer than 24 days immediately. */
+/** The longest sleep. It is capped because the wall clock can be adjusted, and because Node fires a timer of over 24 days immediately. */
 const SLEEP_MS_MAX = 60_000;
 /** A shift this large between the wall clock and the monotonic clock counts as a clock adjustment. */
 const STEP_MS_MIN = 1_000;
@@ -45,9 +45,9 @@ interface Period {
  * Expires etcd leases on the leader. Its `lease-expire` entries also delete compacted history, so that cleanup finishes even if no client
  * writes. No timer runs while there is no such work.
  *
- * Leases expire by the leader's wall clock. Holders cannot renew during an election, and a new leader's clock may be ahead. So after an
- * election or a clock adjustment, the leader first renews every lease that has ever had a keep-alive. It leaves the other leases
- * alone, because Kubernetes events use them and would never expire in a cluster that changes leaders often.
+ * Leases expire by the leader's wall clock. Clients cannot renew them during an election, and a new leader's clock may be ahead. So after
+ * an election or a clock adjustment, the leader first renews every lease that has ever had a keep-alive. It does not renew leases without a
+ * keep-alive. Kubernetes events use such leases, and would never expire in a cluster that changes leaders often.
  */
 export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;

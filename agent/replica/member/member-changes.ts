@@ -38,7 +38,7 @@ export class MemberChanges {
     this.#haveReplicas = haveReplicas;
   }
 
-  /** True if the member has left the cluster. Its ID can never rejoin, because its vote may have been lost. */
+  /** True if the member has left the cluster. Its ID can never rejoin, because the member may have lost the record of its vote. */
   isRetired(memberId: MemberId): boolean {
     return this.#options.applier.membership?.retired.includes(memberId) === true;
   }
@@ -140,7 +140,7 @@ function isTarget(applied: AppliedMembership | null, target: ConfigurationTarget
   return isSameSet(voters, target.voters) && isSameSet(learners, target.learners);
 }
 
-/** The error for too few new voters with a replica. Once the old voters had left, no node might be able to send a snapshot. */
+/** The error for too few new voters with a replica. Such a change could leave no node that is able to send a snapshot. */
 function noReplica(): TrivetError {
   return new TrivetError(
     "no-replica",

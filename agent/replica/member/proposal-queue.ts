@@ -31,7 +31,7 @@ interface Waiting<Result> {
   readonly reject: (error: unknown) => void;
 }
 
-/** Requests that wait to enter the leader's log, in order of arrival. Each leaves the queue at its deadline. */
+/** Requests that wait to enter the leader's log, in order of arrival. A request is rejected if it is still waiting at its deadline. */
 export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
   readonly #options: ProposalQueueOptions;
   readonly #waiting = new Map<Request, Waiting<Result>>();
@@ -44,7 +44,7 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     return this.#waiting.size;
   }
 
-  /** Oldest first. The iterator also yields requests that arrive later. */
+  /** Iterates over the waiting requests, oldest first. The iterator also yields requests that are added during the iteration. */
   requests(): IterableIterator<Request> {
     return this.#waiting.keys();
   }
@@ -67,7 +67,7 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     });
   }
 
-  /** Settles the request with the outcome of `enter`. Returns false if that throws, or if the request has already left the queue. */
+  /** Dequeues the request and settles it with the outcome of `enter`. Returns false if `enter` throws or the request was not queued. */
   settle(request: Request, enter: () => Result): boolean {
     const waiting = this.#take(request);
     try {

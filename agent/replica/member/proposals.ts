@@ -18,12 +18,11 @@ interface Pending {
 }
 
 /**
- * Tracks this leader's commands until they are applied. Only applied entries decide their outcome. When the entry at index j with term T is
- * applied, the proposal (j, T) has succeeded. Pending proposals with a lower term have failed, because terms never decrease along a log
- * (Raft 5.3).
+ * Tracks this leader's commands until they are applied. When an entry is applied, the proposal with the same index and term has succeeded.
+ * All pending proposals with a lower term have then failed, because terms never decrease along a log (Raft 5.3).
  *
- * Removing an entry from this member's own log decides nothing. Another member may still have it, win an election and commit it (Raft
- * figure 8).
+ * A proposal does not fail just because its entry is removed from this member's log. Another member may still have the entry, win an
+ * election and commit it (Raft figure 8).
  */
 export class Proposals {
   /** The pending proposals. Insertion order is also log order, because a leader only appends and terms only increase. */
@@ -57,8 +56,8 @@ export class Proposals {
   }
 
   /**
-   * Call this after installing a snapshot at `position`. Proposals up to that index have an unknown outcome. Later proposals with a lower
-   * term have failed.
+   * Call this after installing a snapshot at `position`. Proposals up to that index have an unknown outcome. Proposals after that index
+   * have failed if their term is lower than the snapshot's.
    */
   restored(position: LogPosition): void {
     for (const [key, { index, term, reject }] of this.#waiting) {

@@ -26,7 +26,7 @@ export interface ReplicaStatus {
   /** Set while received entries are waiting for space in the log. */
   readonly entryWait: EntryWait | null;
   readonly voters: readonly MemberId[];
-  /** The old voters of a joint configuration, in which both sets need a majority. Otherwise empty. */
+  /** During joint consensus, the old set of voters. Decisions then need a majority of both `voters` and `outgoing`. Otherwise empty. */
   readonly outgoing: readonly MemberId[];
   readonly learners: readonly MemberId[];
   /** The effective timing. It is slower than configured if the measured links or disks require that. */
@@ -34,7 +34,7 @@ export interface ReplicaStatus {
   /** The leader's view of the other members. Null on a follower. */
   readonly peers: readonly PeerStatus[] | null;
   readonly snapshot: SnapshotProgress | null;
-  /** The additional free space that a pending snapshot download needs, or 0 if none is blocked. */
+  /** The additional free space that a pending snapshot download needs, or 0 if no download is waiting for space. */
   readonly snapshotLackBytes: number;
   /** Why this member's replica is out of service, or null if it is in service. */
   readonly replicaFault: ReplicaFault | null;
@@ -44,11 +44,11 @@ export interface ReplicaStatus {
 
 /**
  * The database counts as stuck after this long, which is twice `DRY_RUN_MS`. A normal batch of writes or a worker restart takes less, even
- * on slow hardware. Building an index on a large table may take longer, but it delays every node alike.
+ * on slow hardware. Building an index on a large table may take longer, but that delays all nodes equally.
  */
 const STUCK_MS = 10_000;
 
-/** True if the database is not responding, because it hangs or is applying a long entry. */
+/** True if the database is not responding, because it hangs or is applying a slow entry. */
 export function isStuck({ stalledMs }: Pick<ReplicaStatus, "stalledMs">): boolean {
   return stalledMs > STUCK_MS;
 }

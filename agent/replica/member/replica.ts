@@ -23,7 +23,7 @@ import type { Brake } from "./proposal-queue.ts";
 import { Proposer } from "./proposer.ts";
 import type { ReplicaStatus } from "./replica-status.ts";
 
-/** When the scope closes, pending reads reject with `stopping` and pending writes with `outcome-unknown`. */
+/** When the scope closes, pending reads reject with `stopping` and pending writes reject with `outcome-unknown`. */
 export interface ReplicaOptions
   extends Context,
     Pick<
@@ -89,7 +89,7 @@ export class Replica {
     scope.defer(() => waiters.fail(stopping()));
     this.#storeScope = scope.child();
     const storeContext = { ...options, scope: this.#storeScope };
-    // Everything in the databases is committed. The log's commit index may be lower, because it is only saved with a later write.
+    // Every entry in the databases is committed. The commit index in the log may be lower, because it is only saved with a later write.
     const commit = Math.max(recovered.hardState.commit, store.newest.index);
     const consensus = new Consensus({
       ...options,
@@ -134,7 +134,7 @@ export class Replica {
       retainBytes: options.logRetainBytes,
       log: raft,
       appliedIndex,
-      // Keep the log while the store has no Raft configuration yet, or the replica is out of service. The log then has the only copy.
+      // Drop no entries while the replica is out of service or the store has no Raft configuration yet: the log then has the only copy.
       mayDrop: () => state.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
@@ -157,7 +157,7 @@ export class Replica {
       hasPendingProposals: () => this.proposer.hasPendingProposals,
     });
     this.members = new MemberChanges({ ...parts, applier, leadership: this.leadership, reads: this.reads });
-    // The database was wiped or is very old. There is a gap between its last entry and the start of the log.
+    // If there is a gap between the database's last entry and the start of the log, the database was wiped or is very old.
     if (store.applied.index < recovered.base.index) snapshots.quarantine("empty");
   }
 
@@ -194,8 +194,8 @@ export class Replica {
   }
 
   /**
-   * True if this member has an intact replica with everything committed before the current term. Applying an entry of the current term
-   * proves that.
+   * True if this member's replica is intact and has everything that was committed before the current term. The replica is known to have all
+   * of that once it has applied an entry of the current term.
    */
   get hasIntactReplica(): boolean {
     const { leader, term } = this.raft;
@@ -204,12 +204,12 @@ export class Replica {
   }
 
   /**
-   * True if this member has all data up to the committed entry at `position`, in an intact replica plus the log that follows it. A gap
-   * between the replica and the log counts as the replica fault `empty`.
+   * True if the replica is intact, and the replica and the log together have all data up to the committed entry at `position`. A gap
+   * between them needs no separate check, because it causes the replica fault `empty`.
    */
   holds(position: LogPosition): boolean {
     const { applied, terms } = this.#options.store;
-    // The store may still know the terms of entries that the log has dropped.
+    // Compare with the store's terms too, because the store may still know the terms of entries that the log has dropped.
     if (contradicts({ position: applied, terms }, position)) return false;
     return this.state.isIntact && this.raft.holds(position);
   }
@@ -226,7 +226,7 @@ export class Replica {
     return () => this.#installedListeners.delete(listener);
   }
 
-  /** Applies entries sooner while `isWatched` returns true. */
+  /** Shortens the delay for batching entries while `isWatched` returns true, which means that a client is waiting for changes. */
   hurryWhile(isWatched: () => boolean): void {
     this.#applier.isWatched = isWatched;
   }
@@ -243,8 +243,8 @@ export class Replica {
   }
 
   /**
-   * Detaches from a failed store. The member stops handling commands and no longer counts as having the data, but its log keeps running. It
-   * can still transfer leadership before the scope closes.
+   * Detaches from a failed store. The member stops handling commands and no longer counts as having the data, but it still replicates the
+   * log. The member can still transfer leadership before the scope closes.
    */
   leaveStore(): void {
     void this.#storeScope.close();
@@ -290,8 +290,8 @@ export class Replica {
 
   #backpressure(): Brake | null {
     const boundBytes = logBoundBytes(this.#options.logRetainBytes);
-    // Limit uncommitted entries to half of the log's bound. A quorum may depend on a member that needs a snapshot first, and the log must
-    // have room for the entries that follow that snapshot.
+    // Limit uncommitted entries to half of `boundBytes`. Committing them may require a member that must first receive a snapshot, so the
+    // log needs spare room for the entries that follow that snapshot.
     if (this.raft.uncommittedBytes > boundBytes / 2) {
       // mark: replica: writes wait for a majority
       return "majority";
@@ -301,13 +301,13 @@ export class Replica {
       return "database";
     }
     if (!this.#waitsForReceiver) return null;
-    // Let the log grow from half its bound to the full bound in step with the snapshot transfer, so that writes slow down but do not stop.
+    // Raise the log's size limit from 50% to 100% of `boundBytes` as the snapshot is sent, so that writes slow down but do not stop.
     if (this.raft.logBytes <= (boundBytes * (1 + this.snapshots.server.sentShare)) / 2) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
   }
 
-  /** True if writes wait for a snapshot's receiver. Only the leader can delay writes; on other members, a full log ends the transfer. */
+  /** True if a full log delays writes for a snapshot's receiver. Only a leader can do that; other members end the transfer instead. */
   get #waitsForReceiver(): boolean {
     return this.raft.role === "leader" && this.snapshots.server.isActive;
   }

@@ -60,8 +60,8 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
         return plan.complete(result);
-      // The counts differ, so this is a retry that got the first attempt's results. That attempt dropped tables, so it was planned for
-      // another schema, with another number of statements. Rebuild that plan to match the results to the client's statements.
+      // The number of results does not match, so this is a retry that got the first attempt's results. That attempt was planned before it
+      // dropped its tables, so its plan had a different number of statements. Rebuild that plan to interpret the results.
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, {
         wantsTransaction,

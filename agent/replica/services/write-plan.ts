@@ -27,7 +27,7 @@ interface WritePlan {
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
-/** True if the request must not be merged with others, because one of its statements may affect all the rest. May give false positives. */
+/** True if the request cannot be batched with other requests, because its statements may affect them. May give false positives. */
 export function mustRunAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
@@ -38,7 +38,6 @@ const UNUSED_PRAGMA = errorResult(
 );
 
 export interface WriteContext {
-  /** The client asked for a transaction. */
   readonly wantsTransaction: boolean;
   /** Returns true if deleting from `table` (in lower case) may delete or change rows in other tables. */
   readonly actsOnDelete: (table: string) => boolean;
@@ -78,7 +77,7 @@ export function planWrite(
   /** The result that is known in advance for each statement, or null if the statement must run. */
   const presets = checks.map((check, nth) => {
     if (isSkipped(check, nth)) return NOTHING_CHANGED;
-    // A scoped PRAGMA is useless without a later write, so reject it. Allow it in a script with BEGIN and COMMIT, such as an empty dump.
+    // Reject a scoped PRAGMA that no write follows, because it is useless. Scripts with BEGIN and COMMIT are exempt: a dump may be empty.
     if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
     return statementRefusal(check) ?? (check.ok ? check.result : null);
   });
@@ -144,8 +143,8 @@ const HINT_AT_DROP =
  *   stay, and the drop fails unless another table takes over the name. This protects a client that rebuilds a table in separate requests.
  * - A transaction that creates and fills tables, like a dump, may insert rows before the rows that they reference.
  *
- * Once the client has sent PRAGMA foreign_keys=ON itself, statements are wrapped only if they replace a dropped table. drizzle-kit needs
- * that, because it turns foreign keys back on after the first of several table rebuilds.
+ * After the client's own PRAGMA foreign_keys=ON, foreign keys are turned off only around statements that replace a dropped table.
+ * drizzle-kit needs this exception, because it turns foreign keys back on after the first of several table rebuilds.
  */
 function relaxForeignKeys(
   given: readonly SqlStatement[],
@@ -195,7 +194,7 @@ function findRelaxed(
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
-  /** When this request renames a table that foreign keys reference, its new name is added here, because the keys follow the rename. */
+  /** The new names of tables that this request renames and that foreign keys reference. A foreign key follows its table's rename. */
   const renamed = new Set<string>();
   const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
@@ -229,7 +228,7 @@ function createdTable(tokens: SqlTokens): string {
   return tokens.text(tokens.isOperator(at + 1, ".") ? at + 2 : at).toLowerCase();
 }
 
-/** True if the statements create or replace tables with foreign keys and then insert rows, without deleting any. */
+/** True if the statements look like a dump: they create or replace tables with foreign keys, then insert rows, and delete no rows. */
 function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]): boolean {
   const hasKeys = (check: SqlCheck, nth: number): boolean =>
     check.ok && check.traits.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
@@ -238,7 +237,7 @@ function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]
   return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isDumpStatement);
 }
 
-/** True unless the statement deletes or updates user rows (DROP is allowed). Foreign keys can then be checked once, at the end. */
+/** False if the statement deletes or updates user rows (DROP is allowed). Such a statement cannot defer foreign key checks to the end. */
 export function isDumpStatement(check: SqlCheck): boolean {
   if (!check.ok) return true;
   const { verb, mayRemove, table } = check.traits;
@@ -248,7 +247,7 @@ export function isDumpStatement(check: SqlCheck): boolean {
 /** Enough tokens for a whole DROP TABLE or ALTER TABLE ... RENAME TO statement. */
 const DROP_OR_RENAME_TOKENS = 16;
 
-/** If a statement failed, marks all others as `undone`. The client did not ask for a transaction, so it would assume they applied. */
+/** If a statement failed, marks all others as `undone`, because a client that asked for no transaction would assume they were applied. */
 function markUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];
@@ -275,8 +274,8 @@ function frameOf(check: SqlCheck): "begin" | "end" | undefined {
 }
 
 /**
- * Finds PRAGMAs that turn foreign keys on between BEGIN and COMMIT after they were turned off. SQLite ignores such a PRAGMA, so the
- * following statements may rely on foreign keys staying off.
+ * Returns the indexes of PRAGMAs that turn foreign keys back on between BEGIN and COMMIT. These must be skipped, because SQLite ignores
+ * such a PRAGMA, and so the statements after it may rely on foreign keys staying off.
  */
 function findIgnoredPragmas(
   statements: readonly SqlStatement[],

@@ -21,7 +21,7 @@ export interface ReplicaStateOptions extends Context {
   readonly store: Store;
   readonly raft: Consensus["raft"];
   readonly applier: Applier;
-  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten. `logRestored` is called once it has been. */
+  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten; `logRestored` is called after that. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
@@ -39,7 +39,7 @@ type State =
  *
  *     hold the applier -> install -> consensus.restore -> release -> the log is durable -> finishInstall
  *
- * A crash leaves either the old replica, or the new one with a marker from which `alignLog` repairs the log.
+ * A crash leaves either the old replica, or the new replica with a `pendingInstall` marker. `alignLog` uses the marker to repair the log.
  */
 export class ReplicaState {
   readonly #options: ReplicaStateOptions;
@@ -87,15 +87,15 @@ export class ReplicaState {
     );
   }
 
-  /** Stops applying entries. Resolves once the store has finished its current batch. */
+  /** Takes the replica out of service and stops applying entries. Resolves once the store has finished its current batch. */
   leaveService(fault: ReplicaFault): Promise<void> {
     this.#state = { kind: "faulty", fault };
     return this.#options.applier.hold("snapshot");
   }
 
-  /** Resumes with the same replica. The store must have finished its batch. */
+  /** Puts the existing replica back into service, without a snapshot. The store must have finished its batch. */
   returnToService(): void {
-    // The fault may have interrupted a snapshot installation, so finish that. The exception is `doubtful`, which never arises during one.
+    // The fault may have interrupted a snapshot installation, so finish that now. Only `doubtful` never interrupts an installation.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
     this.#options.applier.release("snapshot");
     this.#maybeFinishInstall();
@@ -118,7 +118,7 @@ export class ReplicaState {
           "snapshot-unfit",
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
-      // Check again that the snapshot is new enough, because the last applied batch may have overtaken it. Later entries are harmless.
+      // Check the snapshot's index again, because the last applied batch may have overtaken it. Unapplied entries after it are harmless.
       const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(
@@ -130,7 +130,7 @@ export class ReplicaState {
       const waitsForLog = restore({ ...position, configuration });
       // mark: replica: a snapshot was installed
       logger.log("info", "Snapshot installed.", { index: position.index, reason: request.reason });
-      // If this snapshot does not change the log, keep `#logFollowsTo`: the log may still be moving its base to an earlier snapshot.
+      // If this snapshot needs no log rewrite, leave `#logFollowsTo` unchanged: the rewrite for an earlier snapshot may still be running.
       if (waitsForLog) this.#logFollowsTo = position.index;
       // If the agent is stopping, do not finish the installation: the next start needs the store's `pendingInstall` marker.
       if (repairsFault() && !this.#options.scope.isClosed) this.#state = { kind: "installed" };

@@ -34,13 +34,13 @@ const WINDOW_CHUNKS = 4;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
 
-/** The timeout for opening a snapshot. It is long because the source checksums both databases first. A silent source fails sooner. */
+/** The overall timeout for opening a snapshot. It is long because the source first checksums both databases. */
 const OPEN_TIMEOUT_MS = 3_600_000;
-/** The source may be silent for this many request timeouts while it opens a snapshot. */
+/** Opening fails before `OPEN_TIMEOUT_MS` if the source sends nothing for this multiple of `requestTimeoutMs`. */
 const OPEN_SILENT_TIMEOUTS = 1.5;
 
 const NOTICE_TIMEOUT_MS = 1_000;
-/** How often the receiver tells the source that it is still installing. The source tolerates several lost notices. */
+/** How often the receiver notifies the source that it is still installing. The source tolerates several lost notices. */
 const INSTALLING_MS = 1_000;
 
 export interface SnapshotProgress {
@@ -78,7 +78,7 @@ export class SnapshotDownload {
     this.#heardMs = options.clock.nowMs();
   }
 
-  /** Null unless chunks are being received. */
+  /** The download's progress while chunks are being received. Null at all other times. */
   get progress(): SnapshotProgress | null {
     return this.#progress;
   }
@@ -125,7 +125,7 @@ export class SnapshotDownload {
         this.#progress = { source, position, receivedBytes, totalBytes };
       }
     };
-    // The first failure stops all workers. They must have ended before the caller discards `receiver`.
+    // The first failure aborts all workers. Wait for all of them even then, so that none is writing when the caller discards `receiver`.
     await Promise.all(
       Array.from({ length: WINDOW_CHUNKS }, () => work().catch((error) => this.abort(error))),
     );
@@ -189,7 +189,7 @@ export class SnapshotDownload {
     }
   }
 
-  /** Best effort: if the notice is lost, the source times out. */
+  /** Sends a notice to the source. Failures are only logged, because the source times out if a notice is lost. */
   async #notify(method: string): Promise<void> {
     if (this.#opened === null) return;
     const { transport, logger } = this.#options;

@@ -29,9 +29,9 @@ const RETRY_MIN_MS = 100;
 const RETRY_MAX_MS = 3_000;
 /** How long to retry a chunk when giving up is cheap: a better source exists, or the old replica can go back into service. */
 const SHORT_RETRY_MS = 3_000;
-/** After a change of leader, a download is aborted if its source is silent for this long. It may be cut off, like the old leader. */
+/** After a leader change, a download is aborted if its source is silent for this long: the source may be cut off, like the old leader. */
 const SILENT_MS = 1_000;
-/** After this many failures to replace a corrupt replica, the rest go to the debug log. It may take days to find an intact source. */
+/** After this many failures to replace a corrupt replica, the log level drops to debug. Finding an intact source may take days. */
 const LOGGED_FAILURES = 8;
 
 export interface SnapshotManagerOptions
@@ -47,15 +47,15 @@ export interface SnapshotManagerOptions
 interface Attempt {
   readonly request: SnapshotRequest;
   readonly download: SnapshotDownload;
-  /** The node that was the best source when this attempt began. The attempt itself may use another one. */
+  /** The node that was the best source when this attempt began. `download` may use a different source after failed attempts. */
   readonly preferred: string | undefined;
 }
 
 /**
  * Replaces this member's replica with a snapshot if it is too far behind or cannot be trusted, and sends snapshots to other members.
  *
- * A replica with a corrupt page is never sent to others, but stays in service until an intact snapshot is open and fits on the disk. It
- * returns to service if that download fails. The member keeps its vote, because the page does not affect its log.
+ * A replica with a corrupt page is never sent to others. It stays in service until a source offers an intact snapshot that fits on the
+ * disk, and returns to service if the download fails. The member keeps its vote, because the corrupt page does not affect the log.
  */
 export class SnapshotManager {
   readonly state: ReplicaState;
@@ -124,7 +124,7 @@ export class SnapshotManager {
     void this.#leaveService("forked");
   }
 
-  /** Pauses fetching and discards a partial download, which may have filled the disk. A complete one is still installed, to free space. */
+  /** Pauses fetching. Discards a partial download, which may have filled the disk, but installs a complete one, which frees space. */
   pauseFetching(): void {
     this.#isPaused = true;
     this.#attempt?.download.abort(
@@ -207,7 +207,7 @@ export class SnapshotManager {
     }
   }
 
-  /** Opens a snapshot at the source, and rejects unless it fits on the disk and includes this member's history. */
+  /** Opens a snapshot at the source. Rejects if the snapshot does not fit on the disk, or contradicts this member's committed entries. */
   async #open({ request, download }: Attempt): Promise<OpenedSnapshot> {
     const { raft, onForked } = this.#options;
     const opened = await download.open(minSnapshotIndex(request, this.#member()));
@@ -228,8 +228,8 @@ export class SnapshotManager {
   }
 
   /**
-   * Returns true if a snapshot of `bytes` fits, or if the disk does not respond. Updates `lackBytes`. After the download, the free space
-   * plus the log's current size must cover both the disk's watermark and the sum of `reserveBytes` and `logBytesMax`.
+   * Returns true if a snapshot of `bytes` fits, or if the disk does not respond. Updates `lackBytes`. The download must leave room for the
+   * disk's watermark, or for `reserveBytes` plus `logBytesMax` if that is more. The log's current size counts towards that room.
    */
   async #fits(bytes: number): Promise<boolean> {
     const { disk, raft, logBytesMax } = this.#options;
@@ -277,7 +277,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** Returns this member's diverged replica to service. Called when the snapshot source is corrupt, so the local data may be correct. */
+  /** Puts a diverged replica back into service. Called when the source's replica proves corrupt, since local data may then be correct. */
   async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.

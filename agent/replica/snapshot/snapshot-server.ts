@@ -25,7 +25,7 @@ export const SNAPSHOT_OPEN = "snapshot/open";
 export const SNAPSHOT_READ = "snapshot/read";
 /** The receiver repeats this while it installs the snapshot. The body is the transfer's ID, as `text`. */
 export const SNAPSHOT_INSTALLING = "snapshot/installing";
-/** Tells the source that the receiver no longer needs the snapshot. The body is the transfer's ID, as `text`. */
+/** Notifies the source that the receiver no longer needs the snapshot. The body is the transfer's ID, as `text`. */
 export const SNAPSHOT_CLOSE = "snapshot/close";
 
 /** A chunk and its envelope fit in one datagram, so a chunk is never fragmented. */
@@ -66,12 +66,12 @@ const manifest = where(
         new Set(files.map(({ name }) => name)).size === files.length,
     ),
   }),
-  // The receiver's log will end at the snapshot's position.
+  // The receiver's log will end at the snapshot's position, so the configuration must not come from a later entry.
   "a membership that is not newer than the snapshot",
   ({ position, configuration }) => (configuration?.index ?? 0) <= position.index,
 );
 
-/** The snapshot must include the log entry `minIndex`. */
+/** Asks for a snapshot that includes the log entry at `minIndex`. */
 export const OPEN_REQUEST = struct({ clusterId: text, minIndex: uint });
 export const OPEN_RESPONSE = struct<OpenedSnapshot>({ id: text, manifest });
 export const CHUNK_REQUEST = struct({
@@ -98,7 +98,7 @@ export function decodeChunk(body: Uint8Array, length: number): Uint8Array {
 
 /** A receiver counts as stalled after this many request timeouts without progress (5 s on a LAN), which allows for two lost attempts. */
 const STALL_TIMEOUTS = 2.5;
-/** A receiver that reports that it is installing the snapshot counts as making progress, but only for this long. */
+/** A receiver's `SNAPSHOT_INSTALLING` notices count as progress, but only for this long after the first one. */
 const INSTALL_MS_MAX = 120_000;
 const ID_BYTES = 8;
 
@@ -118,7 +118,7 @@ interface Transfer {
   readonly ended: AbortController;
   /** In `following`, the snapshot is closed, and the receiver is fetching the log entries after it. */
   phase: "opening" | "sending" | "following";
-  /** The index of the snapshot's last entry (only a lower bound in `opening`). In `following`, the last index that the receiver has. */
+  /** The index of the snapshot's last entry. In `opening`, this is only a lower bound. In `following`, it is the receiver's last index. */
   index: number;
   /**
    * The commit index when the `following` phase began, or 0 before that. The receiver's progress counts only up to this index. Otherwise a
@@ -127,7 +127,7 @@ interface Transfer {
   catchUpIndex: number;
   /** The open snapshot. Null except in the `sending` phase. */
   snapshot: StoreSnapshot | null;
-  /** The furthest offset that was read, over all files. Reading a chunk again is not progress. */
+  /** The furthest offset that the receiver has read, as if the files were concatenated. Rereading a chunk does not count as progress. */
   sentBytes: number;
   installingSinceMs: number | null;
   progressMs: number;
@@ -191,7 +191,7 @@ export class SnapshotServer {
     return this.#reachedIndex(transfer);
   }
 
-  /** Call this after each step of consensus. Counts the entries that a receiver fetches after its snapshot as progress. */
+  /** Call this after each step of consensus. Records progress if the receiver has fetched more of the entries that follow its snapshot. */
   followReceiver(): void {
     const transfer = this.#transfer;
     if (transfer === null || transfer.index >= transfer.catchUpIndex) return;
@@ -232,7 +232,7 @@ export class SnapshotServer {
         transfer.ended.signal,
       );
       assertIntact();
-      // The snapshot must reach the start of this member's log. Otherwise the receiver could not fetch the entries after the snapshot.
+      // The snapshot must not be older than the start of this member's log, or the receiver could not fetch the entries that follow it.
       const usefulIndex = Math.max(minIndex, raft.base.index);
       if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
       throw new TrivetError(
@@ -324,7 +324,7 @@ export class SnapshotServer {
     this.#progressed(transfer);
   }
 
-  /** The current transfer, if it is the one with this ID and receiver, and its snapshot is open. */
+  /** Returns the current transfer if it has this ID and receiver and is in the `sending` phase. Otherwise returns null. */
   #find(receiver: string, id: string): Transfer | null {
     const transfer = this.#transfer;
     return transfer?.id === id && transfer.receiver === receiver && transfer.phase === "sending"

@@ -34,7 +34,7 @@ export interface Grant {
   readonly version: RecordVersion;
 }
 
-/** The cluster keys as a node stores them, so that it uses the right one after a restart. */
+/** The cluster keys as a node stores them, so that it uses the right key after a restart. */
 export interface StoredKeys {
   readonly ring: KeyRing;
   readonly origin: (typeof ORIGINS)[number];
@@ -42,9 +42,9 @@ export interface StoredKeys {
   readonly fileDigest: string | null;
   /** The version of the newest key record that this node has read from the replicated state; null if it has read none. */
   readonly record: RecordVersion | null;
-  /** The version of the key record that granted keys were taken from. Reset to null once this node reads that version or a newer one. */
+  /** If another node granted the keys, the version of their key record. Reset to null once this node reads that version or a newer one. */
   readonly granted: RecordVersion | null;
-  /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
+  /** The ids of the cluster's nodes, according to the last key record. This node accepts grants of newer keys from these nodes. */
   readonly trusted: readonly string[];
 }
 
@@ -119,7 +119,7 @@ export interface KeyReport {
 /** For a node that reports no keys, both fields are read as 0. */
 export const KEY_REPORT = lenientObject<KeyReport>({ newest: uint, inUse: uint }, { newest: 0, inUse: 0 });
 
-/** Returns null for this node and for unreachable nodes. */
+/** Returns the `KeyReport` from a peer's presence. Returns null for this node and for unreachable nodes. */
 export function peerKeyReport(bus: Pick<Bus, "peers">, nodeId: string): KeyReport | null {
   const peer = bus.peers().get(nodeId);
   return peer?.up === true ? KEY_REPORT.read(peer.presence?.extra?.["keys"]) : null;
@@ -138,7 +138,7 @@ export class ClusterKeys {
 
   /**
    * Loads the keys, or returns null if this node has none yet. If the stored keys are corrupt, the node starts over from the key file or
-   * the join token. Rejects with `keys-unreadable` if it has neither, or with a disk error.
+   * the join token. If the node has neither, rejects with `keys-unreadable`. Can also reject with a disk error.
    */
   static async open(options: {
     readonly directory: Directory;
@@ -215,7 +215,7 @@ export class ClusterKeys {
 
   /**
    * Adopts the keys in the cluster's record, and returns true if the key ring changed. The record is ignored if it is stale, if a key from
-   * the operator overrides it, or if this node cannot unwrap the key in use.
+   * the operator overrides it, or if this node cannot decrypt the record's `inUse` key.
    */
   async follow(record: KeyRecord, version: RecordVersion): Promise<boolean> {
     const { record: known, granted, origin, ring: before, trusted: trustedBefore } = this.#stored;
@@ -252,7 +252,7 @@ export class ClusterKeys {
     this.#stored = stored;
   }
 
-  /** Resets `host`. Otherwise a node that leaves before it has read the key record would wait for that cluster at its next start. */
+  /** Resets `host`. Otherwise a node that leaves a cluster before reading its key record would wait for that cluster after a restart. */
   async forgetHost(): Promise<void> {
     this.#stored = { ...this.#stored, granted: null };
     await this.#write(this.#stored);
@@ -268,7 +268,7 @@ export class ClusterKeys {
     }
   }
 
-  /** Returns null if this node cannot obtain the key in use. */
+  /** Decrypts the record's keys. Returns null if this node cannot obtain the key that the record marks as `inUse`. */
   #unwrapRing({ clusterId, keys: recorded, inUse, revoked }: KeyRecord): KeyRing | null {
     const keys = recorded.flatMap((each) => this.#unwrap(each, clusterId) ?? []);
     return keys.some(({ number }) => number === inUse) ? { keys, inUse, revoked } : null;
@@ -283,7 +283,7 @@ export class ClusterKeys {
   }
 }
 
-/** The leader compares key IDs on each tick, and deriving one is expensive. */
+/** Caches `hexKeyId`, because the leader compares key IDs on each tick, and deriving an ID is expensive. */
 const hexKeyIds = new WeakMap<Uint8Array, string>();
 
 /** Returns the hex id under which the key record lists this key. */

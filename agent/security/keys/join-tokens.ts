@@ -22,7 +22,7 @@ export interface JoinToken {
   readonly cluster: string;
   /** An Ed25519 private key. A signature with it proves possession of the token. The cluster stores only the public key's id. */
   readonly key: KeyObject;
-  /** The ids of the nodes whose responses are trusted. This prevents an attacker from luring the new node into another cluster. */
+  /** The ids of the nodes that the new node accepts keys from. This prevents an attacker from luring the new node into another cluster. */
   readonly members: readonly string[];
   /** The URLs of the brokers through which the nodes in `members` can be reached. */
   readonly brokers: readonly string[];
@@ -61,7 +61,7 @@ export function parseJoinToken(text: string): JoinToken | undefined {
   return { cluster, key, members: ids.map((id) => Buffer.from(id).toString("hex")), brokers };
 }
 
-/** Each valid join token is stored as an object `token//ID` with a JSON body. */
+/** Each valid join token is stored as an object of this kind, under the token's id, with an empty namespace and a JSON body. */
 const TOKEN_KIND = "token";
 const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
@@ -118,7 +118,7 @@ export class JoinTokens {
     return (await this.#objects.list(where)).objects.map(readToken);
   }
 
-  /** `wanted` is an id or a unique prefix of one. Rejects with `unknown-token`, and as `ObjectsService` does. */
+  /** Revokes the token whose id starts with `wanted`. Rejects with `unknown-token` unless exactly one matches, or like `ObjectsService`. */
   async revoke(wanted: string): Promise<string> {
     const found = (await this.list()).filter(({ id }) => wanted !== "" && id.startsWith(wanted));
     const [token] = found;
@@ -149,8 +149,9 @@ export class JoinTokens {
    * Deletes expired tokens, and resolves with the number of tokens found. The leader calls this periodically. Rejects like
    * `ObjectsService`.
    *
-   * Each token's deadline is tracked on the monotonic clock, so setting the wall clock does not affect it. The stored expiry date only lets
-   * a new leader work out that deadline. During `JUST_STARTED_MS` the wall clock may be wrong, so the date is read again on every call.
+   * Each token's deadline is tracked on the monotonic clock, so setting the wall clock does not affect it. The stored expiry date exists so
+   * that a new leader can compute that deadline. For `JUST_STARTED_MS` after startup the wall clock may be wrong, so during that time the
+   * deadline is recomputed from the date on every call.
    */
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
@@ -217,8 +218,8 @@ export async function revocationWrite(
 }
 
 /**
- * Returns the writes that accompany the permanent removal of a node: `revocationWrite`, and the deletion of all join tokens, because the
- * node may still have a token that it joined with or created. Returns none without a cluster key. Rejects as `ObjectsService.get` does.
+ * Returns the writes for removing a node permanently, or none if the cluster has no key record. Besides `revocationWrite`, they delete all
+ * join tokens, because the node may still have a token that it joined with or created. Rejects as `ObjectsService.get` does.
  */
 export async function revokeNode(
   nodeId: string,

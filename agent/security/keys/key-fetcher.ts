@@ -57,7 +57,7 @@ function isNewer(one: RecordVersion, other: RecordVersion | null): boolean {
   return other === null || one.clusterId !== other.clusterId || one.revision > other.revision;
 }
 
-/** The timeout for a key request with a join token. It allows for an election, because the cluster must commit the token's use. */
+/** The timeout for a key request with a join token. The cluster must commit the token's use, which may require an election first. */
 const TOKEN_TIMEOUT_MS = 5_000;
 const TOKEN_RETRY_MS = 2_000;
 const LOG_EVERY = 30;
@@ -80,8 +80,8 @@ interface TokenFetchOptions extends Pick<Requester, "tls" | "clock"> {
 }
 
 /**
- * Fetches the cluster keys with a join token. A new node retries indefinitely. A node that already has keys tries only briefly and then
- * keeps them, since its token may be a leftover. Rejects with the signal's reason, or with a disk error.
+ * Fetches the cluster keys with a join token. A new node retries indefinitely. A node that already has keys gives up after `KNOWN_MS` and
+ * keeps its keys, since its token may be left over from an earlier join. Rejects with the signal's reason, or with a disk error.
  */
 export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<ClusterKeys> {
   const { token, brokers, tls, identity, directory, known, isOther, clock, logger, signal } = options;
@@ -90,7 +90,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
   const knownEndMs = clock.nowMs() + KNOWN_MS;
   let tries = 0;
   return retry(options, TOKEN_RETRY_MS, async () => {
-    // Use a new nonce for each attempt, since a late response to an earlier one may contain a retired key.
+    // Use a new nonce for each attempt, since a late response to an earlier attempt may contain a retired key.
     const request = new KeyRequest({ cluster, identity, token: token.key });
     const granted = new AbortController();
     const requestVia = async ({ url, login }: (typeof brokers)[number]) => {

@@ -13,7 +13,7 @@ import { KEY_RECORD, KEY_RECORD_BODY, putKeyRecord, readKeyRecord } from "./key-
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
 
 const TIMEOUT_MS = 5_000;
-/** How long to go without a leader before requesting keys. It is longer than an election, during which having no leader is normal. */
+/** A node requests keys after this long without a leader. The delay is longer than an election, which should trigger no request. */
 const LEADERLESS_MS = 2_000;
 const FETCH_PAUSE_MS = 3_000;
 
@@ -43,7 +43,7 @@ export interface KeyStatus {
 export class KeyManager {
   readonly tokens: JoinTokens;
   readonly #options: KeyManagerOptions;
-  /** When this node began to suspect that its key is outdated: it has no leader, and cannot decrypt some members' messages. */
+  /** The time since which this node has had no leader and has failed to decrypt some members' messages. That suggests an outdated key. */
   #outdatedSinceMs: number | null = null;
   /** The earliest time for the next attempt to fetch keys. Infinite while a fetch is running. */
   #nextFetchMs = Number.NEGATIVE_INFINITY;
@@ -78,7 +78,7 @@ export class KeyManager {
   }
 
   /**
-   * Asks the leader to rotate the cluster key. Resolves before the rotation happens, with the number of the current key. Rejects with
+   * Asks the leader to rotate the cluster key. Resolves with the number of the current key, without waiting for the rotation. Rejects with
    * `busy` if the cluster has not recorded its first key yet, and with the errors of `ObjectsService`.
    */
   rotate(): Promise<number> {
@@ -129,7 +129,7 @@ function notRecorded(): TrivetError {
 
 /** The maximum number of objects in the key record's `ObjectMirror`. The mirror loads every object of that kind, so all must fit. */
 const OBJECTS_MAX = 16;
-/** How often the key record is applied again, to retry saving keys after a failed write. Changes to the record apply at once. */
+/** How often the key record is reapplied, which retries a failed attempt to save the keys. A changed record is applied at once. */
 const REAPPLY_MS = 60_000;
 
 interface KeyFollowOptions extends Pick<KeyManagerOptions, "scope" | "logger" | "clusterId" | "keys"> {
@@ -158,7 +158,10 @@ async function applyKeyRecord(object: StoredObject | undefined, options: KeyFoll
   onRing();
 }
 
-/** Limits key requests per member, and for all non-members together. Anyone can send one, and each costs up to two signature checks. */
+/**
+ * The rate limit on key requests. It applies to each member separately, and to all non-members together. It is needed because anyone can
+ * send a request, and each request costs up to two signature checks.
+ */
 const REQUEST_RATE = { burst: 20, intervalMs: 50 };
 
 interface KeyGrantOptions extends Pick<KeyManagerOptions, "scope" | "clock" | "logger" | "cluster" | "keys"> {
@@ -176,7 +179,7 @@ export function grantKeys(options: KeyGrantOptions): void {
     const request = readKeyRequest(payload, { cluster, nodeId: keys.nodeId }, isWithinRate);
     if (request === null || !(await isEntitled(request, options))) return;
     const { ring, record: version, origin } = keys;
-    // Send only keys read from the key record. If this node got its keys from a peer, its list of removed nodes may be older than the keys.
+    // Send only keys that came from the key record. If the keys came from a peer, this node's list of removed nodes may be out of date.
     if (version === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });

@@ -16,7 +16,7 @@ export const KEY_RECORD: Parameters<ObjectsService["get"]>[0] = {
  * - keys 6, in use 6: the old key is no longer accepted.
  */
 export interface KeyRecord {
-  /** The cluster that the keys are wrapped for. Recovery gives the cluster a new id, and the keys are then wrapped again. */
+  /** The cluster id that is bound into each wrapped (encrypted) key. Recovery changes the id, so the keys are then wrapped again. */
   readonly clusterId: string;
   /** Oldest first. */
   readonly keys: readonly RecordedKey[];
@@ -39,13 +39,13 @@ export interface RecordedKey {
 
 /** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
-  // Do not request a second rotation for a node that is already removed. The pending rotation's new key is never sent to that node.
+  // Do not request a second rotation for a node that is already removed, because the pending rotation never gives it the new key.
   if (isKeyCompromised(record) && record.revoked.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
   return { ...record, nodes, revoked: [...new Set([...record.revoked, nodeId])], isDue: true };
 }
 
-/** True while a removed node still knows a valid cluster key. The node itself is ignored, but it could use the key under a new identity. */
+/** True while a removed node still knows a valid cluster key. Its messages are ignored, but it could use the key under a new identity. */
 export function isKeyCompromised({ revoked, keys, isDue }: KeyRecord): boolean {
   return revoked.length > 0 && (isDue || keys.length > 1);
 }

@@ -17,7 +17,7 @@ import {
 import { wrapKey } from "./wrapped-key.ts";
 
 const TIMEOUT_MS = 5_000;
-/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `fetchMissedKeys`. */
+/** The longest that each stage of a rotation waits for reachable nodes. A node that misses the rotation uses `fetchMissedKeys` later. */
 const STAGE_MS_MAX = 30_000;
 
 interface KeyRotationOptions extends Pick<Context, "clock" | "logger"> {
@@ -42,12 +42,12 @@ export class KeyRotation {
   }
 
   /**
-   * Takes the next step, if any. Call it only on a leader that has applied all entries from earlier terms. `nodeIds` lists the cluster's
-   * members. `version` must change whenever an object does. Rejects as `ObjectsService` does.
+   * Takes the next step of this work, if any. Call it only on a leader that has applied all entries from earlier terms. `nodeIds` lists the
+   * cluster's members. `version` must change whenever any cluster object changes. Rejects as `ObjectsService` does.
    */
   async step(nodeIds: readonly string[], version: number): Promise<void> {
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
-    // Look for expired join tokens, unless there were no tokens last time and no object has changed since.
+    // Expire join tokens. This can be skipped if there were no tokens last time and no object has changed since.
     if (this.#tokensSeen.version !== version || this.#tokensSeen.count > 0)
       this.#tokensSeen = { version, count: await this.#tokens.expire(clock) };
     const { record, revision } = await this.#find(version);
@@ -70,8 +70,8 @@ export class KeyRotation {
   }
 
   /**
-   * Rejects with `key-changing` while a removed node still knows a valid key, because it could rejoin under a new identity. Can also reject
-   * like `ObjectsService.get`.
+   * Rejects with `key-changing` while a removed node still knows a valid key, because that node could rejoin under a new identity. Can also
+   * reject like `ObjectsService.get`.
    */
   async requireUncompromisedKey(): Promise<void> {
     const { record } = await readKeyRecord(this.#options.objects, "weak");
@@ -114,8 +114,8 @@ interface KeyStep {
 }
 
 /**
- * Returns the next step towards a single key that all members and no other nodes have. Returns null if there is nothing to do or the leader
- * must wait. Each step is self-contained, so a new leader can resume after any of them.
+ * Returns the next step towards the goal: a single valid key, known to all members and to no other node. Returns null if there is nothing
+ * to do or the leader must wait. Each step is self-contained, so a new leader can resume after any step.
  */
 export function nextKeyRecord(view: KeysView): KeyStep | null {
   const { record, ring, isFromOperator, isOverdue, reports } = view;
@@ -135,8 +135,9 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {
     if (!isDone("inUse")) return null;
-    // Retiring the old key normally ends a revocation. But a node stays revoked if it was removed after the new key was created (`isDue`),
-    // because it knows that key too. It also stays revoked if it is listed as a member again, because it may return only with a join token.
+    // Retiring the old key clears `revoked`, with two exceptions. A node that was removed after the new key was created (`isDue`) stays
+    // revoked because it knows that key too. A node that is listed as a member again stays revoked because it must rejoin with a join
+    // token.
     const revoked = record.revoked.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
     return { record: { ...record, keys: record.keys.slice(-1), revoked }, why: "retired the old key" };
   }

@@ -15,14 +15,14 @@ export interface OperatorRequest {
 
 /**
  * Returns `operator.TIME.SIGNATURE`, which proves that the sender can read the identity key in the agent's data directory. The token is
- * valid for a minute, and only for one method and path at this agent and port. If another program took the port while the agent was down,
- * the tokens that it received are useless: see `isOperatorToken`.
+ * valid for a minute, and only for one method and path at this agent and port. A program that takes over the port while the agent is down
+ * may receive tokens, but cannot use them later: see `isOperatorToken`.
  */
 export function operatorToken(identity: KeyObject, request: OperatorRequest, wallMs: number): string {
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
-/** Verifies a token. Rejects one from before this agent began listening, `upMs` ago, because another program must have received it. */
+/** Verifies a token. The agent began listening `upMs` ago. An older token is rejected, because it must have gone to another program. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
@@ -31,7 +31,7 @@ export function isOperatorToken(
 ): boolean {
   const [prefix, time, proof = ""] = token.split(".");
   const ageMs = wallMs - Number(time);
-  // Accept a token that is up to `AHEAD_MS` in the future: the sender uses this same clock, but it may have been set back since.
+  // Accept a token that is up to `AHEAD_MS` in the future: the sender shares our clock, but the clock may have been set back since.
   if (prefix !== PREFIX || !(ageMs >= -AHEAD_MS && ageMs <= Math.min(LIFE_MS, upMs))) return false;
   const signature = Buffer.from(proof, "hex");
   return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(request, Number(time)));

@@ -31,7 +31,7 @@ export function encryptFor(
   return new Encryptor().encrypt(deriveKey(shared, [once.publicKey, to], purpose), once.publicKey, plain);
 }
 
-/** Converting a private key takes over ten times as long as using it, and a collector decrypts thousands of packets with one. */
+/** Caches converted private keys. Converting takes over ten times as long as using a key, and one key may decrypt thousands of packets. */
 const converted = new WeakMap<KeyObject, AgreementKey>();
 
 /** Decrypts the result of `encryptFor`. Returns null if it was encrypted for another identity or purpose. */

@@ -46,8 +46,8 @@ export class AppFile extends ReplicatedDatabase {
   }
 
   /**
-   * True if a full-text table is buffering writes until the transaction ends. If so, commit before the next command, or its results could
-   * differ between nodes: buffering is visible in changes() and the shadow tables, and nodes commit at different entries.
+   * True if a full-text table is buffering writes until the transaction ends. If so, commit before the next command. The buffering affects
+   * changes() and the shadow tables, and nodes commit at different entries, so that command's results could otherwise differ between nodes.
    */
   get hasVirtualTableOpen(): boolean {
     return this.schema.hasVirtualTable && this.runner.hasVirtualTableOpen();
@@ -79,7 +79,7 @@ export class AppFile extends ReplicatedDatabase {
     this.readers.moveExpiries(ms);
   }
 
-  /** Appends a reset for each table that is captured here, or was in the database that this one has replaced. */
+  /** Appends a reset message to the stream for each table that is captured now, or was captured before the restore (`formerTables`). */
   resetAfterRestore(formerTables: Iterable<string>, timeMs: number): void {
     this.file.begin();
     this.capture.reset([...formerTables, ...this.capture.formats.keys()], timeMs);

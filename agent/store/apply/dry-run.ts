@@ -20,9 +20,9 @@ function writesTooMuch(bytesMax: number): string {
 }
 
 /**
- * See `Store.dryRun`. If the schema changed, the caller must commit afterwards, because a rollback does not reload the query planner's
- * statistics. Throws a `StatementError` if a command must not enter the log. After any other error, such as `too-expensive`, SQLite's
- * transaction has ended and the databases must be reopened.
+ * Runs a batch of commands and rolls it back (see `Store.dryRun`). If the batch changed the schema, the caller must then call `commit`,
+ * because a rollback does not reload the query planner's statistics. Throws a `StatementError` if a command must not enter the log. After
+ * any other error, such as `too-expensive`, SQLite's transaction has ended and the databases must be reopened.
  */
 export function dryRun(app: AppFile, batch: DryRun): void {
   const { file } = app;
@@ -69,7 +69,8 @@ function runCommand(
   command: SqlCommand,
   mayGrow: boolean,
 ): StatementError | null {
-  // The messages about a DELETE must not forbid it, since it is the way to free space. Their pages are at least half full.
+  // A deletion is the way to free space, so it must not be rejected because of the stream messages that it appends. The pages that hold
+  // those messages are at least half full, so the database may grow by about twice the size of the messages.
   const isDeletion =
     !mayGrow && command.statements.every(({ sql }) => /^(?:DELETE|DROP)$/.test(readSqlShape(sql).verb));
   const [usedBefore, appendedBefore] = [

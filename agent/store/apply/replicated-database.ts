@@ -7,8 +7,8 @@ import { type CommandResult, type EntryOutcome, NO_OUTCOME, type SessionGuard } 
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 /**
- * Each row has a session's last sequence and its response. `response` is NULL before the first command, or if it was too large to keep.
- * The table has no index, because every command would have to update it and only opening a session scans the table.
+ * Each row has a session's last sequence number and response. `response` is NULL before the first command, or if it was too large to keep.
+ * The table has no index: every command would have to update the index, while the table is scanned only when a session is opened.
  */
 export const SESSION_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_sessions (id INTEGER PRIMARY KEY, sequence INTEGER NOT NULL, used_index INTEGER NOT NULL, used_ms INTEGER NOT NULL, response BLOB) STRICT",
@@ -33,7 +33,7 @@ export interface Executed {
  * One of the two databases, as a self-contained part of the state machine. It deduplicates commands by session, executes them and adds
  * their results to its running hash, all in the file's single transaction.
  *
- * Expiry uses the entries' timestamps and eviction uses their indexes, so the session table depends only on the log. At a given log
+ * Sessions expire by the entries' timestamps and are evicted by log index, so the session table depends only on the log. At a given log
  * position the table is therefore the same on every node. It has to be, because ANALYZE counts its rows.
  */
 export abstract class ReplicatedDatabase {
@@ -67,13 +67,13 @@ export abstract class ReplicatedDatabase {
     return this.#addToDigest(index, [{ kind: "session", id: index }]);
   }
 
-  /** See `ClockLeapCommand`. */
+  /** Shifts the last-use time of every session by `ms`, after the leader's clock has jumped. See `ClockLeapCommand`. */
   moveSessions(ms: number): void {
     this.file.begin();
     this.file.run("UPDATE _trivet_sessions SET used_ms = used_ms + ?", [ms]);
   }
 
-  /** See `Store.hasResponse`. Changes nothing. */
+  /** True if a command would be skipped, because it is a retry or its session has expired. Changes nothing. See `Store.hasResponse`. */
   hasResponse({ id, sequence }: SessionGuard, timeMs: number): boolean {
     const session = this.#readSession(id, timeMs);
     return session === null || sequence <= session.sequence;

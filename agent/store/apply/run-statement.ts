@@ -47,7 +47,7 @@ export function runStatement(
   });
 }
 
-/** Runs a query. The error of a statement is its result. Throws a `StatementError` for a malformed or large request, or a large result. */
+/** Runs a query. A failed statement gives an error result. Malformed or oversized requests and oversized results throw `StatementError`. */
 export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResponse {
   const { inTransaction } = file.connection;
   const budget = new ResultBudget(QUERY_RESULT_LIMITS);
@@ -63,7 +63,7 @@ export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResp
   }
 }
 
-/** Refuses a statement that might write. The text decides that, because toggling SQLite's `query_only` would recompile every statement. */
+/** Runs a statement unless its text shows that it might write. Toggling SQLite's `query_only` instead would recompile every statement. */
 function runRead(
   file: DatabaseFile,
   check: SqlCheck,

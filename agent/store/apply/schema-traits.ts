@@ -12,10 +12,9 @@ const ACTING_ON_DELETE = `SELECT DISTINCT k."table"
   FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k
   WHERE t.type = 'table' AND k.on_delete IN ('CASCADE', 'SET NULL', 'SET DEFAULT')`;
 
-/** JSON takes up to six bytes for one, and a message has the key twice. */
+/** A stream message counts as 6 * 2 copies of a value, because JSON may escape one byte as six, and a message may contain a key twice. */
 const STREAM_COPIES = 12;
 
-/** Reads the whole schema. */
 export function readSchemaTraits(file: DatabaseFile, { topics: captured }: Capture): SchemaTraits {
   const plainTables = new Map<string, PlainTable>();
   let [hasVirtualTable, hasSequences] = [false, false];

@@ -3,7 +3,7 @@ import { requireParents } from "../engine/database-check.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 
-/** Selects the user's tables. Shadow tables come last, because they exist only once their full-text index has been created. */
+/** Selects the user's tables. The shadow tables of a full-text index come last, because they exist only once the index is created. */
 const TABLES = `SELECT l.name, l.type, l.wr, s.sql FROM pragma_table_list AS l
   JOIN sqlite_schema AS s ON s.name = l.name AND s.type = 'table'
   WHERE l.schema = 'main' AND l.name NOT GLOB 'sqlite_*' AND l.name NOT GLOB '_trivet_*'

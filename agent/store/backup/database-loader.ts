@@ -17,7 +17,7 @@ export const LOAD_SCHEMA = [
 /** The file in which the chunks are assembled. */
 export const LOAD_NAME = "load.db";
 
-/** A load that is idle for this long is abandoned. Its sender gives up much sooner, after a minute without delivering a chunk. */
+/** A load that is idle for this long counts as abandoned. Its sender gives up much sooner, once it has delivered no chunk for a minute. */
 const ABANDONED_AFTER_MS = 10 * 60_000;
 
 const SUPERSEDED = errorResult("load-superseded", "Another load started before this one finished.");
@@ -52,14 +52,14 @@ export class DatabaseLoader {
   }
 
   /**
-   * Applies a load command in the file's open transaction. The final command needs its own transaction, since a failed load rolls back.
-   * `rowsAffected` is the number of loaded rows for the final command, and the bytes dropped from earlier loads for the first chunk.
+   * Applies a load command in the file's open transaction. The final command needs its own transaction, since a failed load rolls back. For
+   * the final command, `rowsAffected` is the number of loaded rows. For the first chunk, it counts the bytes dropped from earlier loads.
    */
   run(command: LoadCommand, index: number): StatementResult {
     const { session, chunk, keysChunk } = command;
     this.#waitingBytes = undefined;
-    // A load that restores both databases stores its chunks under the negated session ID. This keeps a single-database load from cancelling
-    // it in just one file, which would restore one database but not the other.
+    // A load that restores the key space writes to both databases, and stores its chunks under the negated session ID. Otherwise a load
+    // into `app.db` alone could cancel it in just that file, and only one of the two databases would be restored.
     const owner = keysChunk === undefined ? session.id : -session.id;
     // The first chunk of a load deletes the chunks of earlier loads, which would waste space on every node.
     let droppedBytes = 0;
@@ -125,7 +125,7 @@ export class DatabaseLoader {
   }
 }
 
-/** Reports corruption as a `StatementError`. A corrupt upload does not mean that this node's databases are corrupt. */
+/** Checks an uploaded database. Reports corruption as a `StatementError`, because a corrupt upload is no fault of this node's disk. */
 export function requireDatabase(source: SqliteConnection): void {
   try {
     requireIntact(source);

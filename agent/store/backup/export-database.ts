@@ -59,7 +59,7 @@ export function copyUserData(source: SqliteConnection, path: string): void {
   createEmpty(path);
   source.run(`VACUUM INTO ${quoteText(path)}`);
   withUnjournaled(source.wasm, path, (copy) => {
-    // Zero the tables dropped below: Trivet's own tables hold responses to clients, and ANALYZE's samples may include deleted rows.
+    // Overwrite dropped tables with zeros, because Trivet's tables hold responses to clients, and `sqlite_stat4` may sample deleted rows.
     copy.run("PRAGMA secure_delete = ON");
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
     for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
@@ -139,7 +139,7 @@ function* dumpStatements(connection: SqliteConnection): Generator<string, void, 
   yield "COMMIT";
 }
 
-/** `isIndex` is true for a full-text index, whose rowids must be preserved. */
+/** Yields an INSERT for each row. `isIndex` is true for a full-text index, whose rowids must be preserved. */
 function* dumpRows(
   connection: SqliteConnection,
   table: string,
@@ -151,7 +151,7 @@ function* dumpRows(
   // Omit the column names if possible, because they would double the size of the dump.
   const names = isIndex || found.length < all.length ? `(${columns.join(",")})` : "";
   const into = `INSERT INTO ${quoteName(table)}${names} VALUES(`;
-  // Read text as raw bytes, which may not be valid UTF-8, and all other values as SQL literals.
+  // Read text as raw bytes, because it may not be valid UTF-8. Read all other values as SQL literals.
   const values = columns.map(
     (name) => `iif(typeof(${name}) = 'text', CAST(${name} AS BLOB), quote(${name}))`,
   );
@@ -176,7 +176,7 @@ function toLiteral(value: SqlValue): string {
  */
 function chooseRefill(sql: string): "rows" | "rebuild" | null {
   if (!/\bfts5\s*\(/i.test(sql)) return null;
-  // FTS5 accepts any prefix of the option `content`.
+  // Find the value of the option `content`. FTS5 also accepts any abbreviation of that name, such as `c`.
   const content = sql.split(/[(,]\s*c\w*\s*=\s*/i)[1];
   if (content === undefined) return "rows";
   return /^(?:''|"")/.test(content) ? null : "rebuild";

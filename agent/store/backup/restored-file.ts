@@ -15,7 +15,7 @@ import { listStoredTables } from "./add-database.ts";
  * 2. Adopt: the reserved tables of `app.db` are copied to `restored.db`, and the state machine switches to `restored.db`.
  * 3. Swap: after the next commit, `restored.db` is renamed to `app.db`.
  *
- * The rename is the commit point. If the node crashes before it, the old `app.db` still has the chunks, and the log replays the restore.
+ * The rename is the commit point. If the node crashes earlier, the old `app.db` still has the chunks, and the log replays the restore.
  */
 export const RESTORED_NAME = "restored.db";
 
@@ -23,7 +23,7 @@ const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_t
 
 /**
  * Moves the verified database at `path`, which `source` has open, to `restored.db`, and returns its number of rows.
- * Throws a `StatementError` if `validateUpload` has not prepared the file, because no node could open it as `app.db`.
+ * Throws a `StatementError` if `validateUpload` has not prepared the file, because no node could open an unprepared file as `app.db`.
  */
 export function stageRestored(source: SqliteConnection, path: string, directory: string): number {
   if (source.readValue("PRAGMA page_size") !== PAGE_BYTES || source.readRows(RESERVED_TABLES).length > 0)

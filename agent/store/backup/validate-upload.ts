@@ -27,7 +27,7 @@ export interface ValidateOptions {
   readonly tempPath: string;
   /** The file that receives the key space, as a separate database. */
   readonly keysPath: string;
-  /** The part to load. Undefined loads all parts that the database has. */
+  /** The part to load. If undefined, all parts that the database has are loaded. */
   readonly only: BackupPart | undefined;
 }
 
@@ -40,7 +40,7 @@ export type ValidateResult =
 const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
   OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream', '_trivet_readers', '_trivet_retained')))`;
 
-/** Validates an uploaded database and rewrites it in the layout of `app.db`. Any defect that this misses would reach every node. */
+/** Validates an uploaded database and rewrites it in the layout of `app.db`. A defect that is missed here reaches every node. */
 export function validateUpload(
   wasm: SqliteWasm,
   { path, tempPath, keysPath, only }: ValidateOptions,
@@ -64,7 +64,7 @@ export function validateUpload(
       withUnjournaled(wasm, tempPath, requireUsable);
       return { schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
     });
-    // Windows cannot replace a file that is still open.
+    // Rename only after closing the database, because Windows cannot replace an open file.
     if (found.parts.includes("sql")) renameSync(tempPath, path);
     return { kind: "loadable", ...found };
   } catch (error) {

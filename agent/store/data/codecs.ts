@@ -45,7 +45,7 @@ export const ROW = checked<readonly SqlValue[]>(
   (value) => Array.isArray(value) && value.every(isSqlValue),
 );
 
-/** The encoded results feed the digest that nodes compare, and are stored as a session's last response. */
+/** The codec for a command's results. Its output goes into the digest that nodes compare, and is stored as a session's last response. */
 export const RESULTS = list(
   union<StatementResult>({
     rows: { columns: list(text), types: list(text), values: list(ROW) },

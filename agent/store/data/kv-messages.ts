@@ -2,7 +2,7 @@ import { bool, bytes, int, type Message, message, nested, repeated } from "../..
 
 /** The protobuf messages of the key space, as in etcd 3.6 (api/etcdserverpb/rpc.proto and api/mvccpb/kv.proto). */
 
-/** The header of a response nested in a transaction. The responding node adds the top-level header, because only it knows all fields. */
+/** The header of a response nested in a transaction. The top-level header is added by the responding node, which alone knows its fields. */
 const INNER_HEADER = message({ revision: int(3) });
 
 /** The value that a message decodes to. */

@@ -68,7 +68,7 @@ export const KV_METHODS = [
 ] as const;
 export type KvMethod = (typeof KV_METHODS)[number];
 
-/** What clients can watch: the two MVCC stores, which are Trivet's own objects and the key space of etcd's clients, and the stream. */
+/** The three things that clients can watch: Trivet's own objects, etcd's key space and the stream. The first two are MVCC stores. */
 export const SPACES = ["objects", "kv", "stream"] as const;
 export type Space = (typeof SPACES)[number];
 
@@ -81,7 +81,7 @@ export interface SpaceView {
   readonly compactedRevision: number;
 }
 
-/** The changes that a run of entries made, in log order. Messages are left out, so that they cost nothing unless someone reads them. */
+/** The changes that consecutive entries made, in log order. Stream messages are left out, so they cost nothing until they are read. */
 export type Changes = Readonly<Record<Exclude<Space, "stream">, readonly KvChange[]>>;
 export const NO_CHANGES: Changes = { objects: [], kv: [] };
 
@@ -101,11 +101,11 @@ export interface KvChange {
   /** All changes of one request share a revision. Each request that changes something gets a new one. */
   readonly revision: number;
   readonly key: Uint8Array;
-  /** An encoded `KV_EVENT`, which always includes the previous value. In the stream, it is a `MESSAGE_BODY`. */
+  /** An encoded `KV_EVENT`, which always includes the previous value. For a stream message, this is an encoded `MESSAGE_BODY` instead. */
   readonly event: Uint8Array;
 }
 
-/** `kv` is null for a deletion, and `prevKv` is null for a new key. The result shares no memory with the arguments. */
+/** Builds a change. `kv` is null for a deletion, and `prevKv` is null for a new key. The result shares no memory with the arguments. */
 export function createChange(
   revision: number,
   key: Uint8Array,
@@ -183,7 +183,7 @@ export interface HistoryRequest {
 }
 
 export type KvReadRequest =
-  /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response ends after `pageBytes` of data, with `more` set. */
+  /** `request` is a `RANGE_REQUEST`. The response ends after `pageBytes` of data, with `more` set, unless the request sorts or filters. */
   | { readonly kind: "kv-range"; readonly request: Uint8Array; readonly pageBytes?: number | undefined }
   /** Adds one page of keys, starting at `from` and read at revision `at`, to a running CRC-32. */
   | { readonly kind: "kv-hash"; readonly at: number; readonly from: Uint8Array; readonly hash: number }
@@ -300,7 +300,7 @@ function add(all: Written, more: Written): void {
   all.deletes.push(...more.deletes);
 }
 
-/** Converts with one character per byte, because a key need not be valid UTF-8. */
+/** Converts a key to a string with one character per byte, because a key need not be valid UTF-8. */
 export function keyToString(key: Uint8Array): string {
   return Buffer.from(key.buffer, key.byteOffset, key.byteLength).toString("latin1");
 }

@@ -67,7 +67,7 @@ export const QUERY_MEMORY_MAX = fitToMemory(256 * 1024 * 1024);
 
 /**
  * The most that one entry may write to `app.db` in its dry run. To apply the entry, every node needs that much disk space for its WAL, and
- * memory for the original pages. A dry run measures slightly too little, because it misses pages that stay in the cache.
+ * memory for the original pages. A dry run slightly underestimates the amount, because it does not count pages that stay in the cache.
  */
 export const WRITTEN_BYTES_MAX = 64 * 1024 * 1024;
 /** Commit once the open transaction has spilled this much to disk, so that the WAL stays near `WAL_FRAMES_MAX`. */
@@ -108,8 +108,8 @@ export function fileTimeoutMs(bytes: number): number {
 }
 
 /**
- * Scrubbing verifies the page checksums. The first pass begins shortly after startup and reads 2.5 MiB/s, which a slow SD card can spare.
- * Each later pass is spread over `SCRUB_PERIOD_MS`. Other work waits while a slice (256 KiB) is read.
+ * Scrubbing verifies the page checksums. The first pass begins shortly after startup and reads 2.5 MiB/s, which even a slow SD card can
+ * spare. Each later pass is spread over `SCRUB_PERIOD_MS`. Other work waits while one slice of pages (256 KiB) is read.
  */
 export const SCRUB_SLICE_PAGES = 64;
 export const SCRUB_DELAY_MS = 5_000;
@@ -120,7 +120,7 @@ export const DAMAGE_LOG_MS = 60_000;
 /** After a snapshot hits corruption, further snapshot requests are rejected for this long without rereading the databases. */
 export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 
-/** The limit on unfinished calls that the worker has at once. The reads of one round should fit into one message. */
+/** The limit on calls in flight to the worker. It should be high enough that reads which arrive together fit into one message. */
 export const CALLS_IN_FLIGHT_MAX = 128;
 
 /** The worker starts no new query while more than this many bytes of its responses are waiting for the main thread to read them. */
@@ -143,8 +143,8 @@ export const DISK_FULL_RETRY_MS = 1_000;
 /** How long `close` waits for pending work before it terminates the worker. The Raft log replays anything uncommitted. */
 export const CLOSE_TIMEOUT_MS = 5_000;
 /**
- * How long entries wait for a running query or dry run before it is cancelled. Writes are acknowledged only once they are applied, so one
- * slow reader would otherwise block all writers.
+ * How long entries wait for a running query or dry run before that query or dry run is cancelled. Writes are acknowledged only once they
+ * are applied, so one slow reader would otherwise block all writers.
  */
 export const WRITE_WAIT_MS_MAX = 1_000;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
@@ -154,15 +154,15 @@ export const READ_BLOCKING_MS_MIN = 200;
 /** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;
 
-/** The default size limit of the stream. This and the next limits affect the replicated data, so they must never change. */
+/** The default size limit of the stream. This limit and all those below affect the replicated data, so they must never change. */
 export const STREAM_BYTES = 128 * 1024 * 1024;
 /** A message is kept at least this long, unless the stream is full. */
 export const STREAM_AGE_MS = 3_600_000;
-/** If a row's values are larger than this, its message has only the key. */
+/** If a captured row's values are larger than this, its stream message has only the row's key. */
 export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
-/** How much one command resends. */
+/** A `resend` command stops appending a table's rows to the stream once it has appended this much. */
 export const RESEND_BYTES = 256 * 1024;
-/** The number of named readers of the stream, and the total size of their states. */
+/** The limits on the number of named readers of the stream, and on the total size of their states. */
 export const [READERS_MAX, READER_BYTES_MAX] = [10_000, 16 * 1024 * 1024];
-/** The total size of the retained messages. */
+/** The limit on the total size of the retained messages. */
 export const RETAINED_BYTES_MAX = 16 * 1024 * 1024;

@@ -56,7 +56,7 @@ export interface StoredObject extends ObjectHead {
 }
 
 /**
- * `revision` is the log index of the change, so all events of one command share it. A deleted object also carries that revision.
+ * `revision` is the log index of the change, so all events of one command share it. In a delete event, `object` has that revision too.
  * A delete event has no body, because a small command could otherwise produce events of any size.
  */
 export type ObjectEvent =
@@ -88,8 +88,8 @@ export type ObjectReadResponse =
   | (ObjectList & { readonly kind: "list-objects" });
 
 /**
- * Throws `too-large` or `invalid-object` unless the writes are within the limits. Runs before a command is proposed and never when it is
- * applied: any committed command that can be decoded must produce a result.
+ * Throws `too-large` or `invalid-object` if the writes are over a limit or invalid. The check runs before a command is proposed. It never
+ * runs when the command is applied, because any committed command that can be decoded must produce a result.
  */
 export function checkObjectWrites(writes: readonly ObjectWrite[]): void {
   if (writes.length > OBJECT_WRITES_MAX) {
@@ -148,8 +148,8 @@ function formatKey({ kind, namespace, name }: ObjectKey): string {
 export const UID_BYTES = 36;
 
 /**
- * Objects are keys and values of an MVCC store. The key is the kind, namespace and name, separated by NUL because a name may contain a
- * slash and NUL sorts first. The value is the uid followed by the body.
+ * Objects are stored as keys and values in an MVCC store. The key is the kind, namespace and name, separated by NUL. A slash would not do,
+ * because a name may contain one. NUL also sorts first. The value is the uid followed by the body.
  */
 export function encodeObjectKey({ kind, namespace, name }: ObjectKey): Uint8Array {
   return Buffer.from(`${kind}\0${namespace}\0${name}`);

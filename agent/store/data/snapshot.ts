@@ -26,7 +26,7 @@ export interface SnapshotManifest {
   }[];
 }
 
-/** True if the snapshot's terms prove that its history has a different entry at `index`. False if the entry matches or is unknown. */
+/** True if the snapshot's terms prove that its entry at `index` has a term other than `term`. False if the term matches or is unknown. */
 export function contradicts(
   { position, terms }: Pick<SnapshotManifest, "position" | "terms">,
   { index, term }: LogPosition,
@@ -34,7 +34,7 @@ export function contradicts(
   const [first] = terms;
   if (first === undefined || index === 0 || index > position.index) return false;
   const last = terms.findLast((start) => start.index <= index);
-  // Terms never decrease, so an entry before the first recorded term cannot have a higher term.
+  // Terms never decrease, so an entry that precedes `first` cannot have a higher term than `first`.
   return last === undefined ? term > first.term : term !== last.term;
 }
 
@@ -43,8 +43,8 @@ export function snapshotBytes({ files }: Pick<SnapshotManifest, "files">): numbe
 }
 
 /**
- * A snapshot that is open for reading, during which checkpoints pause. It ends at `close`, when a WAL grows too long, or when this node
- * installs a snapshot itself. After that, reads reject with `snapshot-gone`.
+ * A snapshot that is open for reading. Checkpoints pause meanwhile. The snapshot ends at `close`, when a WAL grows too long, or when this
+ * node installs a snapshot itself. After that, reads reject with `snapshot-gone`.
  */
 export interface StoreSnapshot extends SnapshotManifest {
   /** Returns fewer than `length` bytes only at the end of the file. Rejects with `snapshot-failed` on a disk error. */
@@ -55,8 +55,8 @@ export interface StoreSnapshot extends SnapshotManifest {
 
 export interface SnapshotReceiver {
   /**
-   * Writes may come in any order and may repeat. `bytes` must not change until the promise resolves. Rejects with `snapshot-corrupt` if the
-   * range is outside the file, `snapshot-failed` on a disk error (see `cause`), and `snapshot-gone` after `install`.
+   * Writes part of a file. Writes may come in any order and may repeat. `bytes` must not change until the promise resolves. Rejects with
+   * `snapshot-corrupt` for a range outside the file, `snapshot-failed` on a disk error (see `cause`), and `snapshot-gone` after `install`.
    */
   write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void>;
   /**
@@ -73,9 +73,9 @@ export interface SnapshotReceiver {
 /** The part of `Store` that sends and receives snapshots. */
 export interface SnapshotStore {
   /**
-   * Opens a snapshot of everything applied so far. If one is already open, it is shared, so check its position. Hashes the files first,
-   * calling `onProgress` as it goes. Rejects with `snapshot-gone` if the snapshot ends meanwhile, `snapshot-failed` on a disk error, and
-   * `snapshot-not-ready` while one file is ahead of the other (see `Store.newest`).
+   * Opens a snapshot of everything applied so far. If a snapshot is already open, it is shared and may be older, so check its position.
+   * Hashes the files first, calling `onProgress` as it goes. Rejects with `snapshot-gone` if the snapshot ends meanwhile, `snapshot-failed`
+   * on a disk error, and `snapshot-not-ready` while one file is ahead of the other (see `Store.newest`).
    */
   openSnapshot(onProgress?: () => void): Promise<StoreSnapshot>;
   /** Rejects with `store-busy` while another snapshot is being received. A partial transfer does not survive a restart. */
@@ -103,7 +103,7 @@ export function snapshotGone(reason: string): TrivetError {
   );
 }
 
-/** The error for a snapshot request while one database is ahead of the other. The snapshot would contain changes past its position. */
+/** No snapshot can be taken while one database is ahead of the other, because it would contain changes past its own position. */
 export function snapshotNotReady({ index }: LogPosition): TrivetError {
   return new TrivetError(
     "snapshot-not-ready",

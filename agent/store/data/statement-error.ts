@@ -12,7 +12,7 @@ export class StatementError extends Error {
   }
 }
 
-/** An error result whose code this release knows. `StatementResult` allows any string, so that unknown codes survive re-encoding. */
+/** An error result with a code that this release knows. `StatementResult` allows any string, so unknown codes survive re-encoding. */
 export type ErrorResult = StatementResult & { readonly kind: "error"; readonly code: ErrorCode };
 
 export function errorResult(code: ErrorCode, message: string): ErrorResult {
@@ -54,8 +54,8 @@ export class SqliteError extends Error {
   }
 
   /**
-   * True if a full-text index is inconsistent. User SQL can cause this deterministically, for example with a `delete` of a row that was
-   * never indexed. SQLite's message is not deterministic, because it says how far the index was read.
+   * True if a full-text index is inconsistent. User SQL can cause this deterministically, for example with FTS5's `delete` of a row that
+   * was never indexed. SQLite's message says how far the index was read, which is not deterministic, so `toErrorResult` replaces it.
    */
   get isBrokenIndex(): boolean {
     return this.resultCode === SQLITE_CORRUPT_VTAB;
@@ -91,7 +91,7 @@ const SQLITE_CORRUPT_VTAB = 267;
 const SQLITE_IOERR_NOMEM = 3082;
 
 /**
- * The result codes that every replica gets alike. Any other code stops the store, which is the safe default. SQLITE_FULL is listed because
+ * The deterministic result codes. Any other code stops the store, which is the safe default. SQLITE_FULL is listed because
  * here it means that an AUTOINCREMENT table has run out of rowids: this build reports a full disk as SQLITE_IOERR.
  */
 const DETERMINISTIC_CODES: ReadonlySet<number> = new Set([

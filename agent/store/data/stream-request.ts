@@ -27,7 +27,7 @@ export function publishes(request: StreamRequest): boolean {
   );
 }
 
-/** True if the request may change which tables are captured. That counts as a change of the schema. */
+/** True if the request may change which tables are captured. Capturing uses triggers, so this counts as a schema change. */
 export function changesTriggers(request: StreamRequest): boolean {
   return request.kind === "capture" || (request.kind === "configure" && request.tables !== null);
 }

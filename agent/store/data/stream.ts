@@ -26,7 +26,7 @@ export interface StreamView extends SpaceView {
   readonly limitBytes: number;
 }
 
-/** A reader that keeps its place in the stream: an MQTT session, or head office. Its unread messages are kept until the stream is full. */
+/** A reader with a stored position in the stream: an MQTT session, or head office. Its unread messages stay until the stream is full. */
 export interface StreamReader {
   readonly name: string;
   /** The id of the last message that the reader has confirmed. */
@@ -37,15 +37,15 @@ export interface StreamReader {
 
 export interface NewMessage extends Omit<MessageBody, "atMs"> {
   readonly topic: string;
-  /** If true, the message also replaces its topic's retained message. An empty payload then only removes that. */
+  /** If true, the message also replaces its topic's retained message, or removes the retained message if the payload is empty. */
   readonly isRetained: boolean;
 }
 
-/** A reader is removed `lifeMs` after its last step: at once if that is 0, and never if it is null. */
+/** One operation on the stream and its readers. A reader is removed `lifeMs` after its last step: at once for 0, and never for null. */
 export type StreamStep =
   /**
-   * Makes the caller the reader's only owner. If the reader does not exist or `isFresh` is set, it gets this `state` and this
-   * `position`, or starts just before the oldest message if that is later. At `READERS_MAX`, a new reader evicts an old one.
+   * Makes the caller the reader's only owner. If the reader does not exist or `isFresh` is set, the reader starts with the given `state`
+   * and `position`. A position that is too old is raised to just before the oldest message. At `READERS_MAX`, a new reader evicts another.
    */
   | ({ readonly kind: "open"; readonly isFresh: boolean } & Omit<ReaderUpdate, "owner">)
   /** Appends the messages and updates the reader, if there is one. Either both happen, or neither. */
@@ -56,7 +56,7 @@ export type StreamStep =
     };
 
 export interface ReaderUpdate extends Omit<StreamReader, "state"> {
-  /** The number that `open` has returned. Each `open` returns a higher one than all before it. */
+  /** The number that `open` returned to identify the owner. Each `open` returns a higher number than all earlier ones. */
   readonly owner: number;
   readonly lifeMs: number | null;
   /** If this is left out, the state stays as it is. */
@@ -64,8 +64,8 @@ export interface ReaderUpdate extends Omit<StreamReader, "state"> {
 }
 
 /**
- * - `resumed`: `open` has found the reader.
- * - `fenced`: another `open` has taken the reader, or it has expired.
+ * - `resumed`: the reader already existed, and `open` has kept its position and state.
+ * - `fenced`: a later `open` has taken over the reader, or the reader has expired.
  * - `full`: `commit` would exceed `READER_BYTES_MAX` or `RETAINED_BYTES_MAX`.
  */
 export const STEP_OUTCOMES = ["done", "resumed", "fenced", "full"] as const;

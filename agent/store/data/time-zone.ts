@@ -12,7 +12,7 @@ export interface TimeZone {
   readonly ownName?: string;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;
-  /** The transitions in ascending order. Each has a Unix time and the offset east of UTC from then on, both in seconds. */
+  /** The transitions in ascending order. Each has a Unix time and the offset east of UTC that applies from that time, both in seconds. */
   readonly offsets: readonly (readonly [sinceS: number, offsetS: number])[];
 }
 
@@ -61,7 +61,7 @@ export function lookUpTimeZone(name: string): TimeZone {
   return { name, tzdata: process.versions["tz"] ?? "", offsets };
 }
 
-/** Returns the offset east of UTC at a Unix time, both in seconds. */
+/** Returns the zone's offset east of UTC, in seconds, at the Unix time `timeS`. */
 export function offsetAt({ offsets }: TimeZone, timeS: number): number {
   return offsets.findLast(([sinceS]) => sinceS <= timeS)?.[1] ?? 0;
 }

@@ -6,7 +6,7 @@ import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import { type SqliteConnection, withReadOnly } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
-/** Matches FTS5's error messages. They mean that a full-text index is inconsistent, not the file. See `SqliteError.isBrokenIndex`. */
+/** Matches FTS5's errors. They mean that a full-text index is broken, not that the file is corrupt. See `SqliteError.isBrokenIndex`. */
 const FULL_TEXT_ERROR = /\bfts5\b/i;
 
 /**
@@ -80,7 +80,7 @@ const CHILDREN = `SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign
 
 /**
  * Scans all tables that have foreign keys, and throws a `StatementError` that names the first row whose parent is missing.
- * SQLite cannot check a key that references non-unique columns. Such a table is rejected unless `skipsUncheckable` is set.
+ * SQLite cannot check a key that references non-unique columns. A table with such a key is rejected, or skipped if `skipsUncheckable`.
  */
 export function requireParents(connection: SqliteConnection, { skipsUncheckable = false } = {}): void {
   for (const [table = ""] of connection.readRows(CHILDREN)) {

@@ -7,7 +7,7 @@ import type { SqliteWasm } from "./sqlite-wasm.ts";
 
 /**
  * Access to six SQLite internals that determinism needs and that the build does not export. They are read and written directly in SQLite's
- * memory. At every start, each is located by known values and verified by a test, so the store refuses to open with an incompatible build.
+ * memory. At startup, each is found by searching for known values and then tested, so the store never opens with an incompatible build.
  *
  * - The number of bytes drawn from SQLite's random generator (random.c: ChaCha20, whose state begins with "expand 32-byte k"). Since
  *   random() and randomblob() are replaced, a draw of 8 bytes means that SQLite chose a random rowid. SQLite does that once a table holds
@@ -31,8 +31,8 @@ export interface EngineInternals {
   /** Applies the store's limits to a connection and enables defensive mode. */
   setLimits(connection: SqliteConnection): void;
   /**
-   * Calls `run` with defensive mode, foreign keys and CHECK constraints turned off, so that it can write shadow tables and any row. No
-   * deferred violation may be pending.
+   * Calls `run` with defensive mode, foreign keys and CHECK constraints turned off, so that it can write shadow tables and rows that
+   * violate those constraints. There must be no pending violation of a deferred foreign key.
    */
   unguarded<T>(connection: SqliteConnection, run: () => T): T;
   /** Works like PRAGMA foreign_keys, but also inside a transaction. Statements that are already compiled are not affected. */
@@ -199,7 +199,7 @@ function findDeferredViolations(connection: SqliteConnection): number {
   return found;
 }
 
-/** Finds the two fields that track the last rowid and the row count. */
+/** Locates the fields behind last_insert_rowid() and changes(), and returns a function that resets them. */
 function findCounters(connection: SqliteConnection): EngineInternals["resetCounters"] {
   connection.run("CREATE TABLE counted (id INTEGER PRIMARY KEY)");
   const rowidOffset = findCounter(connection, "last rowid", [
@@ -239,7 +239,7 @@ function readCounter({ wasm, pointer }: SqliteConnection, offset: number): numbe
   return Number(wasm.memory().readBigInt64LE(pointer + offset));
 }
 
-/** Returns the offset of `sqlite3.flags`. Finds it by toggling each of `PRAGMA_FLAGS` and watching which 32-bit word follows. */
+/** Returns the offset of `sqlite3.flags`. Finds it by toggling each of `PRAGMA_FLAGS` and seeing which 32-bit word changes to match. */
 function findFlags(connection: SqliteConnection): number {
   const { wasm, pointer } = connection;
   let candidates = connectionOffsets(4);

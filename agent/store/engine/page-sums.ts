@@ -18,12 +18,12 @@ import { readWhole, withFile, writeWhole } from "./sync-files.ts";
  * as in SQLite. Later changes override earlier ones. The table is written atomically, so a crash can truncate only the last changes.
  */
 
-/** Identifies the contents of a WAL up to one frame, by that frame's cumulative checksum. */
+/** Identifies the contents of a write-ahead log (WAL) from its start up to one frame, using that frame's cumulative checksum. */
 export interface WalMark {
-  /** The number of times the WAL has restarted. The salts alone are not unique, because SQLite reuses them if a new header is torn. */
+  /** How often the WAL has restarted. The salts alone cannot identify a WAL, because SQLite reuses them after a torn header write. */
   readonly restart: number;
   readonly salts: bigint;
-  /** At least 1. */
+  /** The number of frames that the mark covers. At least 1. */
   readonly frames: number;
   readonly checksum: bigint;
 }
@@ -61,10 +61,10 @@ export function pageSum(page: Uint8Array): number {
   return crc32(page) || 1;
 }
 
-/** The result of reading the checksum file. "foreign" means that it has another format. */
+/** The result of reading the checksum file. "foreign" means that its magic string or format number is not the expected one. */
 type SumsOrigin = "read" | "missing" | "foreign" | "damaged";
 
-/** The page checksums of a database, kept in memory (0.1% of its size) and in an append-only file next to it. */
+/** The page checksums of a database. They are kept in memory (0.1% of the database's size) and in an append-only file next to it. */
 export class PageSums {
   readonly origin: SumsOrigin;
   /** Changes to this table stay in memory until `save`. */
@@ -148,7 +148,7 @@ export class PageSums {
     this.#tableEnd = end;
   }
 
-  /** Loads the checksum file into this object. Leaves the object unchanged unless the whole file can be read. */
+  /** Loads the checksum file into this object. For any result other than "read", the object is left unchanged. */
   #read(file: number): SumsOrigin {
     const { size } = fs.fstatSync(file);
     if (size < HEADER_BYTES) return "damaged";
@@ -180,7 +180,7 @@ function writeAndSync(path: string, flags: "r+" | "w", write: (file: number) => 
   });
 }
 
-/** Yields a whole checksum file in chunks. They share memory with `sums`, which must not change until the last chunk is written. */
+/** Yields a whole checksum file in chunks. The chunks share memory with `sums`, so do not change `sums` until all are written. */
 export function* encodeSums(
   sums: Uint32Array,
   isOpen = false,
@@ -268,7 +268,7 @@ function decodeState(bytes: Buffer): SumsState {
   return { mark: mark.frames === 0 ? null : mark, pageCount: bytes.readUInt32LE(0) };
 }
 
-/** Yields views of `sums`. No view is empty, because zlib may reset the running CRC when its input is empty. */
+/** Splits `sums` into chunks without copying. No chunk is empty, because zlib may reset the running CRC when its input is empty. */
 function* splitSums(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
   for (let from = 0; from < sums.length; from += CHUNK_SUMS) {
     const chunk = sums.subarray(from, from + CHUNK_SUMS);
@@ -302,7 +302,6 @@ export class SumTable {
     return this.#buffer[page - 1] ?? 0;
   }
 
-  /** Grows the table if necessary. */
   set(page: number, sum: number): void {
     if (page > this.#pageCount) this.resize(page);
     this.#buffer[page - 1] = sum;
@@ -313,7 +312,7 @@ export class SumTable {
     for (const [page, sum] of sums) if (page <= pageCount) this.set(page, sum);
   }
 
-  /** Grows the capacity geometrically, because a database grows a little at each checkpoint. */
+  /** Sets the page count. The capacity grows geometrically to avoid frequent copying, as a database grows a little at each checkpoint. */
   resize(pageCount: number): void {
     if (pageCount > this.#buffer.length) {
       const buffer = new Uint32Array(Math.max(pageCount, Math.ceil(this.#buffer.length * 1.5)));

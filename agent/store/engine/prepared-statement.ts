@@ -21,10 +21,10 @@ const TYPE_NAMES: readonly (string | undefined)[] = [undefined, "integer", "real
 
 /**
  * A compiled statement. Call `bind`, then `step` until it returns false, then `reset`. After that, reuse it or call `finalize`.
- * A transaction cannot end while one of its statements is neither finished nor reset.
+ * Each statement must be finished or reset before its transaction can end.
  */
 export class PreparedStatement {
-  /** The SQL text that follows the statement. */
+  /** The rest of the SQL text that was passed to `prepare`, after this statement. */
   readonly tail: string;
   readonly parameterCount: number;
   readonly #owner: StatementOwner;
@@ -43,7 +43,7 @@ export class PreparedStatement {
     return this.#owner.wasm.api._sqlite3_column_count(this.pointer);
   }
 
-  /** Binds all parameters. Extra names are ignored, as in rqlite. Any other mismatch throws a `StatementError` `wrong-parameters`. */
+  /** Binds all parameters. Unknown names are ignored, as in rqlite. Any other mismatch throws the `StatementError` `wrong-parameters`. */
   bind(parameters: SqlParameters): void {
     if (isPositional(parameters)) this.#bindByPosition(parameters);
     else this.#bindByName(parameters);
@@ -92,7 +92,7 @@ export class PreparedStatement {
     );
   }
 
-  /** Storage class of a value of the current row: integer, real, text, blob, or null. */
+  /** Returns the storage class of a value in the current row: integer, real, text, blob or null. */
   readColumnType(column: number): string {
     return TYPE_NAMES[this.#owner.wasm.api._sqlite3_column_type(this.pointer, column)] ?? "null";
   }

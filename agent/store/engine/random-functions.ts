@@ -6,9 +6,9 @@ import type { SqliteConnection } from "./sqlite-connection.ts";
 import { copyIn } from "./sqlite-wasm.ts";
 
 /**
- * Replaces random() and randomblob() on a connection with versions that draw from `entropy`, also in defaults, triggers and ORDER BY.
- * As in SQLite, random() returns any 64-bit integer except the smallest, whose absolute value would overflow, and randomblob(n) returns n
- * bytes but at least 1.
+ * Replaces random() and randomblob() on a connection with versions that draw from `entropy`. This also covers calls in defaults, triggers
+ * and ORDER BY. As in SQLite, random() returns any 64-bit integer except the smallest, whose absolute value would overflow. randomblob(n)
+ * returns n bytes, but at least 1.
  */
 export function registerRandomFunctions(connection: SqliteConnection, entropy: Entropy): void {
   const { api } = connection.wasm;

@@ -23,15 +23,15 @@ export interface WalContent {
   readonly atMark: ReadonlyMap<number, number> | null;
 }
 
-/** True if `mark` was taken from the current WAL at `path`. This compares only the header, so the WAL may end before the mark. */
+/** True if `mark` was taken from the current WAL at `path`. Only the header is compared, so the mark may lie beyond the end of the WAL. */
 export function belongsToWal(path: string, mark: WalMark): boolean {
   const header = withWal(path, readHeader);
   return header?.restart === mark.restart && header.salts === mark.salts;
 }
 
 /**
- * Reads and verifies at most `framesMax` frames, stopping at the first invalid one. SQLite verifies a WAL only when it opens it. Without
- * this check, a checkpoint would copy frames that have become corrupt since then into the database.
+ * Reads and verifies at most `framesMax` frames, stopping at the first invalid one. SQLite verifies a WAL only when it opens it. So without
+ * this check, a checkpoint could copy a frame into the database even though the frame has since become corrupt.
  */
 export function readWal(path: string, framesMax: number, mark: WalMark | null): WalContent {
   const sums = new Map<number, number>();
@@ -97,7 +97,7 @@ function readHeader(file: number): Omit<WalMark, "frames"> | null {
 
 /**
  * Extends SQLite's WAL checksum, which is cumulative: each value covers the header and all earlier frames.
- * `length` is a multiple of 8, and `bytes` begins at a multiple of 4 in its buffer.
+ * `length` must be a multiple of 8, and `bytes` must start at a multiple of 4 in its underlying buffer.
  */
 function extendChecksum(checksum: bigint, bytes: Buffer, from: number, length: number): bigint {
   const words = new Int32Array(bytes.buffer, bytes.byteOffset + from, length / 4);
@@ -110,7 +110,7 @@ function extendChecksum(checksum: bigint, bytes: Buffer, from: number, length: n
   return (BigInt(first >>> 0) << 32n) | BigInt(second >>> 0);
 }
 
-/** The checksum covers the header, so the salts need no comparison. */
+/** Does not compare the salts, because they are part of the WAL header, which the checksum covers. */
 function isSameMark(one: WalMark, other: WalMark | null): boolean {
   return one.frames === other?.frames && one.checksum === other.checksum;
 }

@@ -51,8 +51,8 @@ export class SqliteConnection {
   }
 
   /**
-   * Compiles the first statement in `sql`, and puts the remaining text in the result's `tail`. Returns null if there is no statement, for
-   * example in a comment. `sql` must not contain NUL.
+   * Compiles the first statement in `sql`, and puts the remaining text in the result's `tail`. Returns null if `sql` has no statement, for
+   * example if it is only a comment. `sql` must not contain NUL.
    */
   prepare(sql: string): PreparedStatement | null {
     const { api, memory } = this.wasm;
@@ -169,14 +169,14 @@ export function withUnjournaled<T>(
   use: (database: SqliteConnection) => T,
 ): T {
   return closeAfter(new SqliteConnection(wasm, path), (database) => {
-    // Exclusive mode must come first, because this build cannot otherwise open a database in WAL mode.
+    // Set the locking mode first. If the file is in WAL mode, this build of SQLite can open it only with exclusive locking.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
       database.run(`PRAGMA ${pragma}`);
     return use(database);
   });
 }
 
-/** Opens a database read-only. The file must not change during `use`. */
+/** Opens a database read-only for the duration of `use`. The file must not change in that time. */
 export function withReadOnly<T>(wasm: SqliteWasm, path: string, use: (source: SqliteConnection) => T): T {
   return closeAfter(new SqliteConnection(wasm, path, "read-only"), use);
 }

@@ -59,7 +59,7 @@ export interface SqliteWasm {
   readonly api: SqliteApi;
   /** Returns the module's current memory. Do not keep the buffer across a call to `api`, because growing the memory replaces it. */
   memory(): Buffer;
-  /** Limits further growth of the memory. At the limit SQLite reports "out of memory". The memory never shrinks. */
+  /** The size in bytes beyond which the memory may not grow. At the limit SQLite reports "out of memory". The memory never shrinks. */
   memoryLimit: number;
   readonly writes: DiskWrites;
   /** The zone for the `localtime` and `utc` modifiers on all connections of this thread. Defaults to UTC, not to the process's zone. */
@@ -67,8 +67,8 @@ export interface SqliteWasm {
 }
 
 /**
- * Loads the module into this thread. The package does not expose its memory and stack, so this intercepts its `WebAssembly.Instance`.
- * Call this once per thread, before anything else imports the package.
+ * Loads SQLite into this thread. Call this once per thread, before anything else imports `node-sqlite3-wasm`. That package does not expose
+ * its memory and stack, so this function obtains them by intercepting the `WebAssembly.Instance` constructor.
  */
 export async function loadSqliteWasm(): Promise<SqliteWasm> {
   const Instance = WebAssembly.Instance;
@@ -131,7 +131,7 @@ export function requirePointer(pointer: number): number {
   return pointer;
 }
 
-/** Copies `bytes` into SQLite's memory, which the caller must free. Allocates one extra byte, so an empty value is not a null pointer. */
+/** Copies `bytes` into SQLite's memory. The caller must free the copy. One extra byte gives even an empty value a non-null pointer. */
 export function copyIn({ api, memory }: SqliteWasm, bytes: Uint8Array): number {
   const pointer = requirePointer(api._malloc(bytes.byteLength + 1));
   memory().set(bytes, pointer);
@@ -203,7 +203,7 @@ function isSqliteApi(value: unknown): value is SqliteApi {
   return API_NAMES.every((name) => typeof Reflect.get(value, name) === "function");
 }
 
-/** The size of the C stack. It is several times what SQLite's deepest permitted nesting of expressions, views or triggers needs. */
+/** The size of the C stack. It is several times what SQLite needs for the most deeply nested expression, view or trigger that it allows. */
 const STACK_BYTES = 4 * 1024 * 1024;
 /** The C ABI requires an aligned stack. */
 const STACK_ALIGNMENT = 16;
@@ -211,8 +211,8 @@ const STACK_ALIGNMENT = 16;
 /**
  * Gives the module a larger C stack. The build's own stack is 64 KiB and has no guard, so a few hundred nested calls in one statement
  * (`abs(abs(...` or deeply nested views) overflow into SQLite's data. That would corrupt every replica at once.
- * The stack is ordinary memory, so it can be moved while it is empty. Emscripten minifies the names in `exports`, so the stack functions
- * are verified first.
+ * The stack is ordinary memory, so it can be moved while it is empty. Emscripten minifies the names in `exports`, so first verify that
+ * `ua`, `va` and `wa` really are the stack functions.
  */
 function enlargeStack(exports: Readonly<Record<string, unknown>>, malloc: (size: number) => number): void {
   const setPointer = requireFunction(exports, "ua");
@@ -241,19 +241,19 @@ function requireFunction(
   return (...parameters) => Reflect.apply(value, undefined, parameters);
 }
 
-/** Counts and limits SQLite's file writes in this thread. Even an uncommitted transaction writes, once its pages overflow the cache. */
+/** Counts and limits SQLite's file writes in this thread. Even an uncommitted transaction writes to disk if it overflows the cache. */
 interface DiskWrites {
   /** The total written so far. */
   readonly bytes: number;
-  /** True once a write has hit the limit. `limit` resets it. */
+  /** True once a write has exceeded the limit. Calling `limit` resets this flag. */
   readonly isExceeded: boolean;
   /** Lets SQLite write another `bytes` bytes. After that every write fails, and SQLite reports an I/O error. */
   limit(bytes: number): void;
 }
 
 /**
- * A thread syncs after writing this many bytes. Otherwise the single sync after a large transaction could take minutes on an SD card,
- * showing no progress and blocking the Raft log.
+ * A thread syncs each time it has written this many bytes. Otherwise a large transaction would end with one sync that could take minutes on
+ * an SD card. That sync would show no progress and would block the Raft log.
  */
 const UNSYNCED_BYTES_MAX = 16 * 1024 * 1024;
 
@@ -271,7 +271,7 @@ function countDiskWrites(): DiskWrites {
     left -= length;
     isExceeded ||= left < 0;
     if (isExceeded) throw new RangeError("SQLite exceeded the write limit");
-    // Do not sync during a dry run, because its pages are discarded. Only a dry run sets a limit.
+    // A finite limit means that this is a dry run. Its pages will be discarded, so they need no sync.
     const isKept = left === Number.POSITIVE_INFINITY;
     if (isKept && (bytes % UNSYNCED_BYTES_MAX) + length >= UNSYNCED_BYTES_MAX) fs.fdatasyncSync(file);
     bytes += length;

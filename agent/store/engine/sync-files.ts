@@ -1,7 +1,7 @@
 import fs from "node:fs";
 import { invariant } from "../../platform/invariant.ts";
 
-/** Opens a file for the duration of `use`. This blocks, so only the store's threads may call it. A new file is private to its owner. */
+/** Opens a file for the duration of `use`. This blocks, so only the store's threads may call it. A new file gets mode 0600. */
 export function withFile<T>(path: string, flags: "r" | "r+" | "w", use: (file: number) => T): T {
   const file = fs.openSync(path, flags, 0o600);
   try {

@@ -33,7 +33,7 @@ interface SnapshotInstallerOptions {
  * SQLite before it replaces this node's databases. A failure before the replacement changes nothing.
  */
 export class SnapshotInstaller {
-  /** See `SnapshotStore`. */
+  /** See `SnapshotStore.pendingInstall`. */
   pendingInstall: LogPosition | null;
   readonly #options: SnapshotInstallerOptions;
   /** Set from `receive` until that snapshot is installed or discarded. */
@@ -72,7 +72,7 @@ export class SnapshotInstaller {
     };
   }
 
-  /** Removes the install marker. Idempotent. Does nothing while another snapshot is replacing the databases, since it needs the marker. */
+  /** Removes the install marker. Idempotent. Does nothing while a later install, which needs the marker, is replacing the databases. */
   async finishInstall(): Promise<void> {
     if (this.#isReplacing) return;
     this.#finishing = removeInstallMarker(this.#options.directory).then(() => {
@@ -103,7 +103,7 @@ export class SnapshotInstaller {
       throw snapshotFailed("installed", error);
     }
     this.#isReplacing = true;
-    // Wait for a pending `finishInstall`, which could otherwise remove the new marker.
+    // Wait for any running `finishInstall`. Otherwise it could remove the marker that `installStaged` is about to write.
     await Promise.allSettled([this.#finishing]);
     // This step cannot be undone. A failure stops the store, and the next start recovers from the state on disk.
     await this.#options.replaceFiles(() => installStaged(this.#options.directory, position));
@@ -142,7 +142,7 @@ class StagedFiles {
     this.#directory = directory;
   }
 
-  /** Removes any previously staged files. Rejects with `snapshot-corrupt` if the manifest is invalid. */
+  /** Creates empty staged files, replacing any earlier ones. Rejects with `snapshot-corrupt` if the manifest is invalid. */
   async create({ files }: SnapshotManifest): Promise<void> {
     const hasAll = SNAPSHOT_FILES.every((name) => files.some((file) => file.name === name));
     if (!hasAll || files.length !== SNAPSHOT_FILES.length)
@@ -191,7 +191,7 @@ class StagedFiles {
     }
   }
 
-  /** May also be called after `finish`, unless the files have been installed. */
+  /** Removes the staged files. This may be called after `finish`, but not once the files have been installed. */
   async discard(): Promise<void> {
     if (this.isOpen) {
       this.isOpen = false;

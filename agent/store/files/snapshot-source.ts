@@ -41,8 +41,8 @@ interface Sharing {
 }
 
 /**
- * Serves snapshots to other nodes. Concurrent readers share one snapshot, because there is only one pair of files. The first reader pins
- * the files and the last one releases them. A later reader may therefore get an older position, and must check it.
+ * Serves snapshots to other nodes. Concurrent readers share one snapshot, because there is only one pair of database files. The first
+ * reader pins the files and the last one releases them. A later reader may thus get an outdated snapshot, and must check its position.
  */
 export class SnapshotSource {
   readonly #options: SnapshotSourceOptions;
@@ -100,7 +100,7 @@ export class SnapshotSource {
     return { snapshot: this.#openFiles(ending.signal, onProgress), ending, listeners, readers: 0 };
   }
 
-  /** Pins and opens the files. Releases them when `signal` aborts. Rejects with the abort reason, `snapshot-not-ready` or a disk error. */
+  /** Opens the files, and keeps them pinned until `signal` aborts. Rejects with the abort reason, `snapshot-not-ready` or a disk error. */
   async #openFiles(signal: AbortSignal, onProgress: () => void): Promise<PinnedFiles> {
     this.#pins += 1;
     const { position, newest, configuration, terms, sums } = await this.#options.pin();
@@ -133,7 +133,7 @@ export class SnapshotSource {
     if (this.#pins === 0) this.#options.unpin();
   }
 
-  /** Hashes a file and verifies its page checksums. Reports corruption and rejects, so that a corrupt file is never sent. */
+  /** Hashes a file and verifies its page checksums. If a page is corrupt, reports the damage and rejects, so the file is never sent. */
   async #describe(
     name: SnapshotFileName,
     file: DiskFile,
@@ -203,7 +203,7 @@ async function closeAll(files: Iterable<DiskFile>): Promise<void> {
   await Promise.allSettled([...files].map((file) => file.close()));
 }
 
-/** Hashing one chunk blocks the event loop for a few milliseconds on a small device. */
+/** Files are hashed in chunks of this many pages. One chunk blocks the event loop for a few milliseconds on a small device. */
 const CHUNK_PAGES = 32;
 const CHUNK_BYTES = CHUNK_PAGES * PAGE_BYTES;
 

@@ -9,8 +9,8 @@ import type { LogPosition } from "../data/types.ts";
 const COMPANIONS = ["-wal", "-shm", "-journal"] as const;
 
 /**
- * Returns the name under which a database is staged. It is in the same directory as the file that it replaces, because `Directory`
- * guarantees an atomic rename only there.
+ * Returns the file name under which a received database waits to be installed. The staged file is in the same directory as the file that it
+ * replaces, because `Directory` guarantees an atomic rename only within one directory.
  */
 export function stagedName(name: SnapshotFileName): string {
   return `snapshot-${name}`;
@@ -25,8 +25,8 @@ export async function removeStaged(directory: Directory): Promise<void> {
 }
 
 /**
- * Durably replaces the closed databases with the staged snapshot. After a crash, `recoverInstall` yields the old state if the marker was
- * not written yet, and the new state otherwise. If this rejects, the state is unknown and only `recoverInstall` may run next.
+ * Durably replaces the closed databases with the staged snapshot. After a crash, `recoverInstall` completes the install if the marker had
+ * been written, and otherwise keeps the old databases. If this function rejects, the state is unknown, so `recoverInstall` must run next.
  */
 export async function installStaged(directory: Directory, position: LogPosition): Promise<void> {
   await writeInstallMarker(directory, { phase: "swapping", position });
@@ -62,7 +62,8 @@ async function swapStaged(directory: Directory): Promise<void> {
   // Sync before the first rename, so that a new database never appears next to the old one's WAL.
   await directory.sync();
   for (const name of staged) {
-    // Rename the checksum file first. Otherwise a crash in between would leave the old checksums, as recovery skips a renamed database.
+    // Rename the checksum file first. Recovery skips a database that is already renamed, so with the opposite order a crash between the two
+    // renames would leave the old checksums in place.
     const sums = sumsName(stagedName(name));
     if (names.includes(sums)) await directory.rename(sums, sumsName(name));
     await directory.rename(stagedName(name), name);

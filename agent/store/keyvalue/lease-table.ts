@@ -5,8 +5,8 @@ import type { DatabaseFile } from "../engine/database-file.ts";
 import type { Where } from "./mvcc-store.ts";
 
 /**
- * `ttl` is in seconds, `expires_ms` in log time. `is_kept` is 1 once the lease has had a keep-alive. A lease with `ttl` 0 has expired, and
- * stays only until its last key is deleted.
+ * `ttl` is in seconds. `expires_ms` is in log time, the clock that the timestamps of log entries follow. `is_kept` is 1 once the lease has
+ * had a keep-alive. A lease with `ttl` 0 has expired, and its row remains only until its last key is deleted.
  */
 export const LEASE_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_lease (id INTEGER PRIMARY KEY, ttl INTEGER NOT NULL, expires_ms INTEGER NOT NULL, is_kept INTEGER NOT NULL DEFAULT 0) STRICT",
@@ -95,7 +95,7 @@ export class LeaseTable {
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",
       [timeMs],
     );
-    // A `ttl` of 0 marks a lease as expired. Otherwise a late keep-alive could revive it after some of its keys, such as a lock, are gone.
+    // Mark the lease as expired. Otherwise a late keep-alive could revive it after some of its keys, such as a lock, have been deleted.
     this.#file.run("UPDATE _trivet_lease SET ttl = 0 WHERE expires_ms <= ? AND ttl > 0", [timeMs]);
   }
 

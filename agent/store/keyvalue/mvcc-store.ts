@@ -35,7 +35,7 @@ const PLACE_BITS = 20;
 const FIRST_ID = `(? << ${PLACE_BITS})`;
 /** The revision of an empty store, as in etcd. */
 export const FIRST_REVISION = 1;
-/** Compacted changes are deleted in slices, so that no write waits long. */
+/** The most that one call of `sweep` deletes. The limit keeps writes from waiting long. */
 const SWEPT: PageLimits = { limit: 1_000, bytesMax: 4 * 1024 * 1024 };
 /** One page of history scans at most this many revisions, even if few of them match its keys. */
 const SEARCHED_REVISIONS_MAX = 20_000;
@@ -101,7 +101,7 @@ export class MvccStore {
     return this.#compacted;
   }
 
-  /** The approximate size of the changes at `compactedRevision`. They are kept until the next compaction, as a watch may need them. */
+  /** The approximate size of the changes made at `compactedRevision`. They remain until the next compaction, as a watch may need them. */
   get lingeringBytes(): number {
     this.#lingeringBytes ??= Number(
       this.#file.readNumber(
@@ -129,7 +129,7 @@ export class MvccStore {
     }
   }
 
-  /** Sets a key. Call this inside `write`. `before` comes from `find`, and is copied into the history even if its value is truncated. */
+  /** Sets a key. Call this inside `write`. `before` comes from `find`. The history stores it as given, even if its value is truncated. */
   put(key: Uint8Array, value: Uint8Array, lease: Integer, before: KeyValue | null): void {
     const modRevision = this.#writing;
     const createRevision = before?.createRevision ?? modRevision;
@@ -141,7 +141,7 @@ export class MvccStore {
     this.#record(key, { key, createRevision, modRevision, version, value, lease }, before);
   }
 
-  /** Deletes a key. Call this inside `write`. `before` is the key's current state, which is copied into the history without a check. */
+  /** Deletes a key. Call this inside `write`. `before` must be the key's current state, because the history stores it without checking. */
   delete(before: KeyValue): void {
     this.#file.run(`DELETE FROM ${this.#table} WHERE key = ?`, [before.key]);
     this.#record(before.key, null, before);
@@ -164,8 +164,8 @@ export class MvccStore {
       this.#file.read(`${present} ORDER BY ${order}`, parameters, (row) => visit(readKv(row, 1)));
       return;
     }
-    // A key's state at `at` is stored in its first change after `at`, which is the only later change with `prev_revision <= at`. SQLite
-    // sorts these rows in memory, so leave out their values here and read them one by one.
+    // If a key has changed since `at`, its state at `at` is in the `prev_` columns of its first later change. Among the key's later
+    // changes, only that one has `prev_revision <= at`. SQLite sorts these rows in memory, so fetch their values separately, one by one.
     const undone = `SELECT key, ${columns("prev_", 0)}, id FROM ${this.#log} WHERE ${where} AND id >= ${FIRST_ID} AND prev_revision <= ?`;
     const sql = `${present} AND revision <= ? UNION ALL ${undone} ORDER BY key`;
     const whole = `SELECT key, ${columns("prev_", valueBytesMax)} FROM ${this.#log} WHERE id = ?`;
@@ -177,7 +177,7 @@ export class MvccStore {
     });
   }
 
-  /** Returns the bytes that `scan` and `count` must read to undo all changes after `at`. May stop counting beyond `bytesMax`. */
+  /** Returns how many bytes `scan` and `count` must read to undo all changes after `at`. May stop once the total exceeds `bytesMax`. */
   undoBytes(at: number, bytesMax: number): number {
     const each = `SELECT max(length(key) + ifnull(length(value), 0), ${EVENT_BYTES}) AS bytes FROM ${this.#log} WHERE id >= ${FIRST_ID} LIMIT ?`;
     const rowsMax = Math.floor(bytesMax / EVENT_BYTES) + 1;
@@ -193,7 +193,7 @@ export class MvccStore {
     return present - (this.#file.readNumber(added, [...parameters, at + 1]) ?? 0);
   }
 
-  /** Returns a page of the changes in `range`, starting at revision `from`. An empty page does not mean that later pages are empty. */
+  /** Returns a page of the changes in `range`, starting at revision `from`. A page can be empty even though later pages have changes. */
   history(range: KeyRange, from: number, limits: PageLimits): KvPage {
     const compactedRevision = this.#compacted;
     const first = from > this.#revision ? null : this.nextRevision(Math.max(from, compactedRevision));
@@ -256,7 +256,7 @@ export class MvccStore {
     return count;
   }
 
-  /** Deletes one batch of compacted changes, which no client can notice. Do not roll this back, or `hasGarbage` would be wrong. */
+  /** Deletes one batch of compacted changes. This is invisible to clients. Do not roll it back, or `hasGarbage` would be wrong. */
   sweep(): void {
     if (!this.#hasGarbage) return;
     this.#hasGarbage = false;
@@ -273,7 +273,7 @@ export class MvccStore {
     this.#file.run(`DELETE FROM ${this.#log} WHERE id <= ?`, [last]);
   }
 
-  /** `kv` is null for a deletion. */
+  /** Appends a change to the history. `kv` is null for a deletion. */
   #record(key: Uint8Array, kv: KeyValue | null, before: KeyValue | null): void {
     const place = this.#changes.length;
     if (place >= 2 ** PLACE_BITS) throw new KvError("kv-too-many-operations");
@@ -297,7 +297,7 @@ function columns(prefix: "" | "prev_", valueBytesMax?: number): string {
   return valueBytesMax === 0 ? `${head}, NULL` : `${head}, substr(${prefix}value, 1, ${valueBytesMax})`;
 }
 
-/** Reads the key from column 0, and the `columns` starting at index `first`. */
+/** Reads a row that has the key in column 0, and the fields listed by `columns` from column `first` onwards. */
 export function readKv(row: PreparedStatement, first: number): KeyValue {
   return {
     key: row.readColumn(0) as Uint8Array,

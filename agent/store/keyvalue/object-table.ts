@@ -28,7 +28,7 @@ export const OBJECT_SCHEMA = mvccSchema("object");
 
 /**
  * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes. The history is compacted when it grows
- * too large. It keeps only the uid of an object's previous value, because a small delete could otherwise produce a huge event.
+ * too large. A change records only the uid of the previous value, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
   readonly store: MvccStore;
@@ -77,7 +77,7 @@ export class ObjectTable {
       after && encodeObjectKey({ kind, namespace: namespace ?? after.namespace, name: `${after.name}\0` });
     this.store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
       const object = decodeObject(kv);
-      // Check the kind, because a requested kind with a NUL in it could match objects of another kind that the reader may not see.
+      // If the requested kind contains NUL, the range could include objects of another kind, which the reader might not be allowed to see.
       if (object.kind !== kind) return false;
       isComplete = objects.length < Math.min(limit, OBJECTS_READ_MAX) && bytes < OBJECTS_READ_BYTES_MAX;
       if (isComplete) objects.push(object);
@@ -87,7 +87,7 @@ export class ObjectTable {
     return { objects, isComplete };
   }
 
-  /** Like `MvccStore.history`, except that the last page has `index` as its revision. Pass the index of the last applied entry. */
+  /** Like `MvccStore.history`, but the last page reports `index` as its revision. `index` must be the index of the last applied entry. */
   history(range: KeyRange, from: number, limits: PageLimits, index: number): KvPage {
     const page = this.store.history(range, from, limits);
     return page.revision < this.store.revision ? page : { ...page, revision: index };
@@ -133,7 +133,7 @@ export class ObjectTable {
     }
   }
 
-  /** Drops old history until it fits the limits. Keeps the `newest` revision, however large, because no watcher has seen it yet. */
+  /** Drops old history to stay within the limits. Always keeps the `newest` revision, however large, because no watcher has seen it yet. */
   #trimHistory(newest: number): void {
     while (this.#changes > HISTORY_EVENTS_MAX || this.#bytes > HISTORY_BYTES_MAX) {
       const oldest = this.store.nextRevision(this.store.compactedRevision) ?? newest;

@@ -5,12 +5,12 @@ import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import type { BackupPart } from "../store.ts";
 import { readKv, revisionQuery } from "./mvcc-store.ts";
 
-/** Half of the largest revision that the MVCC store supports. */
+/** The highest revision that a backup may have. It is half of the largest revision that the MVCC store supports. */
 const REVISION_MAX = 2 ** 42;
 
 /**
- * A backup holds the current keys and leases, but no history. Backups outlive releases, so these tables must never change.
- * `_trivet_etcd` has one row, whose `has_sql` is 0 if the backup omits the user's tables.
+ * The tables in which a backup stores the current keys and leases, without history. Later releases must be able to read old backups, so
+ * these tables must never change. `_trivet_etcd` has one row, whose `has_sql` is 0 if the backup omits the user's tables.
  */
 const TABLES = {
   _trivet_etcd: [`revision INTEGER CHECK (revision BETWEEN 1 AND ${REVISION_MAX})`, "has_sql INTEGER"],
@@ -55,7 +55,7 @@ export function listParts(backup: SqliteConnection): readonly BackupPart[] {
   return backup.readValue("SELECT has_sql FROM _trivet_etcd") === 0 ? ["etcd"] : ["sql", "etcd"];
 }
 
-/** Copies a backup's key space into an empty database. The file may have been edited, so an invalid row throws a `StatementError`. */
+/** Copies a backup's key space into an empty database. Throws a `StatementError` for an invalid row, as the backup may have been edited. */
 export function extractKeySpace(target: SqliteConnection, backup: SqliteConnection): void {
   fill(target, backup, selectAll);
   if (target.readValue(IS_CONSISTENT) === 1) return;

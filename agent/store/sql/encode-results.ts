@@ -5,9 +5,9 @@ import type { CommandResult, ResultFormat, SqlValue, StatementResult } from "../
 
 /** Rows are nested this deep in the response (`results` > result > `values` or `rows` > row). Encoding can pause after each row. */
 const ROWS_DEPTH = 4;
-/** The limit on BLOB bytes in a response with `blob_array`. That format takes up to 4 characters per byte, or a line with `pretty`. */
+/** The limit on BLOB bytes in a response with `blob_array`. Each byte then takes up to 4 characters, or a whole line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
-/** The limit on the column names in a response with `associative`. Each row repeats them, so the limits on results do not bound them. */
+/** The limit on the total size of column names with `associative`. Every row repeats the names, and no other limit counts those copies. */
 const NAME_BYTES_MAX = 64 * 1024 * 1024;
 /** A response of up to about this many characters is encoded in one step. The length estimate adds `CELL_CHARACTERS` per value. */
 const PLAIN_CHARACTERS_MAX = 16 * 1024;
@@ -15,8 +15,8 @@ const CELL_CHARACTERS = 8;
 
 /**
  * Encodes rqlite's response, `{"results": [...]}`, with one object per statement. As in rqlite, zero and empty fields are omitted and a
- * failed statement is `{"error": ...}`. Trivet adds a stable `code` to errors. `seconds` is how long the request took, if the client asked.
- * Rejects with `answer-too-large`.
+ * failed statement is `{"error": ...}`. Trivet adds a stable `code` to errors. `seconds` is the duration of the request, and is passed only
+ * if the client asked for it. Rejects with `answer-too-large`.
  */
 export async function encodeResults(
   results: CommandResult,
@@ -36,7 +36,7 @@ export async function encodeResults(
   return text;
 }
 
-/** Like `encodeResults`, in one short step. Returns null for results that are too large for that, or that `JSON.stringify` cannot write. */
+/** A synchronous version of `encodeResults` for small results. Returns null if `isPlain` rejects the results. */
 export function encodeIfSmall(results: CommandResult, format: ResultFormat, seconds?: number): string | null {
   if (!isPlain(results)) return null;
   const body = { results: results.map((result) => encodeResult(result, format, mapAll)), time: seconds };
@@ -47,7 +47,7 @@ type MapList = typeof mapEach;
 
 const mapAll: MapList = (items, map) => items.map(map);
 
-/** True if `JSON.stringify` can encode the results: they are small and contain no BigInt or infinity. */
+/** True if the results are small, are of kind "rows" or "changed", and have no BigInt or infinity, which `JSON.stringify` cannot write. */
 function isPlain(results: CommandResult): boolean {
   let budget = PLAIN_CHARACTERS_MAX;
   const fits = (value: SqlValue): boolean => {

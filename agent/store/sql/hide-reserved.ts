@@ -4,7 +4,7 @@ import { type SqlTokens, tokenizeSql } from "./sql-tokens.ts";
 const LISTS: ReadonlyMap<string, string> = new Map([
   ["sqlite_master", "tbl_name"],
   ["sqlite_schema", "tbl_name"],
-  // The store's temporary triggers have reserved names, but belong to the user's tables.
+  // Filter these by `name`, because the store's temporary triggers have reserved names, but their `tbl_name` is a user's table.
   ["sqlite_temp_master", "name"],
   ["sqlite_temp_schema", "name"],
   ["sqlite_stat1", "tbl"],
@@ -12,7 +12,7 @@ const LISTS: ReadonlyMap<string, string> = new Map([
   ["pragma_table_list", "name"],
 ]);
 
-/** Keywords that can follow a table name and are not an alias. */
+/** Keywords that can follow a table name, and must not be mistaken for its alias. */
 const NO_ALIAS =
   /^(?:cross|except|full|group|having|indexed|inner|intersect|join|left|limit|natural|not|on|order|outer|right|union|using|where|window)$/i;
 

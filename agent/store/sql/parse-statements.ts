@@ -43,7 +43,7 @@ function parseStatement(item: unknown, where: string): SqlStatement {
     );
   }
   const [sql, ...parameters] = item;
-  // As in rqlite, unused named parameters are ignored. A misplaced `expect` is an error, since the client relies on the row count check.
+  // Unused named parameters are normally ignored, as in rqlite. Reject an unused `expect`, because the client intended a row count check.
   if (parameters.some((each) => isNamed(each) && "expect" in each) && !/[:@$]expect\b/.test(sql))
     throw wrongShape(
       where,

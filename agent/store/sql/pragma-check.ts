@@ -3,8 +3,8 @@ import { readSqlShape } from "./sql-shape.ts";
 import { quoteText, type SqlTokens } from "./sql-tokens.ts";
 
 /**
- * The PRAGMAs that affect later statements, with their defaults. All requests share one connection, so such a PRAGMA is scoped: it lasts
- * until the end of its request, which runs as one transaction.
+ * The "scoped" PRAGMAs, with their defaults. Each affects the statements that follow it. All requests share one connection, so the effect
+ * lasts only until the end of the request. A request that changes one of these PRAGMAs runs as one transaction.
  */
 const DEFAULTS: ReadonlyMap<string, boolean> = new Map([
   ["defer_foreign_keys", false],
@@ -58,8 +58,8 @@ export function hasScopedPragma({
 }
 
 /**
- * Most clients send some PRAGMAs when they connect, to configure their connection or file. Those that cannot change any result are ignored,
- * but get the response that SQLite would give. For the PRAGMAs in this list, that response has no rows.
+ * PRAGMAs that a client may set without effect, and whose response has no rows. Most clients send some PRAGMAs when they connect, to
+ * configure their connection or file. If a PRAGMA cannot change any result, Trivet ignores it but responds as SQLite would.
  */
 const SILENT: readonly string[] = [
   "auto_vacuum",
@@ -163,7 +163,7 @@ const READING: ReadonlySet<string> = new Set([
   "table_xinfo",
 ]);
 
-/** PRAGMAs that can be read but not set, because setting them would affect only one node's connection or existing file. */
+/** PRAGMAs that can be read but not set, because a new value would affect only one node's connection or its current database file. */
 const READABLE: ReadonlySet<string> = new Set([
   "data_version",
   "freelist_count",
@@ -172,7 +172,7 @@ const READABLE: ReadonlySet<string> = new Set([
   "schema_version",
 ]);
 
-/** PRAGMAs that set a number in the file header, as migration tools do. They are transactional, so they can be replicated. */
+/** PRAGMAs that set a number in the file header, and are used by migration tools. They are transactional, so they can be replicated. */
 const SETTABLE: ReadonlySet<string> = new Set(["application_id", "user_version"]);
 
 const SUPPORTED: ReadonlySet<string> = new Set([
@@ -262,9 +262,9 @@ function readArgument(tokens: SqlTokens): string | null {
   return argument;
 }
 
-/** True if a statement may use the table-valued function `pragma_<name>`. Read-only statements may use more of them. */
+/** True if a statement may use the table-valued function `pragma_<name>`. Node-local functions are allowed only in read-only statements. */
 export function isPragmaFunctionAllowed(name: string, statementReads: boolean): boolean {
-  // `pragma_list` looks like the function for a PRAGMA called `list`, but it is the name of a PRAGMA itself, so allow it.
+  // Allow `pragma_list`. It is itself the name of a PRAGMA, not the function for a PRAGMA called `list`.
   if (name === "list") return true;
   if (isNodeLocal(name)) return statementReads;
   return SUPPORTED.has(name);

@@ -8,7 +8,7 @@ import type { WriteTraits } from "./write-traits.ts";
 
 /**
  * Checks each statement. Throws `too-large` if the request exceeds a limit, and `wrong-shape` for a misplaced `expect`.
- * For a long write this is the main thread's most expensive step, so each node runs it once and passes the result along.
+ * For a large write, this check is the main thread's most expensive step. So each node runs it only once and reuses the result.
  */
 export function checkRequest(statements: readonly SqlStatement[]): readonly SqlCheck[] {
   if (statements.length > STATEMENTS_MAX) {

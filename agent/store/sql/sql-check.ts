@@ -16,9 +16,9 @@ import type { SqlTokens } from "./sql-tokens.ts";
 import { readWriteTraits, type WriteTraits } from "./write-traits.ts";
 
 /**
- * Says whether a statement may enter the log. The SQL must be deterministic and must not touch the replication state.
- * The check runs before a statement is proposed and never when it is applied, so that different versions of this file cannot make replicas
- * diverge. It is a deny list: everything else, including invalid SQL, goes to SQLite, which reports its own errors.
+ * The result of checking whether a statement may enter the log. The SQL must be deterministic and must not touch the replication state.
+ * The check runs before a statement is proposed, never when it is applied, so nodes with different versions of the check cannot diverge.
+ * The check is a deny list: everything else, including invalid SQL, goes to SQLite, which reports its own errors.
  */
 export type SqlCheck = SqlVerdict & {
   /** The number of tokens in the text, capped at `TOKENS_MAX + 1`. */
@@ -35,7 +35,7 @@ type SqlVerdict =
       readonly isReadOnly: boolean;
       /** True if the statement starts with no known verb. SQLite will report the syntax error. */
       readonly isUnrecognized: boolean;
-      /** True if the result depends on the node's file or SQLite build. Such a statement may be a query but must not enter the log. */
+      /** True if the result depends on the node's file or SQLite build. The statement may then be a query, but must not enter the log. */
       readonly isNodeSpecific: boolean;
       /** True if the statement affects later ones (see `ScopedPragma`). Its request then runs as one transaction. */
       readonly isScopedPragma: boolean;
@@ -57,15 +57,15 @@ type Refusal = Extract<SqlVerdict, { readonly ok: false }>;
 const RESERVED_PREFIX = "_trivet_";
 
 /**
- * Recent checks are cached because most clients repeat a few statements. Longer texts are bulk loads with inline values and are not cached,
- * so a caller that needs such a check twice must keep the result.
+ * The longest SQL text whose check is cached. Caching helps because most clients repeat a few statements. Longer texts are bulk loads with
+ * inline values. A caller that needs the check of a longer text twice must keep the result itself.
  */
 const CACHED_LENGTH_MAX = 4096;
 const CACHE_COUNT_MAX = 512;
 const CACHE_LENGTH_MAX = 128 * CACHED_LENGTH_MAX;
 const recent = new LruCache<SqlCheck>({ countMax: CACHE_COUNT_MAX, sizeMax: CACHE_LENGTH_MAX });
 
-/** The result depends only on `sql`. */
+/** Checks whether a statement may enter the log. The result depends only on `sql`. */
 export function checkStatement(sql: string): SqlCheck {
   if (sql.length > CACHED_LENGTH_MAX) return checkText(sql);
   const known = recent.get(sql);
@@ -119,7 +119,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
 
 function hideIn(sql: string, { verb, tokens }: SqlShape): string {
   const query = verb === "PRAGMA" ? rewriteTableList(tokens) : sql;
-  // Leave every PRAGMA except `table_list` unchanged. The others list no tables, and the rewrite's subquery would be invalid in them.
+  // `table_list` is the only PRAGMA that is rewritten. The others list no tables, and rewriting them would produce invalid SQL.
   if (query === null) return sql;
   return SUSPECT.test(query) ? hideReserved(query) : query;
 }

@@ -23,7 +23,7 @@ export function changesSchema(verb: string): boolean {
   return SCHEMA_VERBS.has(verb);
 }
 
-/** Reads at most `countMax` tokens. */
+/** Returns the shape of the first statement in `sql`. Reads at most `countMax` tokens. */
 export function readSqlShape(sql: string, countMax?: number): SqlShape {
   const all = tokenizeSql(sql, countMax);
   const rest = all.slice(skipSemicolons(all, 0));
@@ -55,8 +55,8 @@ export function splitStatements(all: SqlTokens): readonly string[] {
 export const FRAME: readonly string[] = ["BEGIN", "COMMIT", "END"];
 
 /**
- * True for the statements of a dump that restore planner statistics, such as `INSERT INTO sqlite_stat1 ...` and `ANALYZE sqlite_schema`.
- * Another database does not need them, because ANALYZE rebuilds the statistics.
+ * True if `sql` is one of the statements with which a dump restores planner statistics, such as `INSERT INTO sqlite_stat1 ...` or
+ * `ANALYZE sqlite_schema`. A database that loads the dump does not need these statements, because ANALYZE rebuilds the statistics.
  */
 export function restoresStatistics(sql: string): boolean {
   if (!/\bsqlite_(?:stat\d|schema|master)\b/i.test(sql)) return false;
@@ -99,8 +99,8 @@ function explainLength(tokens: SqlTokens): number {
 }
 
 /**
- * Returns the index of the `;` that ends the first statement. The body of CREATE TRIGGER contains semicolons, and ends at an END that
- * directly follows one. This is the rule of sqlite3_complete.
+ * Returns the index of the `;` that ends the first statement. Semicolons inside the body of CREATE TRIGGER do not end the statement. As in
+ * sqlite3_complete, the body ends at the first END that directly follows a semicolon.
  */
 function findEnd(tokens: SqlTokens, start: number): number {
   let isInBody = false;

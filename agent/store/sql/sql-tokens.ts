@@ -23,7 +23,7 @@ const TAG_PARAMETER = 0x84;
 const TAG_ILLEGAL = 0x85;
 const TAG_KEYWORD = 0x90;
 
-/** Parallel arrays with one element per token. Large texts have hundreds of thousands of tokens, and objects would be 20 times slower. */
+/** Parallel arrays with one element per token. A text can have over 100,000 tokens, and one object each would be 20 times slower. */
 interface TokenColumns {
   readonly tags: Uint8Array;
   /** Offsets in the text. A token includes its quotes and its prefix. */
@@ -64,7 +64,7 @@ export class SqlTokens {
     }
   }
 
-  /** Returns "" unless the token is in `KEYWORDS`. */
+  /** Returns the token in upper case if it is in `KEYWORDS`, and "" otherwise. */
   keyword(at: number): Keyword | "" {
     const tag = this.#tag(at);
     return tag < TAG_KEYWORD ? "" : (KEYWORDS[tag - TAG_KEYWORD] ?? "");
@@ -106,7 +106,6 @@ export class SqlTokens {
     return new SqlTokens(this.#sql, this.#columns, this.#first + from, Math.max(0, to - from));
   }
 
-  /** Returns -1 if no token matches. */
   findIndex(matches: (at: number) => boolean): number {
     for (let at = 0; at < this.length; at++) if (matches(at)) return at;
     return -1;
@@ -182,7 +181,7 @@ function findBucket(text: string, start: number, end: number): number {
   return (end - start) * LETTERS + (text.charCodeAt(start) % LETTERS);
 }
 
-/** Compares a word with `keyword`, ignoring ASCII case as SQLite does. Clearing the case bit never turns a non-letter into A to Z. */
+/** Compares a word with `keyword`, ignoring ASCII case like SQLite. Clearing the case bit is safe: no non-letter becomes a letter. */
 function isSame(keyword: string, sql: string, start: number): boolean {
   for (let at = 0; at < keyword.length; at++) {
     if ((sql.charCodeAt(start + at) & ~SMALL) !== keyword.charCodeAt(at)) return false;
@@ -331,14 +330,14 @@ function findWordEnd(sql: string, start: number): number {
   return end;
 }
 
-/** A numbered parameter ends with its last digit, so `?1in` is two tokens. */
+/** Returns the offset after a run of digits. A numbered parameter ends with its last digit, so `?1in` is two tokens. */
 function findDigitsEnd(sql: string, start: number): number {
   let end = start;
   while (classAt(sql, end) === CLASS_DIGIT) end += 1;
   return end;
 }
 
-/** A doubled quote is an escaped quote, except in []. */
+/** Returns the offset after the closing quote. A doubled quote is an escape and does not close the token, except in []. */
 function findQuoteEnd(sql: string, start: number): number {
   const quote = sql.charAt(start);
   if (quote === "[") return findClose(sql, "]", start + 1);

@@ -51,7 +51,7 @@ function hasQuery(tokens: SqlTokens): boolean {
   return tokens.findIndex((at) => tokens.keyword(at) === "SELECT" || tokens.keyword(at) === "VALUES") >= 0;
 }
 
-/** `tokens` start after the table's name. */
+/** Returns null unless the INSERT has a VALUES list of only literals and parameters. `tokens` start after the table's name. */
 function readPlainInsert(tokens: SqlTokens): PlainInsert | null {
   const valuesAt = tokens.isOperator(0, "(") ? tokens.findIndex((at) => tokens.isOperator(at, ")")) + 1 : 0;
   if (tokens.keyword(valuesAt) !== "VALUES") return null;

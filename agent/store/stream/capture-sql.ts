@@ -4,27 +4,27 @@ import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import { quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
 
 /**
- * Writes the SQL that turns a table's changes into messages. This build of SQLite has no hooks, so it takes triggers. They are TEMP
- * triggers, which stay out of the user's schema and backups, and which SQLite runs before the user's own.
+ * Generates the SQL that turns a table's changes into stream messages. It uses triggers, because this build of SQLite has no update hooks.
+ * The triggers are TEMP, so they stay out of the user's schema and backups, and SQLite runs them before the user's triggers.
  *
- * A REPLACE deletes the rows in its way without running a trigger, unless `recursive_triggers` is on, which would break the usual
- * `updated_at` trigger. So a BEFORE trigger notes the rows that a write conflicts with. When the notes are deleted, another trigger reports
- * those of the rows that are gone.
+ * A REPLACE deletes conflicting rows without running a trigger. Turning on `recursive_triggers` would fix that, but would break the common
+ * trigger that sets an `updated_at` column. So a BEFORE trigger records each conflicting row as a "note" in the table `NOTES`. The notes
+ * are deleted at the end of the command. That fires another trigger, which reports each noted row that no longer exists.
  */
 
 export interface TableShape {
   readonly name: string;
   readonly columns: readonly string[];
-  /** The primary key, as its index compares and sorts it. */
+  /** The columns of the primary key, with the collation and sort order of its index. */
   readonly key: readonly IndexPart[];
-  /** Finds one row. This is the rowid if there is one, because SQLite allows NULL in the key of such a table. */
+  /** The columns that identify one row. This is the rowid if the table has one, because such a table allows NULL in its primary key. */
   readonly identity: readonly IndexPart[];
   /** For each unique index, a condition that is true for the row that conflicts with `NEW`. */
   readonly conflicts: readonly string[];
 }
 
 interface IndexPart {
-  /** Empty for an expression. */
+  /** The column's name, or "" if this part of the index is an expression. */
   readonly column: string;
   /** The SQL for the column with the index's collation. A comparison without it could not use the index. */
   readonly sql: string;
@@ -38,7 +38,7 @@ export const [COLUMNS_MAX, KEY_COLUMNS_MAX] = [400, 16];
 export const CREATE_NOTES = `CREATE TEMP TABLE IF NOT EXISTS ${NOTES} (topic, payload, ${Array.from({ length: KEY_COLUMNS_MAX }, (_, nth) => `k${nth}`)})`;
 const ROWID = partOf("_rowid_");
 
-/** Returns null unless `wanted` is an ordinary table of the user's, with a primary key and within the limits. */
+/** Describes the table `wanted`. Returns null unless it is an ordinary user table with a primary key, and is within the column limits. */
 export function readShape(connection: SqliteConnection, wanted: string): TableShape | null {
   const [[name, isWithoutRowid] = []] = connection.readRows(
     `SELECT name, wr FROM pragma_table_list(${quoteText(wanted)}) WHERE schema = 'main' AND type = 'table' AND name NOT GLOB '_trivet_*'`,
@@ -57,7 +57,7 @@ export function readShape(connection: SqliteConnection, wanted: string): TableSh
   const keyIndex = indexes.find(({ origin }) => origin === "pk");
   const key = keyIndex?.parts ?? found.flatMap(([column = "", pk]) => (pk === "0" ? [] : partOf(column)));
   if (key.length === 0 || key.length > KEY_COLUMNS_MAX || found.length > COLUMNS_MAX) return null;
-  // A REPLACE turns a NULL in a NOT NULL column into the default, after the BEFORE triggers have run.
+  // REPLACE stores the default instead of a NULL in a NOT NULL column, but only after the BEFORE triggers. So apply the default here.
   const newValues = new Map(
     found.map(([column = "", , fallback = ""]) => {
       const value = fieldOf("NEW", column);
@@ -81,14 +81,17 @@ function partOf(column: string, name = "BINARY", isDescending = false): IndexPar
   return { column, sql: `${quoteName(column)} ${collation}`, collation, isDescending };
 }
 
-/** `sql` is the index's definition, which is empty for a UNIQUE or PRIMARY KEY constraint. */
+/**
+ * Returns the condition that matches the row that conflicts with `NEW` in one unique index. `sql` is the index's definition, and is empty
+ * for a UNIQUE or PRIMARY KEY constraint.
+ */
 function conflictIn(
   { sql, parts }: { readonly sql: string; readonly parts: readonly IndexPart[] },
   alias: string,
   newValues: ReadonlyMap<string, string>,
 ): string {
   const { terms, where } = parseIndex(sql);
-  // An expression may fail for a row that a partial index leaves out.
+  // Apply a partial index's WHERE clause to the new row too, because an indexed expression may fail for a row that the index excludes.
   const fromNew = `FROM (SELECT ${[...newValues].map(([column, value]) => `${value} AS ${quoteName(column)}`)}) AS ${alias} WHERE ${where || 1}`;
   const conditions = parts.map(({ column, sql: own, collation }, nth) =>
     newValues.has(column)
@@ -98,7 +101,10 @@ function conflictIn(
   return [...(where ? [`(${where})`] : []), ...conditions].join(" AND ");
 }
 
-/** A table keeps its name, which a partial index may use, unless that would hide one of a trigger's two rows. */
+/**
+ * Returns the table's alias in a trigger. The alias is normally the table's own name, because a partial index may refer to that name. A
+ * table called "old" or "new" gets another alias, so that it does not hide the trigger's OLD or NEW row.
+ */
 function aliasOf(table: string): string {
   return /^(?:old|new)$/i.test(table) ? "t" : quoteName(table);
 }
@@ -125,12 +131,12 @@ function parseIndex(sql: string): { readonly terms: readonly string[]; readonly 
   return { terms, where: "" };
 }
 
-/** The characters that MQTT gives a meaning in topics are percent-encoded. */
+/** Returns the topic for a table's messages. Characters that are special in MQTT topics are percent-encoded. */
 export function topicOf(table: string): string {
   return ROWS_TOPIC + table.replace(/[+#/%]/g, encodeURIComponent);
 }
 
-/** Returns the table's triggers, each as the text after CREATE TRIGGER. The text of the first changes only if the messages' format does. */
+/** Returns the table's triggers, each as the text after CREATE TRIGGER. The AFTER INSERT text changes only if the message format does. */
 export function defineTriggers(shape: TableShape): readonly string[] {
   const { name, columns, key, identity, conflicts } = shape;
   const [table, topic] = [`main.${quoteName(name)}`, quoteText(topicOf(name))];
@@ -139,7 +145,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
     `${quoteName(`_trivet_${when} ${name}`)} ${when} ON ${on} BEGIN ${body} END`;
   const append = (payload: string): string =>
     `INSERT INTO _trivet_stream (topic, payload) VALUES (${topic}, ${payload});`;
-  // The first comparison uses the key's index. The second notices that a key such as 'a' has been replaced by 'A'.
+  // Compare each column twice. The index's collation lets SQLite use the index, and BINARY detects that a key 'a' was replaced by 'A'.
   const isGone = (values: readonly string[]): string => {
     const isKept = key.map(
       ({ column, sql }, nth) => `${sql} = ${values[nth]} AND ${partOf(column).sql} = ${values[nth]}`,
@@ -147,7 +153,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
     return `NOT EXISTS (SELECT 1 ${from} ${isKept.join(" AND ")})`;
   };
   const slots = key.map((_, nth) => `k${nth}`);
-  // A cascade runs before these triggers, and may have changed, deleted or inserted the row. So they look at the table again.
+  // These triggers read the table again, because a foreign key cascade runs first and may have changed, deleted or inserted the row.
   const updated = `SELECT ${message(shape, "update", "OLD", null)} ${from} ${isSame(identity, "NEW")}`;
   const always = [
     trigger("AFTER INSERT", append(message(shape, "insert", "NEW", "NEW"))),
@@ -166,7 +172,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
   if (conflicts.length === 0) return always;
   const note = (conflict: string): string =>
     `INSERT INTO ${NOTES} (topic, payload, ${slots}) SELECT ${topic}, ${deletion(shape, null)}, ${key.map(({ sql }) => sql)} ${from} ${conflict};`;
-  // SQLite computes a generated column of NEW from only those columns that a trigger mentions.
+  // Mention every column, because SQLite computes the generated columns of NEW from only the columns that a trigger mentions.
   const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column))};`;
   const others = conflicts.map((conflict) => note(`${conflict} AND NOT (${isSame(identity, "OLD")})`));
   return [
@@ -177,8 +183,9 @@ export function defineTriggers(shape: TableShape): readonly string[] {
 }
 
 /**
- * Returns a query for rows as inserts, each followed by its `identity`, in that order. Its `depth` parameters are the start of a previous
- * identity. The rows equal all but the last of them, and come after the last. Unlike one comparison of whole keys, that can use any index.
+ * Returns a query that reads the table in `identity` order. Each result row holds an insert message, followed by the `identity` columns.
+ * To resume after a row, bind the first `depth` values of that row's identity. The query then selects the rows that match the first
+ * `depth - 1` values and sort after the last value. Unlike a single comparison of whole keys, this condition can use any index.
  */
 export function selectInserts(shape: TableShape, depth: number): string {
   const { name, identity } = shape;
@@ -191,7 +198,7 @@ export function selectInserts(shape: TableShape, depth: number): string {
   return `SELECT ${message(shape, "insert", null, null)}, ${identity.map(({ sql }) => sql)} FROM main.${quoteName(name)} WHERE ${where.join(" AND ") || 1} ORDER BY ${order}`;
 }
 
-/** A row in SQL: one of a trigger's two, or null for the row that a query has selected. */
+/** The row that generated SQL refers to: "OLD" or "NEW" in a trigger, or null for the current row of a query. */
 type Row = string | null;
 
 function message(shape: TableShape, op: string, keyRow: Row, row: Row): string {
@@ -209,7 +216,10 @@ function deletion({ key }: TableShape, row: Row): string {
   )})`;
 }
 
-/** `json_object` rejects blobs, and would embed text that came from a JSON function as JSON. `|| ''` makes that plain text. */
+/**
+ * Returns the SQL for a JSON object of `columns`. Blobs are hex-encoded, because `json_object` rejects them. Text gets `|| ''` appended,
+ * because `json_object` would otherwise embed the output of a JSON function as JSON instead of as a string.
+ */
 function objectOf(row: Row, columns: readonly string[]): string {
   const jsonOf = (value: string): string =>
     `CASE typeof(${value}) WHEN 'blob' THEN json_object('hex', hex(${value})) WHEN 'text' THEN ${value} || '' ELSE ${value} END`;

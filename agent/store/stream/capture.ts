@@ -15,7 +15,7 @@ import {
 } from "./capture-sql.ts";
 import type { StreamTable } from "./stream-table.ts";
 
-/** Tells readers that a table's rows have changed without messages. */
+/** The "reset" message. It signals to readers that a table's rows have changed in ways that no other message reports. */
 const RESET = '{"op":"reset"}';
 const FORMATS =
   "SELECT tbl_name, sql FROM sqlite_temp_schema WHERE name GLOB '_trivet_AFTER INSERT *' ORDER BY name";
@@ -26,17 +26,17 @@ const TABLES_MAX = 100;
 type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" }>;
 
 /**
- * Keeps the triggers of `capture-sql.ts` in step with the schema. It remembers nothing about them between commands. They are created
- * in the transaction that needs them, so a rollback restores them together with the tables.
+ * Keeps the triggers of `capture-sql.ts` consistent with the schema. This class caches nothing about the triggers between commands. They
+ * are created in the transaction that needs them, so a rollback restores them together with the tables.
  */
 export class Capture {
   /** The tables to capture, in lower case. Some may not exist yet. */
   tables: readonly string[];
   readonly #file: DatabaseFile;
   readonly #stream: StreamTable;
-  /** The tables that the current command has dropped or renamed. If it rebuilds one, the rows that it copies back are no news. */
+  /** The tables that the current command has dropped or renamed. If the command rebuilds one, the rows copied back are not reported. */
   readonly #muted = new Set<string>();
-  /** Only a table with a unique index leaves notes. This never becomes false again, so a rollback cannot make it wrong. */
+  /** Set once a captured table has a unique index. Only such tables use `NOTES`. Never cleared, so a rollback cannot make it wrong. */
   #mayHaveNotes = false;
 
   constructor(file: DatabaseFile, stream: StreamTable) {
@@ -73,8 +73,9 @@ export class Capture {
   }
 
   /**
-   * Runs `change`, which may change the schema, and appends a reset for each captured table that has appeared, gone or changed its columns.
-   * If it throws, the caller must roll back. The triggers of the table `altered` are removed first, because they would block a DROP COLUMN.
+   * Runs `change`, which may change the schema. Then appends a reset for each captured table that has appeared, disappeared or changed its
+   * columns. If this method throws, the caller must roll back. The triggers of the table named by `altered` are removed first, because they
+   * would block a DROP COLUMN.
    */
   followSchema<T>(timeMs: number, altered: string | null, change: () => T): T {
     if (!this.isOn) return change();
@@ -91,12 +92,11 @@ export class Capture {
     return result;
   }
 
-  /** Appends a reset for each of these tables. */
   reset(tables: Iterable<string>, timeMs: number): void {
     for (const table of new Set(tables)) this.#stream.append(topicOf(table), RESET, timeMs);
   }
 
-  /** Applies a request. An error is the result, and changes nothing. */
+  /** Applies a request. If it fails, nothing changes and the error is returned as the result. */
   run(request: CaptureRequest, timeMs: number): StatementResult {
     const { tables } = this;
     try {
@@ -165,7 +165,10 @@ export class Capture {
     return after;
   }
 
-  /** A table's triggers are replaced together or not at all, so the outcome is the same as on a node that has just started. */
+  /**
+   * Creates and drops triggers to match the schema. If any trigger of a table is missing or outdated, all of that table's triggers are
+   * replaced, so that the outcome is the same as on a node that has just started.
+   */
   #syncTriggers(): void {
     const { connection } = this.#file;
     const shapes = this.tables.flatMap(
@@ -184,7 +187,7 @@ export class Capture {
           for (const text of texts) connection.run(`CREATE TEMP TRIGGER ${text}`);
         });
       } catch (error) {
-        // A table that exceeds one of SQLite's limits is not captured. `toErrorResult` rethrows errors of this box.
+        // Skip a table whose triggers exceed an SQLite limit. `toErrorResult` rethrows errors local to this box, such as a disk error.
         toErrorResult(error);
       }
     }

@@ -17,10 +17,10 @@ export const READERS_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_retained (id INTEGER, at INTEGER, topic TEXT PRIMARY KEY, payload ANY, details BLOB) STRICT, WITHOUT ROWID",
 ] as const;
 
-/** Removes the reader that would expire first, preferably one with a state: a reader without one is probably connected. */
+/** Removes the reader that would expire first. Readers with an empty state go last, because they are probably connected. */
 const EVICT =
   "DELETE FROM _trivet_readers WHERE name = (SELECT name FROM _trivet_readers WHERE expires NOT NULL ORDER BY length(state) = 0, expires, name LIMIT 1)";
-/** A state of up to this size always fits, because the number of readers is limited. */
+/** A reader state of up to this size is accepted without checking `READER_BYTES_MAX`, because `READERS_MAX` bounds their total. */
 const SMALL_STATE_BYTES = 1_024;
 const RETAINED_PAGE = { limit: 256, bytesMax: 64 * 1024 };
 
@@ -31,7 +31,7 @@ type Step<Kind> = Extract<StreamStep, { kind: Kind }>;
 export class StreamReaders {
   readonly #file: DatabaseFile;
   readonly #stream: StreamTable;
-  /** The lowest position and the first expiry of all readers, or null if unknown. While a reader is behind, every write needs them. */
+  /** Caches the readers' lowest position and earliest expiry, because every write needs them while a reader is behind. Null if stale. */
   #lowest: readonly number[] | null = null;
 
   constructor(file: DatabaseFile, stream: StreamTable) {
@@ -50,7 +50,7 @@ export class StreamReaders {
     return { kind: "rows", columns: [], types: [], values };
   }
 
-  /** Returns the id up to which all readers have the messages, or infinity if there is no reader. */
+  /** Returns the highest message id that all readers have confirmed, or infinity if there are no readers. */
   readonly confirmed = (timeMs: number): number => {
     this.#lowest ??= ["position", "expires"].map(
       (column) => this.#file.readNumber(`SELECT min(${column}) FROM _trivet_readers`) ?? Infinity,
@@ -61,7 +61,7 @@ export class StreamReaders {
     return this.confirmed(timeMs);
   };
 
-  /** See `ClockLeapCommand`. */
+  /** Shifts every reader's expiry by `ms` after the leader's clock has jumped. See `ClockLeapCommand`. */
   moveExpiries(ms: number): void {
     this.#lowest = null;
     this.#file.run("UPDATE _trivet_readers SET expires = expires + ?", [ms]);
@@ -134,7 +134,7 @@ export class StreamReaders {
     return Number(this.#file.readNumber(sql, [name])) + state.length <= READER_BYTES_MAX;
   }
 
-  /** Counts what the messages add to the retained ones. Returns false if they do not fit. Removing or shrinking one always fits. */
+  /** Updates the total size of retained messages for `messages`. Returns false, and changes nothing, if it would grow past its limit. */
   #reserveRetained(messages: readonly NewMessage[]): boolean {
     const file = this.#file;
     const newest = new Map(messages.filter(({ isRetained }) => isRetained).map((each) => [each.topic, each]));

@@ -5,17 +5,17 @@ import { MESSAGE_BODY, type StreamView } from "../data/stream.ts";
 import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
-/** `at` is in milliseconds since 1970. Its default is for triggers, which run while SQLite's clock shows the time of the log entry. */
+/** `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run. */
 export const STREAM_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
 ] as const;
 
-// These three affect the replicated data, so they must never change.
-/** A message's size. The constant is roughly what SQLite needs for the id, the time and the header. */
+// The next three constants affect the replicated data, so they must never change.
+/** SQL for a message's size. The 20 bytes are roughly what SQLite needs for the id, the time and the header. */
 export const SIZE = "octet_length(topic) + octet_length(payload) + octet_length(details) + 20";
-/** Trimming is done in batches: it starts once the oldest message is this much overdue, and frees this much more than it must. */
+/** Makes trimming run in batches: it waits until the oldest message is `ms` overdue, and frees `bytes` more than the limit requires. */
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
-/** One command trims at most this much more than it has appended, so that no write waits for a large backlog to be deleted. */
+/** A command trims at most the bytes that it appended plus this many, so that no write waits for a large backlog to be deleted. */
 const TRIM_BYTES_MAX = 256 * 1024;
 
 /**
@@ -38,7 +38,7 @@ export class StreamTable {
     };
   }
 
-  /** The size of the messages that `settle` has not counted yet, and the id of the newest. */
+  /** The size of the messages that `settle` has not counted yet, and the id of the newest message. */
   get appended(): { readonly bytes: number; readonly last: number } {
     const sql = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
     const { revision } = this.view;
@@ -61,8 +61,8 @@ export class StreamTable {
   }
 
   /**
-   * Counts the messages that a command has appended, if `mayHaveGrown`, and deletes the oldest if they are due. Call it after every command.
-   * `confirmed` returns the id up to which all readers have the messages.
+   * Call this after every command. It counts the newly appended messages if `mayHaveGrown` is set, and trims old messages that are due.
+   * `confirmed` returns the highest message id that all readers have confirmed.
    */
   settle(timeMs: number, mayHaveGrown: boolean, confirmed: (timeMs: number) => number): void {
     const before = this.view;
@@ -70,7 +70,7 @@ export class StreamTable {
     if (last === 0) return;
     const first = before.compactedRevision || this.#findOldest();
     let [bytes, keptFrom] = [before.bytes + added, first];
-    // A message from the future counts as old too, or a clock that was wrong once would stop the trimming.
+    // A timestamp far in the future also counts as old. Otherwise one message written under a wrong clock would block trimming by age.
     const isSpent = (atMs: number, ms: number): boolean =>
       Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
     if (first < last && (bytes > before.limitBytes || isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
@@ -91,7 +91,7 @@ export class StreamTable {
     this.view = { ...before, revision: last, compactedRevision: keptFrom, bytes };
   }
 
-  /** Returns the messages from the id `from` on, for all topics. */
+  /** Returns a page of the messages of all topics, starting at id `from`. */
   history(from: number, limits: PageLimits): KvPage {
     const page = readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], limits);
     const { revision, compactedRevision } = this.view;

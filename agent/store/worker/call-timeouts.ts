@@ -18,15 +18,15 @@ interface Write {
   readonly blockedMs: () => number;
 }
 
-/** A read or dry run that is waiting for the worker. */
+/** The deadline of a read or dry run that has not ended. */
 interface Limit {
   readonly options: StoreQueryOptions;
   dueMs: number;
 }
 
 /**
- * Cancels reads and dry runs: at their timeout, and when they block writes for too long. Nearly all calls end within a millisecond, so they
- * get no timers of their own. One check covers them all, every `SLOW_CALL_MS` while any are pending.
+ * Cancels reads and dry runs that time out or block writes for too long. Nearly all calls end within a millisecond, so they get no timers
+ * of their own. Instead, one check of all calls runs every `SLOW_CALL_MS` while any are pending.
  */
 export class CallTimeouts {
   readonly #clock: Clock;
@@ -47,7 +47,7 @@ export class CallTimeouts {
     return this.#limits.size;
   }
 
-  /** Awaits a cancellable call. Cancels it soon after `timeoutMs`, or after `signal` is aborted. */
+  /** Awaits a cancellable call. Cancels it shortly after `timeoutMs` has passed or `signal` is aborted. */
   async limit<Result>(call: Call<Result>, options: StoreQueryOptions): Promise<Result> {
     this.#limits.set(call, { options, dueMs: this.#clock.nowMs() + options.timeoutMs });
     this.#checkSoon();
@@ -60,8 +60,8 @@ export class CallTimeouts {
   }
 
   /**
-   * Cancels reads and dry runs that delay the write `call` for too long. If `call` is itself a dry run, `blockedMs` returns how long it has
-   * kept other writes waiting.
+   * Registers `call` as a write, so that reads and dry runs that delay it for too long are cancelled. If `call` is itself a dry run,
+   * `blockedMs` returns how long it has kept other writes waiting.
    */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
@@ -82,7 +82,7 @@ export class CallTimeouts {
       const { timeoutMs, signal } = limit.options;
       if (nowMs >= limit.dueMs)
         this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
-      // Let an abandoned query run until the next check: cancelling it restarts the worker.
+      // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
       else if (signal?.aborted === true) limit.dueMs = nowMs;
     }
     if (this.#writes.size > 0) this.#makeWay(nowMs);

@@ -38,8 +38,8 @@ export async function scrubForever(
  * Records corrupt pages that SQLite itself does not detect. The databases stay in use, because serving one wrong row is better than serving
  * nothing, but they are not sent as a snapshot. `SnapshotManager` sees the damage and fetches a replacement.
  *
- * Corruption is logged immediately, and then at most once per `DAMAGE_LOG_MS` with the total count. Every page of a database may be
- * corrupt, and one message per page would fill the journal on an SD card.
+ * Corruption is logged immediately, and then at most once per `DAMAGE_LOG_MS` with the total count. The limit is needed because every page
+ * may be corrupt, and one message per page would fill the system journal on an SD card.
  */
 export class DamageAlarm {
   readonly #context: Pick<Context, "scope" | "logger">;

@@ -15,7 +15,10 @@ import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
-/** A load needs this many times its file's size on disk: 1 for the chunks, 1 for the assembled file, 2 more to copy rows via the WAL. */
+/**
+ * The disk space that a load needs, in multiples of the file's size. Swapping the file in needs 1 for the chunks and 1 for the assembled
+ * file. Copying its rows instead needs 2 more, because the rows pass through the WAL.
+ */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
 export interface FreeSpace {
@@ -73,7 +76,7 @@ export async function ownFreeSpace(path: string): Promise<FreeSpace> {
   return { name: "this node", freeBytes: await diskSpaceAt(dirname(path)).freeBytes() };
 }
 
-/** Throws `no-load-space` if the node has less than `bytes`. */
+/** Throws `no-load-space` if the node has less than `bytes` of free space. */
 export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
   const missingBytes = bytes - freeBytes;
   if (missingBytes <= 0) return;
@@ -83,7 +86,7 @@ export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number):
   );
 }
 
-/** The size of a database is a multiple of this. */
+/** The size of an SQLite database file is always a multiple of this. */
 const PAGE_BYTES_MIN = 512;
 const SHA256_BYTES = 32;
 

@@ -2,12 +2,12 @@ import type { Clock } from "../../platform/clock.ts";
 import { WRITE_WAIT_MS_MAX } from "../data/limits.ts";
 
 /**
- * Measures how long the worker has had work without making progress. A report from the worker resets the timer. A caller's timeout does
- * not, because the worker may still be stuck: a thread that is blocked on disk I/O cannot be terminated.
+ * Measures how long the worker has had work without making progress. A report from the worker resets the timer. A call that times out does
+ * not reset it, because the worker may still be stuck: a thread that is blocked on disk I/O cannot be terminated.
  */
 export class StallTimer {
   readonly #clock: Pick<Clock, "nowMs">;
-  /** When the worker last made progress, or received work after being idle. Null while there is no work. */
+  /** The time at which the worker last made progress, or received work after being idle. Null while there is no work. */
   #sinceMs: number | null = null;
   #activity = { seen: "", sinceMs: Number.NEGATIVE_INFINITY };
 

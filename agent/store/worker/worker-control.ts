@@ -15,9 +15,9 @@ const THREAD_SELF = "/proc/thread-self";
 /**
  * Memory that both threads share, so that they can communicate while the worker is busy.
  *
- * - The running call (0 for none), and a cancellation flag for each call in flight. The worker announces a call, then reads its flag. The
- *   main thread sets the flag, then reads the running call. So either the worker skips the call, or the main thread sees it run.
- * - The bytes of results in transit. The worker is faster than the main thread, so large results would otherwise pile up in memory.
+ * - The ID of the running call (0 for none), and a cancellation flag for each call in flight. The worker stores the ID, then reads the
+ *   flag. The main thread sets the flag, then reads the ID. So either the worker skips the call, or the main thread sees that it runs.
+ * - The size of the results in transit. The worker is faster than the main thread, so without a limit they would pile up in memory.
  */
 export class WorkerControl {
   readonly buffer: SharedArrayBuffer;
@@ -87,7 +87,7 @@ export class WorkerControl {
     Atomics.notify(this.#cells, UNREAD_BYTES);
   }
 
-  /** Blocks the worker until the results that the main thread has not yet received total at most `bytesMax`. */
+  /** Blocks the worker until at most `bytesMax` bytes of results are in transit to the main thread. */
   waitUntilRead(bytesMax: number): void {
     for (let bytes = this.unreadBytes; bytes > bytesMax; bytes = this.unreadBytes) {
       Atomics.wait(this.#cells, UNREAD_BYTES, bytes);
@@ -100,13 +100,13 @@ function flagIndex(id: number): number {
   return FIRST_FLAG + (id % CALLS_IN_FLIGHT_MAX);
 }
 
-/** A clock that all threads share. It has 32 bits, and wraps every 49 days. */
+/** Reads a clock that all threads share. The value has 32 bits, so it wraps every 49 days. */
 function uptimeMs(): number {
   const [seconds, nanoseconds] = process.hrtime();
   return (seconds * 1_000 + Math.floor(nanoseconds / 1_000_000)) | 0;
 }
 
-/** The length of a text, or the bytes of the values in a result, as the result limits count them. */
+/** Returns the size of a query's response: its length if it is a string, and otherwise the sum of `valueBytes` over all rows. */
 export function resultBytes(results: QueryResponse): number {
   if (typeof results === "string") return results.length;
   return sum(results, (result) =>

@@ -54,14 +54,14 @@ interface PendingCall extends Call {
  * Runs calls in the database thread, and replaces that thread whenever it exits. Callers do not notice, because the next thread gets the
  * unfinished calls. Replacement is routine: terminating the thread is the only way to interrupt this SQLite build.
  *
- * Opening the files has no timeout, because a slow machine that had to start over would never finish.
+ * Opening the files has no timeout, because on a slow machine every attempt could time out and the store would never open.
  */
 export class WorkerSupervisor {
   /** While reads are paused, they stay in the queue. See `pauseReads`. */
   areReadsPaused = false;
   readonly #options: WorkerSupervisorOptions;
   readonly #stall: StallTimer;
-  /** Aborted once the store has failed or closed. The reason is the error for all calls. */
+  /** Aborted once the store has failed or closed. All calls then reject with the abort reason. */
   readonly #end = new AbortController();
   /** Resolves when the last thread has exited. */
   readonly #stopped: Promise<void>;
@@ -151,7 +151,7 @@ export class WorkerSupervisor {
     this.#restart();
   }
 
-  /** Lets other calls overtake the reads that the worker has not started. It skips those reads, and they return to the queue. */
+  /** Lets other calls overtake the reads that were sent but have not started. The worker skips those reads, and they are queued again. */
   recallReads(): void {
     for (const [id, { method }] of this.#sent) if (isRead(method)) this.#thread?.control.cancel(id);
   }
@@ -202,7 +202,7 @@ export class WorkerSupervisor {
       if (crash !== null && !this.hasEnded) this.#onCrash(crash, this.#sent.get(thread.control.runningCall));
       this.#waiting.unshift(...[...this.#sent.values()].filter(({ isCancelled }) => !isCancelled));
       this.#sent.clear();
-      // On a full disk, wait and retry. Opening the files writes to them, so a new thread opens them only once there is free space.
+      // On a full disk, wait and retry. Opening the files writes to them, so new threads keep failing until there is free space.
       if (this.#isDiskFull) await pauseAtMost(clock, DISK_FULL_RETRY_MS, this.#end.signal);
       if (this.#swapFiles !== null && !this.hasEnded) await this.#swap(this.#swapFiles);
     }
@@ -228,7 +228,7 @@ export class WorkerSupervisor {
     }
   }
 
-  /** Picks the next call to send. Reads wait for other calls, so that they see newer data. `close` goes last, and unblocks paused reads. */
+  /** Picks the next call. Reads go after other calls, to see newer data. `close` goes last, so it forces paused reads to be sent. */
   #takeNext(): PendingCall | undefined {
     const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
@@ -257,12 +257,12 @@ export class WorkerSupervisor {
     call.ranMs = ranMs;
     if (error !== undefined) call.reject(new TrivetError(error.code, error.message));
     else if (value !== undefined || !isRead(call.method)) call.resolve(value);
-    // The worker has skipped this read.
+    // A read without a value was skipped by the worker. Queue it again unless it was cancelled.
     else if (!call.isCancelled) this.#waiting.unshift(call);
   }
 
   #onEvent(event: WorkerEvent): void {
-    // Ignore this thread. It opened the old files and is being terminated.
+    // While a swap is pending, ignore `opened`: the thread has opened the old files and is being terminated.
     if (event.kind === "opened" && this.#swapFiles !== null) return;
     this.#options.onEvent(event);
     if (event.kind !== "opened") return;

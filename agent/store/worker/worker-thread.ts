@@ -16,7 +16,7 @@ const RESOURCE_LIMITS = { maxYoungGenerationSizeMb: 4, maxOldGenerationSizeMb: 1
 
 export interface WorkerThread {
   readonly control: WorkerControl;
-  /** Resolves after the thread's last report: with null if `terminate` ended it, and otherwise with the reason. */
+  /** Resolves when the thread has exited, after its last report. The value is the reason for the exit, or null after `terminate`. */
   readonly exited: Promise<string | null>;
   /** Requests from one event loop turn are sent as one message. */
   send(request: WorkerRequest): void;
@@ -61,7 +61,7 @@ export function storeWorkerUrl(): URL {
   return new URL(`./store-worker${extname(fileURLToPath(import.meta.url))}`, import.meta.url);
 }
 
-/** A job on database files that are not in use. */
+/** A job for `runFileThread`, on database files that nothing else is changing. */
 export type FileJob =
   | { readonly kind: "check"; readonly paths: readonly string[] }
   | ExportOptions
