@@ -84,7 +84,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const response = await getObject(api, request);
     const decrypted = services.decrypt(kind, response.body);
     if (decrypted === null) return response;
-    // Require a higher role to return a decrypted secret. No other route needs this check, because secrets are stored encrypted.
+    // Only the `local` role may see a decrypted secret. Other routes need no such check, because they return only the ciphertext.
     admit("local");
     return { ...response, body: decrypted };
   };

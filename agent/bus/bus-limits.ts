@@ -58,7 +58,7 @@ export const DEFAULT_BUS_LIMITS = {
   forgetPeerMs: 3_600_000,
   /** The minimum interval between presence updates. */
   presenceIntervalMs: 100,
-  /** The minimum interval between presence updates that an attacker can trigger. */
+  /** Replaces `presenceIntervalMs` for events that an attacker could cause repeatedly. */
   presenceSlowIntervalMs: 5_000,
   presenceBytesMax: 16 * KIB,
   /** A link is closed when this many presence messages are unacknowledged. */

@@ -17,7 +17,7 @@ export interface Mark {
   readonly id: number;
   /** Why the box is out, as a clause that can follow "shop-2 is out: ". */
   readonly reason: string;
-  /** False if the box's agent is alive, for example when it has marked itself. */
+  /** True if the box's agent had stopped responding when the mark was set. False if the agent was alive. */
   readonly isSilent: boolean;
   /** Set once the outage has been applied to Kubernetes. The `moved` pods were deleted immediately. The others wait for the fence. */
   readonly pods?: { readonly moved: readonly PodId[]; readonly waiting: readonly PodId[] };

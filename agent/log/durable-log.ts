@@ -138,8 +138,9 @@ export class DurableLog {
 
   /**
    * Writes the batch atomically and resolves once it is durable. Calls resolve in order, and calls made during a sync share the next sync.
-   * If the batch has a base, obsolete segments are removed or recycled afterwards. A change of only `commit` is not worth a sync, so it is
-   * written with the next batch, and the call resolves as soon as the earlier calls have.
+   * Segments before `batch.base` are removed or recycled afterwards.
+   * Exception: a batch that changes only the commit index is not worth a sync. It is written with the next batch, and its call waits only
+   * for the earlier calls.
    */
   async append(batch: LogBatch): Promise<void> {
     this.#checkOpen();

@@ -82,7 +82,7 @@ export function isForgotten(
   return members.length > 0 && members.every((id) => id === memberId || hasForgotten(id));
 }
 
-/** Returns the ID of a reachable cluster that was recovered from this one (see `newSuccessorId`), or null. Each node moves on its own. */
+/** Returns the ID of a reachable cluster that was recovered from this one (see `newSuccessorId`), or null. */
 export function reachableSuccessor(peers: Peers, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }

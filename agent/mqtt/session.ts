@@ -20,9 +20,10 @@ export interface Subscription {
   readonly qos: number;
   /** The subscription covers the messages after this id. */
   readonly since: number;
-  /** MQTT 5's No Local, Retain As Published and Subscription Identifier (0 for none). */
   readonly isNoLocal: boolean;
+  /** MQTT 5's Retain As Published. */
   readonly keepsRetain: boolean;
+  /** MQTT 5's Subscription Identifier, or 0 for none. */
   readonly id: number;
 }
 

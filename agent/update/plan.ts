@@ -78,7 +78,7 @@ export function planUpdates(situation: Situation): Plan {
   const names = new Set([...fresh, ...Object.keys(state.workloads)]);
   const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
   ready.sort((one, other) => one.release.number - other.release.number);
-  // `buildUpdateReport` already adds a note for the turn, so the box that has the turn keeps its own note only if there is an obstacle.
+  // Drop the progress note of the release that this box is installing, because `buildUpdateReport` already reports that installation.
   if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
   const notes = [...progress].map(([name, { staged: _, ...note }]) => ({
     what: `software/${name}`,

@@ -47,7 +47,7 @@ export class TopicFanout {
   }
 }
 
-/** Returns the only supported wildcard filter that matches `topic` (MQTT 3.1.1, 4.7). `TopicFanout` lists the supported forms. */
+/** Returns the wildcard filter that matches `topic`: `a/b/+` for `a/b/c`, and `$SYS/+/b` for `$SYS/a/b` (MQTT 3.1.1, 4.7). */
 function wildcardFilter(topic: string): string {
   if (topic.startsWith("$SYS/")) return topic.replace(/\/[^/]*/, "/+");
   return `${topic.slice(0, topic.lastIndexOf("/") + 1)}+`;

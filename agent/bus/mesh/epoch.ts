@@ -20,7 +20,7 @@ interface EpochOptions extends Context {
   readonly onTaken: () => void;
 }
 
-/** A duplicate agent counts as gone if it has not announced a newer epoch for this many `retakeMs` intervals. */
+/** Another process with this node's identity counts as stopped after this many `retakeMs` intervals without a new epoch from it. */
 const TRIES_MISSED = 2.5;
 
 /**

@@ -107,7 +107,7 @@ export class MessageBatches {
     return "sent";
   }
 
-  /** Sends the messages batched in this turn. */
+  /** Sends the messages that were batched in this iteration of the event loop. */
   flush(): void {
     for (const batch of this.#batches.values()) this.#flush(batch);
     this.#batches.clear();

@@ -126,7 +126,7 @@ export class DevNode {
         if (child.pid === undefined || child.exitCode !== null || child.signalCode !== null) return;
         // Windows has no graceful signal, so send a message instead. If sending fails, the process is already ending.
         if (process.platform === "win32") child.send("stop", () => undefined);
-        // Signal the whole process group, because the agent is not the first process in a simulated box.
+        // Signal the whole process group, because with Kubernetes the agent runs inside a wrapper process.
         else process.kill(-child.pid, "SIGTERM");
       });
       clearTimeout(killer);

@@ -47,8 +47,8 @@ export function reserveSpace(directory: Directory): Promise<void> {
 export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
 
 /**
- * Durably copies the installer's code and its built-in hooks from the directory `program`. systemd runs this copy while a transaction is
- * open, so an update that breaks the program can still be rolled back after a power cut. Rejects with `no-space` if the disk is full.
+ * Durably copies the installer and its built-in hooks from the directory `program`. systemd runs the copy during an update, so the update
+ * can be rolled back even if it breaks the installer. Rejects with `no-space` if the disk is full.
  */
 export async function saveProgram(directory: Directory, program: string): Promise<void> {
   const copy = join(directory.path, PROGRAM_COPY);

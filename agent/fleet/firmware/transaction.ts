@@ -233,7 +233,7 @@ export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
   ArtifactCommit_Error: ["verify", "commit"],
 };
 
-/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run first in the phase after a failure. */
+/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run before the rollback or failure hooks. */
 export function dueErrorState({ step, failure }: Transaction): string | null {
   if (failure === null || step !== (STEPS[failure.step].onFailure === "abort" ? "failure" : "rollback"))
     return null;

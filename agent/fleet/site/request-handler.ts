@@ -25,7 +25,7 @@ export interface RequestHandlerOptions extends Pick<Context, "clock" | "logger">
 export class RequestHandler {
   readonly #options: RequestHandlerOptions;
   readonly #limiter: RateLimiter;
-  /** The `replyTo` keys seen so far, to detect replays. A replay reveals nothing to the broker, but would waste data on a metered link. */
+  /** Each request has a unique `replyTo` key, so a repeated key shows a replay. Responding to replays would waste a metered link's data. */
   readonly #seen = new Set<string>();
 
   constructor(options: RequestHandlerOptions) {

@@ -397,7 +397,7 @@ conf_dir = "${directory}"
     type: "host-local",
     ranges: [[{ subnet: podNetworkOf(subnet) }]],
     routes: [{ dst: "0.0.0.0/0" }],
-    // Keep the address allocations in memory. If they were on disk, each power cut would leak the addresses of all pods.
+    // `directory` is on a tmpfs. If the allocations were on disk, each power cut would leak the addresses of all pods.
     dataDir: `${directory}/addresses`,
   };
   const plugins = [

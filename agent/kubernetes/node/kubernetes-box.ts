@@ -83,7 +83,7 @@ interface KubernetesBoxOptions extends Context {
 /** The interval between reconcile rounds while the box is healthy. Otherwise `BUSY_MS` applies. Events start a round immediately. */
 const STEADY_MS = 5_000;
 const BUSY_MS = 1_000;
-/** How often to read the network and the image archives. It is slightly less than `STEADY_MS`, so that no round skips the read. */
+/** A round rereads the network and the image archives if this much time has passed. Steady rounds therefore always reread them. */
 const READ_MS = STEADY_MS - BUSY_MS;
 /** The delay before the spec is reapplied if a route to another box is missing. It lets `readNetwork` see newly added routes first. */
 const REROUTE_MS = 2 * STEADY_MS;

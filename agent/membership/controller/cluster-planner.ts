@@ -100,7 +100,7 @@ export class ClusterPlanner {
   async admit(nodeId: string): Promise<void> {
     const { nodes, clock, logger } = this.#options;
     const all = await this.#list();
-    // Record the founders first. Once any record exists, a founder without a record would no longer count as part of the cluster.
+    // Founders belong to the cluster without a record only while no node has one. So record them before adding this node.
     if (all.length === 0) await this.#updateRecords(all);
     const known = await nodes.get(nodeId);
     if (known?.isLeaving === true) await nodes.change(known, { isLeaving: false });

@@ -70,7 +70,7 @@ export class DataDirectory {
   #raft: Directory;
   #lostLog: TrivetError | null = null;
   #damagedDatabases: TrivetError | null = null;
-  /** True if the quarantine has been pruned since the last slot was added. */
+  /** True if nothing has been quarantined since the last call of `pruneQuarantine`. */
   #isQuarantinePruned = false;
 
   private constructor(root: Directory, raft: Directory, key: Identity, lock: InstanceLock, node: NodeRecord) {
@@ -118,7 +118,7 @@ export class DataDirectory {
     return this.#lostLog;
   }
 
-  /** Set if the databases were found to be corrupt while in use. They then count as corrupt without being checked again. */
+  /** Set if the databases were found to be corrupt while in use. The next attempt to open them trusts this and skips its own check. */
   get damagedDatabases(): TrivetError | null {
     return this.#damagedDatabases;
   }
@@ -146,8 +146,8 @@ export class DataDirectory {
   }
 
   /**
-   * Records the cluster name. Rejects with `cluster-mismatch` if the node belongs to a cluster with a different name, because it could not
-   * reach the other members under the new name.
+   * Records the cluster name. Rejects with `cluster-mismatch` if the node belongs to a cluster with a different name, because a new name
+   * would cut the node off from the other members.
    */
   async bindTo(clusterName: string): Promise<void> {
     const { clusterId, clusterName: known } = this.#record;

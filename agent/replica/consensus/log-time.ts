@@ -9,7 +9,7 @@ type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 export const SLOWED_MS_MAX = 5_000;
 /** The smallest wall clock jump that counts. Smaller jumps do not matter, because leases last whole seconds. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader cannot distinguish idle time from a clock jump, so it treats only a gap this large since the last command as a jump. */
+/** The longest gap since the last command that a new leader takes for idle time. A longer gap counts as a clock jump. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
 const STEP_REPORTED_MS = 3_600_000;

@@ -40,7 +40,7 @@ export function insertedBytesMax(
   return Math.min(dataBytes, changedPages * PAGE_BYTES) + newBytes;
 }
 
-/** True if the schema is up to date: the store has applied all entries of earlier leaders, and this leader's last schema change. */
+/** True if no schema change can be pending. The store must have applied `schemaIndex` and all entries of earlier leaders. */
 export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, schemaIndex: number): boolean {
   const next = appliedIndex + 1;
   return next > raft.lastIndex || (next > schemaIndex && raft.termAt(next) === raft.term);

@@ -61,7 +61,10 @@ export class Leadership {
     return this.leader === this.#options.consensus.raft.id;
   }
 
-  /** True if Raft's role is leader. Unlike `isLeader`, it ignores transfers and faults. Those can end without `onChange` firing. */
+  /**
+   * True if Raft's role is leader. Unlike `isLeader`, it stays true during a leadership transfer or a fault of the replica.
+   * The end of a transfer or fault may not fire `onChange`, so a listener that read `isLeader` could miss that this member leads again.
+   */
   get isElected(): boolean {
     return this.#options.consensus.raft.role === "leader";
   }

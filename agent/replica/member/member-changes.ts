@@ -54,8 +54,8 @@ export class MemberChanges {
     waiters.throwIfFailed();
     this.#assertPossible(target);
     await this.#assertReplicas(target, deadline);
-    // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even uncommitted. Without this check, a
-    // leader that can send but not receive could give them a configuration whose voters they cannot reach.
+    // Confirm leadership first, because followers adopt a configuration even before it is committed. A leader that can send but not receive
+    // could otherwise switch them to a set of voters that has no reachable majority.
     await deadline.race(reads.confirmLeadership(), noQuorum);
     waiters.throwIfFailed();
     const position = this.#propose(target);

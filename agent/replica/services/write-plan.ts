@@ -194,7 +194,7 @@ function findRelaxed(
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
-  /** The new names of tables that this request renames and that foreign keys reference. A foreign key follows its table's rename. */
+  /** The new names of the parent tables that this request renames. SQLite updates foreign keys to point to the new name. */
   const renamed = new Set<string>();
   const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
@@ -204,7 +204,7 @@ function findRelaxed(
     const { verb, tokens, isExplain } = readSqlShape(sql, DROP_OR_RENAME_TOKENS);
     if (isExplain) continue;
     const name = tokens.text(tokens.length - 1).toLowerCase();
-    // A dropped table is being recreated. Keep foreign keys off to the end, because the remaining statements refill it.
+    // A dropped table is being recreated. Extend the range to the end of the request, because later statements refill the table.
     if (verb === "CREATE" && dropped.has(createdTable(tokens)) && cascades(createdTable(tokens)))
       to = statements.length;
     if (verb === "DROP" && tokens.keyword(1) === "TABLE") {

@@ -54,8 +54,8 @@ interface Attempt {
 /**
  * Replaces this member's replica with a snapshot if it is too far behind or cannot be trusted, and sends snapshots to other members.
  *
- * A replica with a corrupt page is never sent to others. It stays in service until a source offers an intact snapshot that fits on the
- * disk, and returns to service if the download fails. The member keeps its vote, because the corrupt page does not affect the log.
+ * A replica with a corrupt page is never sent to others. It leaves service only while an intact snapshot is being downloaded, and only if
+ * that snapshot fits on the disk. The member keeps its vote, because the corrupt page does not affect the log.
  */
 export class SnapshotManager {
   readonly state: ReplicaState;
@@ -277,7 +277,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** Puts a diverged replica back into service. Called when the source's replica proves corrupt, since local data may then be correct. */
+  /** Puts a diverged replica back into service. Called when the replica that it differed from proves corrupt, so this one may be right. */
   async #restoreDiverged(): Promise<void> {
     const { raft, applier, scope, logger } = this.#options;
     // The store may still be applying its last batch.

@@ -7,9 +7,9 @@ import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 /**
  * The protocol by which a node fetches the cluster keys from a node that has them:
  *
- * - The request is signed with the node's identity and with the join token, if any.
- * - The receiver checks that the sender is a member or has a valid token.
- * - The grant has the wrapped keys, and is signed with the receiver's identity.
+ * - The requester signs its request with its identity, and with its join token if it has one.
+ * - The key holder checks that the requester is a member or has a valid token.
+ * - The key holder responds with a signed grant, which contains the wrapped keys.
  *
  * Eavesdropping gains nothing: only the requester can unwrap the keys, and the nonce prevents replays. The requester accepts grants only
  * from nodes that it knows to be members.

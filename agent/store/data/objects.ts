@@ -56,8 +56,8 @@ export interface StoredObject extends ObjectHead {
 }
 
 /**
- * `revision` is the log index of the change, so all events of one command share it. In a delete event, `object` has that revision too.
- * A delete event has no body, because a small command could otherwise produce events of any size.
+ * `revision` is the log index of the change, so all events of one command share it. A deleted `object` has the revision of its deletion.
+ * A delete event omits the body to stay small: one short command can delete many large objects.
  */
 export type ObjectEvent =
   | { readonly revision: number; readonly type: "put"; readonly object: StoredObject }

@@ -64,6 +64,7 @@ export interface ReaderUpdate extends Omit<StreamReader, "state"> {
 }
 
 /**
+ * The result of a reader's `open` or `commit` step:
  * - `resumed`: the reader already existed, and `open` has kept its position and state.
  * - `fenced`: a later `open` has taken over the reader, or the reader has expired.
  * - `full`: `commit` would exceed `READER_BYTES_MAX` or `RETAINED_BYTES_MAX`.

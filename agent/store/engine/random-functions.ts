@@ -31,7 +31,7 @@ const SMALLEST = -(2n ** 63n);
 /** The source of bytes for random() and randomblob(). */
 export type Entropy = (length: number) => Uint8Array;
 
-/** The minimum amount of key stream to generate at a time. Most statements need only 8 bytes. */
+/** The key stream is generated in chunks of at least this size, so that one chunk serves many 8-byte calls of random(). */
 const CHUNK_BYTES = 512;
 
 /**

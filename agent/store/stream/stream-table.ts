@@ -13,7 +13,7 @@ export const STREAM_SCHEMA = [
 // The next three constants affect the replicated data, so they must never change.
 /** SQL for a message's size. The 20 bytes are roughly what SQLite needs for the id, the time and the header. */
 export const SIZE = "octet_length(topic) + octet_length(payload) + octet_length(details) + 20";
-/** Makes trimming run in batches: it waits until the oldest message is `ms` overdue, and frees `bytes` more than the limit requires. */
+/** Trimming runs in batches: it starts `SLACK.ms` after a message expires, and frees `SLACK.bytes` more than the size limit requires. */
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
 /** A command trims at most the bytes that it appended plus this many, so that no write waits for a large backlog to be deleted. */
 const TRIM_BYTES_MAX = 256 * 1024;

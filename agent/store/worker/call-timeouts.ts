@@ -60,8 +60,8 @@ export class CallTimeouts {
   }
 
   /**
-   * Registers `call` as a write, so that reads and dry runs that delay it for too long are cancelled. If `call` is itself a dry run,
-   * `blockedMs` returns how long it has kept other writes waiting.
+   * Protects a write, or its dry run, from slow calls: a read or another dry run that delays `call` for too long is cancelled.
+   * If `call` is a dry run, `blockedMs` returns how long other writes have been waiting behind it.
    */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
