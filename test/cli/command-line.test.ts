@@ -346,6 +346,10 @@ t.test("trivet sql takes statements from standard input, and stops at the first 
   t.match(await runTrivet(["sql", ...api], { input: "  -- nothing\n" }), { code: 0, stdout: "" });
   const wrong = await runTrivet(["sql", ...api], { input: "SELECT 1;\n\nSELECT\n nope;\nSELECT 2;\n" });
   t.match(wrong, { code: 1, stderr: "trivet: Near line 4: no such column: nope\n" });
+  const afterInsert = await runTrivet(["sql", ...api], {
+    input: "\nINSERT INTO a VALUES (4);\nSELECT nope;\n",
+  });
+  t.match(afterInsert.stderr, /^trivet: Near line 3: no such column/, "an INSERT that waited is not blamed");
 });
 
 t.test("trivet sql passes its input on unchanged, whatever the line endings", async (t) => {

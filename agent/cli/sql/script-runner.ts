@@ -115,10 +115,12 @@ export class ScriptRunner {
       this.#hasWritten = true;
       return;
     }
+    const current = this.#line;
     for (const { request, line } of rows) {
       this.#line = line;
       await this.#runOne(request);
     }
+    this.#line = current;
   }
 
   async #runOne(request: SqlRequest): Promise<void> {
