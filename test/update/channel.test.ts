@@ -87,6 +87,23 @@ t.test(
       },
     );
 
+    await t.test("with --share too, the newest release wins, whichever architectures it has", async (t) => {
+      const arm = ["--compatible", "arm64"];
+      await office.build("narrowed", "1", "app", "--number", "1");
+      await office.build("narrowed", "2", "app", "--number", "2", ...arm);
+      await office.build("widened", "1", "app", "--number", "1", ...arm);
+      await office.build("widened", "2", "app", "--number", "2");
+      await publish("--share", "99.9");
+      const { document: channel } = parseChannel({ file: await readFile(file, "utf8"), url });
+      const offered = (arch: string) => {
+        const place = { fleet: "", site: "1", node: null, arch };
+        const { software } = desiredState({ channel, fleet: null, site: null }, place);
+        return ["narrowed", "widened"].map((name) => software.get(name)?.version);
+      };
+      t.strictSame(offered("arm64"), ["2", "2"]);
+      t.strictSame(offered("amd64"), ["1", "2"]);
+    });
+
     await t.test("a channel has one minor version of Kubernetes", async (t) => {
       for (const version of ["1.33.5", "1.34.3"]) await office.build("trivet-kubernetes", version, "app");
       await t.rejects(publish(), /several minor versions of Kubernetes/);

@@ -5,6 +5,7 @@ import { join } from "node:path";
 import fc from "fast-check";
 import { load } from "js-yaml";
 import { t } from "tap";
+import { withSoftware } from "../../agent/cli/fleet/build-artifact.ts";
 import { prepareRollout } from "../../agent/cli/fleet/rollout.ts";
 import { optionalTimeWindow } from "../../agent/config/setting-kind.ts";
 import { checkOrder, type InstalledRelease, releaseAfter } from "../../agent/fleet/artifact-policy.ts";
@@ -77,6 +78,31 @@ t.test("Kubernetes goes up one minor version at a time", async (t) => {
   t.strictSame(plan("1.34.0+0.1.0", 33, 34), { needsDrain: true, needsBackup: false });
   t.throws(() => plan("1.35.0", 34, 33), /Install 1.34 on all boxes first/);
   t.throws(() => plan("1.33.9", 34, 34), /cannot go back/);
+});
+
+t.test("withSoftware() gives each architecture the last artifact that runs on it", async (t) => {
+  const architectures = ["arm64", "armhf", "amd64"];
+  fc.assert(
+    fc.property(fc.array(fc.subarray(architectures), { maxLength: 5 }), (compatibles) => {
+      const artifacts = compatibles.map((compatible, nth) => ({
+        manifest: { ...MANIFEST, compatible },
+        entry: entryOf(nth),
+      }));
+      let fleet: FleetDocument = { fleet: "shop", version: 1 };
+      for (const artifact of artifacts) fleet = withSoftware(fleet, artifact);
+      for (const arch of architectures) {
+        const { software } = desiredState(
+          { fleet, site: null },
+          { fleet: "shop", site: "1", node: null, arch },
+        );
+        const last = artifacts.findLast(
+          ({ manifest: { compatible } }) => compatible.length === 0 || compatible.includes(arch),
+        );
+        deepStrictEqual(software.get(MANIFEST.name), last?.entry);
+      }
+    }),
+  );
+  t.pass();
 });
 
 t.test(

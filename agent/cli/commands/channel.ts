@@ -9,7 +9,7 @@ import { unlessMissing } from "../../platform/files/directory.ts";
 import { KUBERNETES_PACKAGE, minorOf } from "../../update/readiness.ts";
 import { type Command, type CommandGroup, JSON_FLAG, printResult, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { conditionFor, type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
+import { type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
 import { operatorKey } from "../fleet/with-broker.ts";
 
 const EXPIRES = durationFlag({
@@ -43,14 +43,9 @@ const publish: Command = {
       parseJsonObject((await unlessMissing(readFile(path))) ?? "") ?? {};
     const version = Math.max(Math.floor(Date.now() / 1_000), (before.version ?? 0) + 1);
     const expires = new Date(Date.now() + EXPIRES.readMs(args)).toISOString();
-    let document: ChannelDocument = { channel, version, expires };
-    const phase = share < 100 && { share };
-    for (const each of await listDirectory(directory))
-      document = withSoftware(document, each, { ...conditionFor(each.manifest), ...phase });
-    // Sites outside `--share` keep the releases that were last offered to all sites. Drop the rules of an earlier partial rollout, because
-    // a release that only some sites have tried may be broken.
-    const rules = (before.rules ?? []).filter((rule) => !("share" in rule.for)).concat(document.rules ?? []);
-    if (phase) document = { ...document, software: before.software ?? {}, rules };
+    const empty: ChannelDocument = { channel, version, expires };
+    const newest = (await listDirectory(directory)).reduce(withSoftware, empty);
+    const document = share < 100 ? limitToShare(newest, share, before) : newest;
     const file = signJson("channel", document, [operatorKey(args)]).toString();
     // Parse the signed file as a site would, so that an invalid file is never published.
     parseChannel({ file, url: `https://localhost/${channel}.json` });
@@ -64,6 +59,19 @@ export const channelCommand: CommandGroup = {
   summary: "offer updates to sites that follow a URL",
   subcommands: [publish],
 };
+
+/** Offers the releases of `newest` to `share` percent of the sites. The others keep the releases that `before` offered to all sites. */
+function limitToShare(
+  newest: ChannelDocument,
+  share: number,
+  before: Partial<ChannelDocument>,
+): ChannelDocument {
+  // Drop the rules of an earlier partial rollout, because a release that only some sites have tried may be broken.
+  const kept = (before.rules ?? []).filter((rule) => !("share" in rule.for));
+  const offered = [{ for: {}, set: { software: newest.software ?? {} } }, ...(newest.rules ?? [])];
+  const limited = offered.map((rule) => ({ ...rule, for: { ...rule.for, share } }));
+  return { ...newest, software: before.software ?? {}, rules: [...kept, ...limited] };
+}
 
 /** Returns the artifacts in the directory, oldest first. */
 async function listDirectory(directory: string): Promise<readonly Listed[]> {

@@ -20,7 +20,6 @@ import { ARCHITECTURES } from "../../fleet/artifact-policy.ts";
 import type { FleetDocument, Rule, SoftwareEntry } from "../../fleet/document/fleet-document.ts";
 import { signWith } from "../../fleet/signature.ts";
 import { isArchiveName } from "../../kubernetes/archives.ts";
-import type { JsonObject } from "../../platform/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { checkObjects } from "../../update/workload-objects.ts";
 import { type FlagSpec, type ParsedArguments, parseChoice, UsageError } from "../command.ts";
@@ -144,36 +143,30 @@ export async function listArtifact(path: string, from: string): Promise<Listed> 
   return { manifest, entry: { from, sha256: await hashFile(path), bytes, version: manifest.version } };
 }
 
-/** Returns a rule condition that matches the artifact's architectures. It is empty if `compatible` is empty or names a board. */
-export function conditionFor({ compatible }: Manifest): { readonly arch?: readonly string[] } {
-  return compatible.length > 0 && compatible.every((name) => ARCHITECTURES.includes(name))
-    ? { arch: compatible }
-    : {};
-}
-
 type Layers = Pick<FleetDocument, "software" | "rules">;
 
 /**
- * Lists the artifact in a copy of `document`: at the top level if `condition` is empty, and otherwise in the rule for that condition. If
- * there is no such rule yet, a new one is inserted first, so that the existing rules override it.
+ * Lists the artifact in a copy of `document`. An artifact for certain architectures goes into one rule for each, so that these rules never
+ * overlap. A new rule is inserted first, so that the operator's own rules override it. Any other artifact is listed at the top level.
  */
-export function withSoftware<T extends Layers>(
-  document: T,
-  { manifest, entry }: Listed,
-  condition: JsonObject = conditionFor(manifest),
-): T {
+export function withSoftware<T extends Layers>(document: T, { manifest, entry }: Listed): T {
   const add = <Layer extends Layers>(layer: Layer): Layer => ({
     ...layer,
     software: { ...layer.software, [manifest.name]: entry },
   });
   const { rules = [] } = document;
+  const architectures = manifest.compatible.every((name) => ARCHITECTURES.includes(name))
+    ? manifest.compatible
+    : [];
+  const isFor = (rule: Rule, arch: string): boolean => isDeepStrictEqual(rule.for, { arch: [arch] });
+  const missing = architectures.filter((arch) => !rules.some((rule) => isFor(rule, arch)));
+  const all = [...missing.map((arch) => ({ for: { arch: [arch] }, set: {} })), ...rules];
   // An artifact for all boxes also replaces the entries for the same software in architecture-specific rules.
-  const isGeneral = Object.keys(condition).length === 0;
+  const isGeneral = architectures.length === 0;
   const isReplaced = (rule: Rule): boolean =>
     isGeneral
       ? Object.keys(rule.for).join() === "arch" && Boolean(rule.set.software?.[manifest.name])
-      : isDeepStrictEqual(rule.for, condition);
-  const all = isGeneral || rules.some(isReplaced) ? rules : [{ for: condition, set: {} }, ...rules];
+      : architectures.some((arch) => isFor(rule, arch));
   const changed = all.some(isReplaced) && {
     rules: all.map((rule) => (isReplaced(rule) ? { ...rule, set: add(rule.set) } : rule)),
   };
