@@ -3,10 +3,10 @@ import { connect } from "node:net";
 import { attacksOn } from "./hostile-attacks.ts";
 
 /**
- * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER MILLISECONDS`. Reconnects whenever it is
- * disconnected, and prints the number of connections at the end.
+ * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER`. Reconnects whenever it is disconnected. When
+ * its standard input ends, it prints the number of connections and exits.
  */
-const [name = "", port = "", cluster = "", nodeId = "", header = "", lastsMs = ""] = process.argv.slice(2);
+const [name = "", port = "", cluster = "", nodeId = "", header = ""] = process.argv.slice(2);
 /** The attacker's source address. The cluster's nodes connect from 127.0.0.1. */
 const ADDRESS = "127.0.0.66";
 
@@ -36,5 +36,5 @@ async function run(): Promise<never> {
   for (;;) await runOne();
 }
 
-setTimeout(() => process.stdout.write(`${count}\n`, () => process.exit()), Number(lastsMs));
+process.stdin.resume().on("end", () => process.stdout.write(`${count}\n`, () => process.exit()));
 await Promise.all(Array.from({ length: connections }, run));

@@ -20,9 +20,9 @@ import { until } from "./until.ts";
 const SAMPLE = IS_LONG || process.env["TRIVET_EVERY_ATTACK"] === "1" ? 1 : 3;
 const ATTACKER = join(import.meta.dirname, "hostile-child.js");
 const CLUSTER = "attacked";
+/** An attack lasts at least this long, and until each node has acknowledged `WRITES` writes. */
 const ATTACK_MS = IS_LONG ? 20_000 : 3_000;
 const ECHO_MS_MAX = 10_000;
-/** The minimum number of writes through each node. It is low because the attacker uses all available CPU. */
 const WRITES = 10;
 /**
  * Allows for data queued for clients that do not read (`brokerQueueBytesMax`) and for uncollected garbage. Without a limit, the
@@ -88,22 +88,30 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
       const known = writers.map(({ acknowledged }) => acknowledged.length);
       const echoesMs: number[] = [];
       let peakMib = 0;
-      const args = [name, String(port), CLUSTER, node.id, header.toString("hex"), String(ATTACK_MS)];
-      const attacker = spawn(process.execPath, [ATTACKER, ...args], { stdio: ["ignore", "pipe", "inherit"] });
+      const written = () => writers.map(({ acknowledged }, nth) => acknowledged.length - (known[nth] ?? 0));
+      const args = [name, String(port), CLUSTER, node.id, header.toString("hex")];
+      const attacker = spawn(process.execPath, [ATTACKER, ...args], { stdio: ["pipe", "pipe", "inherit"] });
+      t.teardown(() => attacker.kill());
       const count = text(attacker.stdout);
-      await until("the attack is over", 60_000, async () => {
-        echoesMs.push(await echo());
-        peakMib = Math.max(peakMib, memoryOf(leader.pid).own);
-        return attacker.exitCode;
-      });
-      const written = writers.map(({ acknowledged }, nth) => acknowledged.length - (known[nth] ?? 0));
+      const startMs = performance.now();
+      const observeUntil = async (what: string, isDone: () => boolean): Promise<number> => {
+        await until(what, 60_000, async () => {
+          echoesMs.push(await echo());
+          peakMib = Math.max(peakMib, memoryOf(leader.pid).own);
+          return isDone() || null;
+        });
+        return performance.now() - startMs;
+      };
+      const writesMs = await observeUntil("each node takes writes", () => Math.min(...written()) >= WRITES);
+      await observeUntil("the attack has lasted long enough", () => performance.now() - startMs > ATTACK_MS);
+      attacker.stdin.end();
+      await observeUntil("the attack is over", () => attacker.exitCode !== null);
       const slowestMs = Math.max(...echoesMs);
       t.comment(
-        `${(await count).trim()} connections: ${written} writes, slowest message of another client ${slowestMs.toFixed(0)} ms, at most ${(peakMib - restMib).toFixed(0)} MiB more`,
+        `${(await count).trim()} connections: ${written()} writes, slowest message of another client ${slowestMs.toFixed(0)} ms, at most ${(peakMib - restMib).toFixed(0)} MiB more`,
       );
       t.equal(attacker.exitCode, 0);
-      for (const [nth, writes] of written.entries())
-        t.ok(writes >= WRITES, `${writes} writes through n${nth + 1}`);
+      reaches(t, ATTACK_MS, writesMs, `${WRITES} writes through each node`);
       reaches(t, 1_000, slowestMs, "slowest message of another client");
       t.ok(peakMib - restMib < GROWTH_MIB_MAX);
     });
