@@ -71,10 +71,11 @@ export class StreamClients {
 
   async #read(nth: number): Promise<void> {
     const { stream, isFaultPhase } = this.#env;
-    const { signal } = new AbortController();
     // The second reader is slow, so that it loses messages.
     for (; !this.#isClosed; await this.#pause(isFaultPhase() ? 50 + 10 * nth * THINK_MS : 50)) {
       const [node, after = 0] = [this.#connect(), this.#positions[nth]];
+      // A process that dies never removes its abort listener, so a shared signal would collect them.
+      const { signal } = new AbortController();
       const reading = node?.process.whileAlive(node.service.read({ after, waitMs: WAIT_MS, signal }));
       const page =
         reading &&
