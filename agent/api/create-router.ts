@@ -84,7 +84,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     const response = await getObject(api, request);
     const decrypted = services.decrypt(kind, response.body);
     if (decrypted === null) return response;
-    // Only the `local` role may see a decrypted secret. Other routes need no such check, because they return only the ciphertext.
+    // A decrypted secret requires at least the `local` role. Other routes need no such check, because they return only the ciphertext.
     admit("local");
     return { ...response, body: decrypted };
   };

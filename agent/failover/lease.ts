@@ -42,8 +42,8 @@ import {
  * While a lease has over 2 s left, the fence sleeps for 0.8 s instead. That sleep ends before the lease does, so it does not add to D. It
  * can delay the switch to a shorter lease, but that is safe because the box lowers L only after the switch.
  *
- * Two cases break the guarantee. If the whole box is suspended, its pods wake up together with the fence, and run for up to a second. If a
- * hypervisor pauses the box and stops U as well, the pods run for the rest of the lease.
+ * Two cases break the guarantee, and no lease can cover them. If the whole box is suspended, its pods wake up together with the fence, and
+ * run for up to a second. If a hypervisor pauses the box and stops U as well, the pods run for the rest of the lease.
  */
 
 /** The default length of a lease. It is raised to three election timeouts if that is longer. */

@@ -5,7 +5,7 @@ import { bool, lenientObject, uint } from "../platform/codec.ts";
 export interface FoundingIntent {
   /** The number of nodes needed to found a cluster. */
   readonly expect: number;
-  /** True while the node is waiting to join a specific cluster. It then founds a cluster only if no other node can. */
+  /** True while the node is waiting to join a specific cluster. It then leaves founding to a node that is not waiting, if possible. */
   readonly awaitsCluster: boolean;
 }
 

@@ -84,7 +84,7 @@ export class Subscriber implements Receiver {
     return Math.max(this.#cursor, (this.#isLive ? this.#options.fanOut.head : null) ?? 0);
   }
 
-  /** Adds or replaces a subscription. `newest` is the id of the stream's newest message. Returns false if the box has too many filters. */
+  /** Adds or replaces a subscription. `newest` is the stream's newest id. Returns false if this client or box has too many filters. */
   subscribe(wanted: Omit<Subscription, "since">, newest: number): boolean {
     const [{ subscriptions }, { filter }] = [this.#session, wanted];
     const old = subscriptions.get(filter);

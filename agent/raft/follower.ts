@@ -37,7 +37,7 @@ export class Follower implements Role {
 
   tick(): void {
     this.#postpone();
-    // Forget the leader even if this member may not campaign, because a member that has a leader refuses to vote for others.
+    // Forget the leader even if this member may not campaign, because a member that has a leader grants no new vote in the same term.
     this.#leader = null;
     if (this.#core.mayCampaign) this.#transitions.becomePreCandidate();
   }

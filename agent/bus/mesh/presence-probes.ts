@@ -9,7 +9,7 @@ const PROBE_MS_MIN = 50;
 const PROBE_MS_MAX = 60_000;
 
 interface PresenceProbesOptions extends Pick<Context, "scope" | "random"> {
-  /** Returns the claims, which are the retained presence messages that their nodes have not confirmed yet. */
+  /** Returns the claims, which are the possibly stale or replayed presence messages that their nodes have not confirmed yet. */
   readonly claims: () => Iterable<Claim>;
   /** Probes the claim's node through the claim's broker, if this node is connected to that broker. */
   readonly probe: (claim: Claim) => void;

@@ -76,7 +76,7 @@ exec unshare --mount --uts --ipc --pid --fork --kill-child --mount-proc sh -ec "
 
 /**
  * The box's boot script. `$1` is the box's cgroup name, `$2` its directory, `$3` its host name, `$4` the Node executable and `$5` the
- * bundle. `nice` gives the agent and the fence the priority that `trivet.slice` gives them on a real box.
+ * bundle. `nice` raises the priority of the agent and the fence, in place of the weights of `trivet.slice` on a real box.
  *
  * The script first clears the network state that a real power cut would have erased. Otherwise a dead pod's network namespace could linger,
  * and respond in place of the next pod that gets the same address.

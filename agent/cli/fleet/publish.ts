@@ -197,7 +197,7 @@ async function compare(path: string, broker: FleetBroker) {
   return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
 }
 
-/** Throws if the document is for an unknown fleet or site. Publishing it could replace a valid document on the broker. */
+/** Throws if the document is for an unknown fleet or site. No site would accept it, and it could overwrite a valid document. */
 function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
   if (wanted.fleet !== fleet)
     throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);

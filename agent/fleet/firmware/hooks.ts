@@ -21,7 +21,8 @@ import {
 
 /**
  * A hook script. A hook directory has one folder per phase, and may also hold state scripts written for the Mender updater. A hook in a
- * later directory overrides a hook of the same name in an earlier one. `checkHooks` rejects a file that looks like a hook but cannot run.
+ * later directory overrides a hook of the same name in an earlier one. No file is skipped silently: `checkHooks` rejects every file that
+ * would not run, unless the file is clearly not a hook.
  */
 interface Hook {
   readonly name: string;

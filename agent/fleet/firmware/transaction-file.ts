@@ -48,7 +48,7 @@ export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
 
 /**
  * Durably copies the installer and its built-in hooks from the directory `program`. systemd runs the copy during an update, so the update
- * can be rolled back even if it breaks the installer. Rejects with `no-space` if the disk is full.
+ * can be rolled back after a power cut even if it has broken the installer. Rejects with `no-space` if the disk is full.
  */
 export async function saveProgram(directory: Directory, program: string): Promise<void> {
   const copy = join(directory.path, PROGRAM_COPY);

@@ -18,7 +18,7 @@ export interface FleetNote {
     | "rolled back"
     | "expired";
   readonly why: string;
-  /** For `refused`, the document's `hashDocument`, if the document could be read. For `failed`, the `etag` of the site's documents. */
+  /** For `refused`, the document's `hashDocument`, if the document could be read. For `failed`, the `etag` of the documents that failed. */
   readonly digest?: string;
 }
 

@@ -25,7 +25,10 @@ export interface RequestHandlerOptions extends Pick<Context, "clock" | "logger">
 export class RequestHandler {
   readonly #options: RequestHandlerOptions;
   readonly #limiter: RateLimiter;
-  /** Each request has a unique `replyTo` key, so a repeated key shows a replay. Responding to replays would waste a metered link's data. */
+  /**
+   * Each request has a unique `replyTo` key, so a repeated key shows a replay. The broker could not read the response to a replay, but
+   * responding would waste a metered link's data.
+   */
   readonly #seen = new Set<string>();
 
   constructor(options: RequestHandlerOptions) {

@@ -13,7 +13,10 @@ interface RetireBoxOptions extends Context {
   readonly objects: ObjectsService;
 }
 
-/** Stops the Kubernetes programs on this box, then marks its Node for deletion. Retries on errors, and rejects only if the scope closes. */
+/**
+ * Runs after Kubernetes is turned off on this box. Stops the Kubernetes programs, then marks the box's Node for deletion. Retries on
+ * errors, and rejects only if the scope closes.
+ */
 export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions): Promise<void> {
   // A missing socket means that the package trivet-kubernetes was uninstalled, and uninstalling it stops all the programs.
   let hasStopped = !existsSync(HOST_SOCKET);

@@ -77,7 +77,7 @@ export class ClusterNodes {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }]);
   }
 
-  /** Removes the node and revokes its access (see `revokeNode`), so that even a stolen disk is useless. Rejects like `change`. */
+  /** Removes the node and revokes its access, even for someone who has its disk (see `revokeNode`). Rejects like `change`. */
   async expel({ nodeId, revision }: ClusterNode): Promise<void> {
     const expulsion = await revokeNode(nodeId, this.#objects);
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);

@@ -318,7 +318,7 @@ async function checkLogFiles(
   const logFiles = await raft.list();
   if (known === null && logFiles.length > 0)
     throw logLost(directory.path, "there is a log in raft/ but no node.json");
-  // A node without a cluster has never run Raft on this log. Any files are left over from a crash while founding a cluster, so remove them.
+  // A node without a cluster has never run Raft on this log. Any files are left over from an unfinished founding or join, so remove them.
   if (known?.clusterId === null) for (const name of logFiles) await raft.remove(name);
   if (known === null || known.clusterId === null || logFiles.length > 0) return null;
   return known.rejoin?.stage === "empty" ? null : logLost(directory.path, "the log in raft/ is missing");

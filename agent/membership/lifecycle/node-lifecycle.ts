@@ -43,7 +43,7 @@ const ORPHAN_MS = 15_000;
 
 /** How long a node searches for an existing cluster before it founds one alone. */
 const DISCOVERY_MS = 3_000;
-/** How long a node waits for a specific cluster before founding its own. The wait is long because that cluster may be restarting. */
+/** How long a node waits for a specific cluster, which may be restarting or briefly unreachable, before it founds its own. */
 const LONG_DISCOVERY_MS = 600_000;
 
 /** These options are passed on to each member unchanged. */

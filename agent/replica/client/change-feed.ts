@@ -226,7 +226,10 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** True if `changes` lacks a revision from `before + 1` to `after`. That happens after a restore, and whenever the stream advances. */
+/**
+ * True if `changes` lacks a revision from `before + 1` to `after`. That happens after a restore, which skips revisions. It also happens
+ * whenever the stream advances, because the stream reports no changes.
+ */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

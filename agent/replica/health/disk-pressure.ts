@@ -187,7 +187,7 @@ export class DiskPressure {
         return proposal.chunk === null ? !proposal.adds : fits;
       }
       default:
-        // Accept all other commands. `open-session` takes little space, and a client needs a session to delete data.
+        // Accept all other commands, such as `open-session`. A client needs a session to delete data, and sessions are limited in number.
         return true;
     }
   }
