@@ -197,7 +197,7 @@ async function compare(path: string, broker: FleetBroker) {
   return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
 }
 
-/** Throws if the document is for an unknown fleet or site. No site would accept it, and it could overwrite a valid document. */
+/** Throws if the document is for an unknown fleet or site. No site would accept it, but the broker could retain it over a valid one. */
 function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
   if (wanted.fleet !== fleet)
     throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);

@@ -187,7 +187,8 @@ export class DiskPressure {
         return proposal.chunk === null ? !proposal.adds : fits;
       }
       default:
-        // Accept all other commands, such as `open-session`. A client needs a session to delete data, and sessions are limited in number.
+        // Accept all other commands, such as `open-session`, which a client needs in order to delete data. Sessions cannot fill the disk,
+        // because their number is limited.
         return true;
     }
   }
