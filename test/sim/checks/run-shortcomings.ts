@@ -11,7 +11,10 @@ interface Minimum {
   readonly perSeed: number;
 }
 
-/** About half of what 200 seeds achieved. Random variation does not go this low, but a broken kind of request does. */
+/**
+ * About half of what 200 seeds achieved, so that a broken kind of request fails the run. A few seeds send most of the requests, so a range
+ * that begins with `--first` may fall short without any bug. In that case, compare the same seeds on an earlier commit.
+ */
 const MINIMA: Readonly<Record<RequestKind, Minimum>> = {
   write: { share: 0.4, perSeed: 40 },
   "compare-and-set": { share: 0.4, perSeed: 16 },
