@@ -3,8 +3,8 @@ import { connect } from "node:net";
 import { attacksOn } from "./hostile-attacks.ts";
 
 /**
- * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER`. Reconnects whenever it is disconnected. When
- * its standard input ends, it prints the number of connections and exits.
+ * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER`. Prints a line when it begins, and reconnects
+ * whenever it is disconnected. When its standard input ends, it prints the number of connections and exits.
  */
 const [name = "", port = "", cluster = "", nodeId = "", header = ""] = process.argv.slice(2);
 /** The attacker's source address. The cluster's nodes connect from 127.0.0.1. */
@@ -36,5 +36,6 @@ async function run(): Promise<never> {
   for (;;) await runOne();
 }
 
+console.log("attacking");
 process.stdin.resume().on("end", () => process.stdout.write(`${count}\n`, () => process.exit()));
 await Promise.all(Array.from({ length: connections }, run));

@@ -1,5 +1,6 @@
 import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
+import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
@@ -85,14 +86,16 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
   const attacks = attacksOn({ cluster: CLUSTER, nodeId: node.id, header });
   for (const { name } of attacks.filter((_, nth) => nth % SAMPLE === 0)) {
     await t.test(name, async (t) => {
-      const known = writers.map(({ acknowledged }) => acknowledged.length);
       const echoesMs: number[] = [];
       let peakMib = 0;
-      const written = () => writers.map(({ acknowledged }, nth) => acknowledged.length - (known[nth] ?? 0));
       const args = [name, String(port), CLUSTER, node.id, header.toString("hex")];
       const attacker = spawn(process.execPath, [ATTACKER, ...args], { stdio: ["pipe", "pipe", "inherit"] });
       t.teardown(() => attacker.kill());
+      // A busy machine starts the attacker late, and neither that time nor its writes may count.
+      await once(attacker.stdout, "data");
       const count = text(attacker.stdout);
+      const known = writers.map(({ acknowledged }) => acknowledged.length);
+      const written = () => writers.map(({ acknowledged }, nth) => acknowledged.length - (known[nth] ?? 0));
       const startMs = performance.now();
       const observeUntil = async (what: string, isDone: () => boolean): Promise<number> => {
         await until(what, 60_000, async () => {
