@@ -90,9 +90,9 @@ export class Campaign implements Role {
   }
 
   /**
-   * Shortens this campaign, because a rival in the same term may split the vote. Of the two rivals, only the one with the lower ID does
-   * this. The rival's rejection has just arrived, so the time since the campaign began is about one round of voting. The campaign continues
-   * for twice that time, because an earlier retry could depose a leader that the voters are about to elect.
+   * Shortens this campaign, because a rival in the same term may split the vote. Only the candidate with the lower ID does this. The
+   * rival's rejection has just arrived, so the time since the campaign began is about one round of voting. The campaign continues for twice
+   * that time, because an earlier retry could depose a leader that the voters are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;
