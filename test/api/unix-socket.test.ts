@@ -1,6 +1,7 @@
 import { spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { chmod, mkdir, mkdtemp, rm, stat, writeFile } from "node:fs/promises";
+import { globalAgent } from "node:http";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -48,6 +49,8 @@ t.test("the API serves on a unix socket, too, for its own user and root", async 
     t.match(await runTrivet(command, { uid: SOMEBODY }), { code: 1, stderr: /EACCES/ });
   await close();
   await t.rejects(stat(socketPath), { code: "ENOENT" });
+  // The client could otherwise reuse a pooled connection whose close it has not noticed yet, and get EPIPE.
+  globalAgent.destroy();
   await t.rejects(ask(socketPath, "/status"), { code: "not-connected" });
 });
 
