@@ -1,5 +1,9 @@
+import type { Semaphore } from "../platform/async/semaphore.ts";
+import { type Clock, nextTurn, pause } from "../platform/clock.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
+import { fitToMemory } from "../platform/memory-limit.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
+import type { Deadline } from "../replica/deadline.ts";
 import type { Backlog, Holder } from "./backlog.ts";
 import { type GrpcCall, type GrpcMessage, type GrpcStatus, parseTimeout } from "./grpc.ts";
 import { encodeHeaders, HEADER_LIST_BYTES_MAX, type Headers } from "./hpack.ts";
@@ -11,6 +15,9 @@ export const CALL_BYTES = HEADER_LIST_BYTES_MAX + 4 * 1024;
 const PREFIX_BYTES = 5;
 /** `send` waits only once this many bytes are queued, so that small messages can share a socket write. */
 const QUEUED_BYTES = 16 * 1024;
+/** A connection with more unsent bytes than this gets no further large response. One more of the largest size still fits the `Backlog`. */
+const BEHIND_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
+const POLL_MS = 20;
 const STATUS_CHARACTERS_MAX = 1_000;
 const HEADERS = { ":status": "200", "content-type": "application/grpc" };
 const HEADER_BLOCK = encodeHeaders(HEADERS);
@@ -22,6 +29,11 @@ export interface CallContext {
   readonly http2: Http2Connection;
   readonly origin: string;
   readonly backlog: Backlog;
+  readonly clock: Clock;
+  /** Has one permit, for `pace`. */
+  readonly largeResponses: Semaphore;
+  /** The total size of the messages that have not gone to the socket completely. */
+  unsentBytes: number;
 }
 
 /**
@@ -57,6 +69,17 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
     this.#controller ??= new AbortController();
     if (!this.isOpen) this.#controller.abort();
     return this.#controller.signal;
+  }
+
+  pace<T>(deadline: Deadline, build: () => Promise<T>): Promise<T> {
+    const context = this.#context;
+    return context.largeResponses.run(async () => {
+      // The previous holder of the permit queues its response first.
+      await nextTurn(context.clock);
+      while (context.unsentBytes > BEHIND_BYTES_MAX && !deadline.hasPassed)
+        await pause(context.clock, POLL_MS);
+      return build();
+    });
   }
 
   readonly untilDrained = (): Promise<void> => this.#context.backlog.untilDrained();
@@ -112,6 +135,7 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
     prefix.writeUInt32BE(bytes, 1);
     http2.sendData(this.#id, [prefix, ...chunks]);
     this.#unsentBytes += PREFIX_BYTES + bytes;
+    this.#context.unsentBytes += PREFIX_BYTES + bytes;
     backlog.hold(this, CALL_BYTES + this.#unsentBytes);
   }
 
@@ -151,6 +175,7 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
   }
 
   onSent(): void {
+    this.#context.unsentBytes -= this.#unsentBytes;
     this.#unsentBytes = 0;
     this.#wakeSender?.();
     this.#context.backlog.release(this);

@@ -12,7 +12,7 @@ import { KV_ERRORS } from "../store/data/kv.ts";
 import * as kv from "../store/data/kv-messages.ts";
 import type { Backlog } from "./backlog.ts";
 import * as lock from "./concurrency.ts";
-import { type GrpcMessage, type GrpcMethod, TIMEOUT_MS, toGrpcStatus } from "./grpc.ts";
+import { type GrpcCall, type GrpcMessage, type GrpcMethod, TIMEOUT_MS, toGrpcStatus } from "./grpc.ts";
 import { parseMessages, toJson } from "./json.ts";
 import * as rpc from "./messages.ts";
 
@@ -65,6 +65,8 @@ export function createGateway(
   const limits = { requestsMax: Infinity, bytesMax: fitToMemory(32 * MIB) };
   const [unaryCalls, streams] = [new Budget(limits), new Budget(limits)];
   const untilDrained = (): Promise<void> => backlog.untilDrained();
+  // An HTTP/1 client reads each response before it sends its next request.
+  const pace: GrpcCall["pace"] = (_, build) => build();
   // Convert one message per turn of the event loop, so that many large messages do not delay heartbeats.
   let turn = Promise.resolve();
   const convert = <T>(work: () => T): Promise<T> => {
@@ -82,7 +84,7 @@ export function createGateway(
     if (isFromWebPage(request, origin)) return refuse(403);
     const over = new AbortController();
     response.setHeader("content-type", "application/json").once("close", () => over.abort());
-    const call = { signal: over.signal, timeoutMs: TIMEOUT_MS, metadata: {}, origin, untilDrained };
+    const call = { signal: over.signal, timeoutMs: TIMEOUT_MS, metadata: {}, origin, pace, untilDrained };
     const client = { evict: () => socket.destroy() };
     const hold = <T>(bytes: number, wait: Promise<T>): Promise<T> => {
       backlog.hold(client, bytes);

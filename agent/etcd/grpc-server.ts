@@ -90,7 +90,16 @@ export class GrpcServer {
       },
       onEvicted: () => logger.log("warn", "Disconnected a slow etcd client.", { client }),
     });
-    const connection: Connection = { http2, origin, backlog, running: new Semaphore(RUNNING_MAX), calls: 0 };
+    const connection: Connection = {
+      http2,
+      origin,
+      backlog,
+      clock,
+      largeResponses: new Semaphore(1),
+      unsentBytes: 0,
+      running: new Semaphore(RUNNING_MAX),
+      calls: 0,
+    };
     this.#connections.add(http2);
     socket.on("close", () => this.#connections.delete(http2));
   }

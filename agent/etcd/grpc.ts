@@ -1,5 +1,6 @@
 import { errorTraits, GRPC_STATUS } from "../platform/errors.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import type { Deadline } from "../replica/deadline.ts";
 
 /** The types of gRPC methods, and the mapping from errors to gRPC statuses. */
 
@@ -16,6 +17,8 @@ export interface GrpcCall {
   readonly metadata: Readonly<Record<string, string>>;
   /** The URL at which the client has reached this node: `http://IP:PORT`, `https://IP:PORT` or `unix://PATH`. */
   readonly origin: string;
+  /** Runs `build`, which builds a large response, once the client has read most of its earlier ones or `deadline` has passed. */
+  readonly pace: <T>(deadline: Deadline, build: () => Promise<T>) => Promise<T>;
   /** Await this before building a large response. See `Backlog.untilDrained`. */
   readonly untilDrained: () => Promise<void>;
 }

@@ -52,7 +52,7 @@ export function rangeReader(
       return found;
     };
     const readLarge = async (): Promise<Range> => {
-      await call.untilDrained();
+      if (!deadline.hasPassed) await call.untilDrained();
       return readPages(request, read).catch((error: unknown) => {
         // Start over with linearizable reads if a compaction happened between two pages, or a spare got a page from a lagging node.
         if (!isTrivetError(error, "kv-compacted", "kv-future-revision")) throw error;
@@ -61,7 +61,9 @@ export function rangeReader(
     };
     // Try a small page first. If it fills up, discard it and queue the request as a large range, so that queued requests hold no data.
     return read(request, isSerializable, SMALL_BYTES).then(({ revision, response }) =>
-      response.byteLength < SMALL_BYTES ? { revision, chunks: [response] } : large.run(readLarge),
+      response.byteLength < SMALL_BYTES
+        ? { revision, chunks: [response] }
+        : call.pace(deadline, () => large.run(readLarge)),
     );
   };
 }

@@ -115,10 +115,15 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
 
   await survives("responses that are never read", async (t) => {
     await repeat(4, 1, (nth) => honest.put(`large/${nth}`, MEGABYTE));
-    const client = connect(t, leader);
+    const clients = Array.from({ length: 5 }, () => connect(t, leader));
     const request = frame(RANGE_REQUEST.encode(below("large")));
-    for (let nth = 0; nth < 500; nth++) client.open("KV/Range").stream.pause().end(request);
-    await until("the client is cut off", WAIT_MS, async () => client.session.destroyed || null);
+    for (const client of clients)
+      for (let nth = 0; nth < 100; nth++) client.open("KV/Range").stream.pause().end(request);
+    await until(
+      "a client is cut off",
+      WAIT_MS,
+      async () => clients.find(({ session }) => session.destroyed) ?? null,
+    );
     t.equal((await honest.range(below("large"))).kvs.length, 4);
   });
 

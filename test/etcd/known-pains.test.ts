@@ -135,12 +135,16 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     t.strictSame(await untilEvents(stuck, LARGE_VALUES), written);
   });
 
-  await t.test("a burst of medium lists does not disconnect a client that reads them", async (t) => {
-    const request = RANGE_REQUEST.encode({ ...below("large"), limit: 4 });
-    const outcomes = await repeat(64, 64, () => reader.call("KV/Range", request).then(() => "read", String));
-    // On a slow machine, the last lists may time out.
-    t.ok(outcomes.includes("read"));
-    t.notMatch(outcomes.join(), /cut/);
+  await t.test("a burst of lists does not disconnect a client that is slow to read them", async (t) => {
+    const request = frame(RANGE_REQUEST.encode({ ...below("large"), limit: 4 }));
+    const lists = Array.from({ length: 64 }, () => reader.open("KV/Range"));
+    for (const { stream } of lists) stream.pause().end(request);
+    // A list that the server holds back gets its response when it times out.
+    await Promise.all(lists.map(({ stream, ended }) => Promise.race([once(stream, "response"), ended])));
+    for (const { stream } of lists) stream.resume();
+    const outcomes = new Set(await Promise.all(lists.map(({ ended }) => ended)));
+    t.strictSame([...outcomes].sort(), ["0", "14 etcdserver: request timed out"]);
+    t.equal((await reader.range(below("large"))).kvs.length, LARGE_VALUES, "the next list succeeds");
   });
 
   await t.test(`a list of ${LARGE_VALUES / 2} MB alongside 57 watches`, async (t) => {
