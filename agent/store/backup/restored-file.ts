@@ -38,7 +38,7 @@ export function stageRestored(source: SqliteConnection, path: string, directory:
 /** Copies the reserved tables of `app`, including uncommitted changes, into `restored.db`. */
 export function copyReservedTables(app: DatabaseFile, directory: string): void {
   const { connection } = app;
-  app.writeMeta("digest", app.digest);
+  app.saveMeta();
   withUnjournaled(connection.wasm, join(directory, RESTORED_NAME), (restored) => {
     for (const [name, sql = ""] of connection.readRows(RESERVED_TABLES)) {
       restored.run(sql);

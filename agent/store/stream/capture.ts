@@ -21,6 +21,7 @@ const FORMATS =
   "SELECT tbl_name, sql FROM sqlite_temp_schema WHERE name GLOB '_trivet_AFTER INSERT *' ORDER BY name";
 const TRIGGERS =
   "SELECT name, substr(sql, length('CREATE TRIGGER ') + 1) FROM sqlite_temp_schema WHERE type = 'trigger'";
+const DELETE_NOTES = `DELETE FROM ${NOTES}`;
 const TABLES_MAX = 100;
 
 type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" }>;
@@ -66,7 +67,7 @@ export class Capture {
   /** Reports the rows that a REPLACE has deleted, and the tables that were rebuilt. Call this at the end of each SQL command. */
   endCommand(timeMs: number): void {
     if (!this.isOn) return;
-    if (this.#mayHaveNotes) this.#file.run(`DELETE FROM ${NOTES}`);
+    if (this.#mayHaveNotes) this.#file.run(DELETE_NOTES);
     if (this.#muted.size === 0) return;
     this.#muted.clear();
     this.#renew(this.formats, timeMs);

@@ -8,6 +8,7 @@ import type { DatabaseFile } from "../engine/database-file.ts";
 /** `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run. */
 export const STREAM_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
+  "INSERT INTO _trivet_meta VALUES ('stream_bytes', 0) ON CONFLICT DO NOTHING",
 ] as const;
 
 // The next three constants affect the replicated data, so they must never change.
@@ -17,6 +18,8 @@ export const SIZE = "octet_length(topic) + octet_length(payload) + octet_length(
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
 /** A command trims at most the bytes that it appended plus this many, so that no write waits for a large backlog to be deleted. */
 const TRIM_BYTES_MAX = 256 * 1024;
+
+const COUNT_APPENDED = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
 
 /**
  * Stores the stream's messages, and keeps them within the size limit. Trimming happens while commands are applied, and depends only on the
@@ -40,9 +43,11 @@ export class StreamTable {
 
   /** The size of the messages that `settle` has not counted yet, and the id of the newest message. */
   get appended(): { readonly bytes: number; readonly last: number } {
-    const sql = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
     const { revision } = this.view;
-    const found = this.#file.readRow(sql, [revision], (row) => [row.readColumn(0), row.readColumn(1)]);
+    const found = this.#file.readRow(COUNT_APPENDED, [revision], (row) => [
+      row.readColumn(0),
+      row.readColumn(1),
+    ]);
     return { bytes: Number(found?.[0]), last: Number(found?.[1] ?? revision) };
   }
 
@@ -87,8 +92,8 @@ export class StreamTable {
       this.#findOldest();
     }
     if (last === before.revision && keptFrom === first) return;
-    this.#file.writeMeta("stream_bytes", bytes);
-    this.view = { ...before, revision: last, compactedRevision: keptFrom, bytes };
+    this.#file.writeMetaLater("stream_bytes", bytes);
+    this.view = { revision: last, compactedRevision: keptFrom, bytes, limitBytes: before.limitBytes };
   }
 
   /** Returns a page of the messages of all topics, starting at id `from`. */
