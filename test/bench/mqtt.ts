@@ -17,6 +17,8 @@ import { memoryOf } from "./process-memory.ts";
 const [DEVICES, PAYLOAD_BYTES, SECONDS] = [1_000, 100, 8];
 /** The rate at which latency is measured, in messages a second. */
 const STEADY_RATE = 500;
+/** V8 grows its young generation during a burst of work, and shrinks it only after about half a minute without one. */
+const SETTLE_MS = 60_000;
 
 interface Broker {
   readonly members: readonly { readonly pid: number }[];
@@ -66,7 +68,7 @@ function publish({ socket }: Device, nth: number, qos: 0 | 1): void {
 async function measure(broker: Broker): Promise<ReadonlyMap<string, number | null>> {
   const figures = new Map<string, number | null>();
   const rss = () => memoryOf(broker.members[0]?.pid ?? 0).rss;
-  await delay(3_000);
+  await delay(SETTLE_MS);
   const emptyMiB = rss();
   const devices: Device[] = [];
   while (devices.length < DEVICES)
@@ -78,7 +80,9 @@ async function measure(broker: Broker): Promise<ReadonlyMap<string, number | nul
       )),
     );
   await delay(5_000);
-  figures.set("MiB more for 1,000 idle devices", rss() - emptyMiB);
+  figures.set("MiB more 5 s after 1,000 devices have connected", rss() - emptyMiB);
+  await delay(SETTLE_MS);
+  figures.set("MiB more after they have been idle for a minute", rss() - emptyMiB);
 
   const subscriber = await enter(broker.ports[1], DEVICES, "sensor/#");
   let latencies: number[] = [];
