@@ -120,13 +120,7 @@ export class OffsiteBackups implements Service {
     try {
       await database.backUp(plain, { format: "database", level: "linearizable", ...TIMEOUT });
       // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
-      const bytes = await scratch.write(
-        encrypted,
-        encryptAge(
-          recipient,
-          pipeline(createReadStream(plain), createGzip(), () => undefined),
-        ),
-      );
+      const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
       await scratch.remove(plain);
       await put(url, bucket, { path: encrypted, bytes }, scope.signal);
       return url;
@@ -134,6 +128,11 @@ export class OffsiteBackups implements Service {
       await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
     }
   }
+}
+
+/** Opens the file only when the first piece is requested. A stream that is never read would keep the deleted file's disk space in use. */
+async function* readGzipped(path: string): AsyncGenerator<Buffer> {
+  yield* pipeline(createReadStream(path), createGzip(), () => undefined);
 }
 
 /** Uploads a file with AWS Signature Version 4. The server checks the signed hash, so a success means that it has the whole file. */
@@ -168,13 +167,24 @@ async function put(
   request.on("timeout", () =>
     request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
   );
-  const sendBody = () => pipeline(createReadStream(file.path), request, () => undefined);
-  const deadline = { signal: AbortSignal.timeout(CONTINUE_MS) };
-  once(request, "continue", deadline).then(sendBody, sendBody);
-  const [response] = (await once(request, "response")) as [IncomingMessage];
+  // An error also makes `responded` or the response fail.
+  request.on("error", () => undefined);
+  const responded = once(request, "response") as Promise<[IncomingMessage]>;
+  const continued = once(request, "continue", { signal: AbortSignal.timeout(CONTINUE_MS) });
+  const content = createReadStream(file.path).on("error", (error) => request.destroy(error));
   try {
-    // Require an ETag, because a captive portal may also respond with 200, but only S3 responds to a PUT with an ETag.
-    if (response.statusCode === 200 && response.headers.etag) return;
+    const isRefused = await Promise.race([
+      responded.then(() => true),
+      continued.then(
+        () => false,
+        () => false,
+      ),
+    ]);
+    if (!isRefused) content.pipe(request);
+    const [response] = await responded;
+    // A captive portal or a web application may also respond with 200. S3 reads the whole body, and responds with a strong ETag.
+    const isS3 = content.bytesRead === file.bytes && /^(?!W\/)./.test(response.headers.etag ?? "");
+    if (response.statusCode === 200 && isS3) return;
     let body = "";
     for await (const piece of response) {
       body += piece;
@@ -186,6 +196,7 @@ async function put(
       `${login.host} responded with HTTP ${response.statusCode} (${code}). Check \`backup-to\`.`,
     );
   } finally {
+    content.destroy();
     request.destroy();
   }
 }

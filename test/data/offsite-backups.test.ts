@@ -1,9 +1,13 @@
 import { execFile, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
-import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
+import { once } from "node:events";
+import { mkdir, readdir, readFile, readlink, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
+import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { decryptAge, encryptAge } from "../../agent/backup/age.ts";
@@ -56,6 +60,40 @@ t.test("our files and those of age are the same format", { skip }, async (t) => 
   await t.rejects(encrypt(mistyped, whole), /not a valid age public key/);
 });
 
+t.test("a failed upload is reported, and leaves nothing behind", { skip, timeout: 300_000 }, async (t) => {
+  // Web frameworks add a weak ETag to every response.
+  const server = createServer((request, response) =>
+    request.resume().on("end", () => response.setHeader("etag", 'W/"1"').end()),
+  ).on("checkContinue", (request, response) => {
+    if (request.url?.startsWith("/early/")) return void response.setHeader("etag", '"1"').end();
+    response.writeContinue();
+    server.emit("request", request, response);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => void server.close());
+  const recipient = await newKey(join(t.testdir(), "backup.key"));
+  const fails = async (bucket: string, key: string, reason: RegExp) => {
+    const to = `http://shop:secret@127.0.0.1:${(server.address() as AddressInfo).port}/${bucket}`;
+    const cluster = await TestCluster.start(1, ["--backup-to", to, "--backup-recipient", key]);
+    t.teardown(() => cluster.end());
+    const agent = await cluster.untilLed();
+    await agent.execute(["CREATE TABLE sale (what)", "INSERT INTO sale VALUES (randomblob(900000))"]);
+    await agent.untilStatus("the failure", ({ node }) => reason.test(JSON.stringify(node.conditions)));
+    const descriptors = `/proc/${agent.pid}/fd`;
+    await until("no scratch file is open", DEADLINE_MS, async () => {
+      const names = await readdir(descriptors);
+      const paths = await Promise.all(names.map((name) => readlink(join(descriptors, name)).catch(String)));
+      return !/scratch/.test(paths.join()) || null;
+    });
+    t.pass(bucket);
+  };
+  await Promise.all([
+    fails("early", recipient, /HTTP 200 \(no S3 error\)/),
+    fails("application", recipient, /HTTP 200 \(no S3 error\)/),
+    fails("mistyped", `age1${"q".repeat(58)}`, /not a valid age public key/),
+  ]);
+});
+
 const noServer =
   skip || (RCLONE === undefined && "set TRIVET_RCLONE to an rclone that has `serve s3`: see docs/develop.md");
 
@@ -93,6 +131,7 @@ t.test(
     await refused.untilStatus("the failure", ({ node }) =>
       /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(node.conditions)),
     );
+    const refusedMs = performance.now();
     t.notMatch(
       [...shop.lines, await operate(shop, "config", "show", "--json").catch(() => "")].join(),
       /cret\b.*@/,
@@ -113,5 +152,9 @@ t.test(
     t.match(await restore(), { code: 2, stderr: /Pass its age key with --identity/ });
     t.match(await restore("--identity", join(desk, "backup.key")), { code: 0, stdout: /2 rows/ });
     t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
+
+    // An upload waits up to ten seconds for "100 Continue". After a refusal, the end of that wait must have no effect.
+    await delay(Math.max(0, refusedMs + 11_000 - performance.now()));
+    t.ok(refused.isRunning, "the agent survives a refusal");
   },
 );
