@@ -38,21 +38,33 @@ export function decodePublish(
 const EMPTY = Buffer.alloc(0);
 /** The maximum size of the remaining length field in a fixed header (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;
+/** The first byte of a PUBLISH with QoS 2, and the mask that hides its duplicate and retain flags. */
+const [QOS_2_PUBLISH, WITHOUT_FLAGS] = [0x34, 0xf6];
+
+/**
+ * True if `bytes` should wait for more of their packet, of which `bytesLeft` are due. The MQTT parser searches a packet's pieces for every
+ * field that it reads, so a packet that arrived byte by byte would block the event loop for minutes.
+ */
+function isTooSmall(bytes: Buffer, bytesLeft: number): boolean {
+  return bytes.length < Math.min(bytesLeft, 16 * 1024);
+}
 
 /**
  * Removes oversized packets from an MQTT stream. Closing the connection instead would not work: anyone can leave an oversized retained
  * message on a site's broker, and the broker would deliver it again after every reconnect.
+ *
+ * The filter also removes messages with QoS 2. No client subscribes to those, and `mqtt` would keep each until the broker releases it.
  */
 export class FrameFilter {
   readonly #remainingLengthMax: number;
-  /** An incomplete fixed header that is waiting for more bytes. */
-  #head = EMPTY;
+  /** An incomplete fixed header, or a small piece of a packet, that is waiting for more bytes. */
+  #head: Buffer = EMPTY;
   /** The bytes remaining in the current packet. */
   #bytesLeft = 0;
   #isKept = true;
   readonly #onDropped: () => void;
 
-  /** `onDropped` is called for each removed packet. */
+  /** `onDropped` is called for each oversized packet. */
   constructor(remainingLengthMax: number, onDropped: () => void = () => undefined) {
     this.#remainingLengthMax = remainingLengthMax;
     this.#onDropped = onDropped;
@@ -61,7 +73,8 @@ export class FrameFilter {
   /** Filters the next chunk of the stream. The result shares memory with `chunk` unless bytes were removed or carried over. */
   pass(chunk: Buffer): Buffer {
     const bytes = this.#head.length === 0 ? chunk : Buffer.concat([this.#head, chunk]);
-    this.#head = EMPTY;
+    this.#head = isTooSmall(bytes, this.#bytesLeft) ? bytes : EMPTY;
+    if (this.#head.length > 0) return EMPTY;
     const kept: Buffer[] = [];
     let [keptFrom, at] = [0, 0];
     while (at < bytes.length) {
@@ -71,8 +84,9 @@ export class FrameFilter {
           this.#head = Buffer.from(bytes.subarray(at));
           break;
         }
-        const isKept = frame.remainingLength <= this.#remainingLengthMax;
-        if (!isKept) this.#onDropped();
+        const fits = frame.remainingLength <= this.#remainingLengthMax;
+        if (!fits) this.#onDropped();
+        const isKept = fits && (bytes.readUInt8(at) & WITHOUT_FLAGS) !== QOS_2_PUBLISH;
         if (isKept !== this.#isKept) {
           if (this.#isKept) kept.push(bytes.subarray(keptFrom, at));
           keptFrom = at;
@@ -111,6 +125,7 @@ export class FrameGuard {
   #head = EMPTY;
   /** The bytes remaining in the current packet. */
   #bytesLeft = 0;
+  #pieces: Buffer = EMPTY;
   /** The number of packets that have started so far. */
   packets = 0;
 
@@ -120,6 +135,13 @@ export class FrameGuard {
 
   get isBetweenPackets(): boolean {
     return this.#bytesLeft === 0 && this.#head.length === 0;
+  }
+
+  /** Call this with each new chunk, and pass the result to `take`. It joins small pieces of a packet, and is empty until it has enough. */
+  join(chunk: Buffer): Buffer {
+    const bytes = this.#pieces.length === 0 ? chunk : Buffer.concat([this.#pieces, chunk]);
+    this.#pieces = isTooSmall(bytes, this.#bytesLeft) ? bytes : EMPTY;
+    return this.#pieces.length > 0 ? EMPTY : bytes;
   }
 
   /**

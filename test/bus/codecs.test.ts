@@ -154,6 +154,27 @@ t.test("FrameFilter pass() drops only packets above the limit", async () => {
   );
 });
 
+t.test("FrameFilter pass() drops messages with QoS 2", async (t) => {
+  const publish = (qos: 1 | 2, flag: boolean) =>
+    generate({ cmd: "publish", topic: "a", payload: "b", messageId: 1, qos, dup: flag, retain: flag });
+  const stream = Buffer.concat([publish(2, false), publish(1, true), publish(2, true)]);
+  t.strictSame(new FrameFilter(400).pass(stream), publish(1, true));
+});
+
+t.test("a packet that arrives byte by byte reaches the parser in a few pieces", async (t) => {
+  const packet = encodePublish("a", Buffer.alloc(40_000, "payload"));
+  const [filter, guard] = [new FrameFilter(packet.length), new FrameGuard(packet.length)];
+  const throughGuard = (chunk: Buffer): Buffer => {
+    const joined = guard.join(chunk);
+    return joined.subarray(0, guard.take(joined, 1) ?? 0);
+  };
+  for (const pass of [throughGuard, (chunk: Buffer) => filter.pass(chunk)]) {
+    const pieces = [...packet].map((byte) => pass(Buffer.of(byte))).filter(({ length }) => length > 0);
+    t.ok(pieces.length < 10, `${pieces.length} pieces`);
+    t.ok(Buffer.concat(pieces).equals(packet));
+  }
+});
+
 t.test("FrameGuard take() detects a packet above the limit however the stream is split", async () => {
   const packet = (length: number) => {
     const head = [0x30];

@@ -151,8 +151,9 @@ class FairReader {
   #read(): Buffer | null {
     if (this.#isPaused) return null;
     const { socket, spend, shortcut } = this.#options;
-    let bytes: Buffer | null = this.#rest ?? this.#readAll();
-    if (bytes === null) return null;
+    const chunk: Buffer | null = this.#rest ?? this.#readAll();
+    if (chunk === null) return null;
+    let bytes = this.#guard.join(chunk);
     let handled = 0;
     for (; handled < PACKETS_AT_ONCE && this.#guard.isBetweenPackets; handled++) {
       const length = shortcut(bytes);
