@@ -376,7 +376,7 @@ export function hostOfUrl(url: string): string {
 /** Whether `host` is loopback: 127.0.0.0/8 (RFC 1122 3.2.1.3), ::1 (RFC 4291 2.5.3) or localhost (RFC 6761 6.3). */
 export function isLoopbackHost(host: string): boolean {
   if (isIPv4(host)) return host.startsWith("127.");
-  // The URL parser normalizes the many spellings of an IPv6 address.
-  if (isIPv6(host)) return new URL(`http://[${host}]`).hostname === "[::1]";
+  // The URL parser normalizes the many spellings of an IPv6 address, but it rejects a zone such as `%eth0`.
+  if (isIPv6(host)) return new URL(`http://[${host.split("%")[0]}]`).hostname === "[::1]";
   return host.toLowerCase() === "localhost";
 }

@@ -498,6 +498,7 @@ t.test("parseHostPort() rejects invalid addresses", async (t) => {
 t.test("isLoopbackHost() recognizes every IPv6 notation", async (t) => {
   t.ok(isLoopbackHost("0000:0::1"));
   t.notOk(isLoopbackHost("::2"));
+  t.notOk(isLoopbackHost("fe80::1%eth0"));
   t.notOk(isLoopbackHost("::ffff:10.0.0.1"));
 });
 
