@@ -143,6 +143,12 @@ t.test("readers have limits, and reaching them locks nobody out", async (t) => {
   t.equal(await step(node, 0, open("office"), open("a"), open("b"), open("c")), "done,done,done,done");
   for (const [nth, outcome] of ["done", "done", "full"].entries())
     t.equal(await step(node, 0, grow("abc"[nth] ?? "", nth + 2)), outcome);
+  const small = { name: "c", owner: 4, position: 0, lifeMs: WEEK_MS + 4, state: Buffer.alloc(100) };
+  t.equal(
+    await step(node, 0, { kind: "commit", reader: small, messages: [] }, grow("b", 3)),
+    "done,done",
+    "a state that does not grow is accepted above the limit",
+  );
   for (let count = 4; count < READERS_MAX; count += 2_499)
     await step(node, 0, ...Array.from({ length: 2_499 }, (_, nth) => open(`${count + nth}`, WEEK_MS)));
   t.equal(

@@ -71,13 +71,8 @@ export class StreamReaders {
     const { kind } = request;
     if (kind === "retained") {
       const source = "_trivet_retained WHERE topic BETWEEN ? AND ? ORDER BY topic";
-      const { changes, cutAfter } = readMessages(
-        this.#file,
-        source,
-        [request.from, request.to],
-        RETAINED_PAGE,
-      );
-      return { kind, changes, isCut: cutAfter !== null };
+      const page = readMessages(this.#file, source, [request.from, request.to], RETAINED_PAGE);
+      return { kind, changes: page.changes, isCut: page.cutAfter !== null };
     }
     const { name } = request;
     const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position LIMIT 1" : "WHERE name = ?"}`;
@@ -130,8 +125,13 @@ export class StreamReaders {
 
   #fits({ name, state }: ReaderUpdate): boolean {
     if (state === undefined || state.length <= SMALL_STATE_BYTES) return true;
-    const sql = "SELECT total(length(state)) FROM _trivet_readers WHERE name <> ?";
-    return Number(this.#file.readNumber(sql, [name])) + state.length <= READER_BYTES_MAX;
+    // Small states may push the total over the limit. A large state must still be allowed to keep its size, or to shrink.
+    const own = Number(
+      this.#file.readNumber("SELECT length(state) FROM _trivet_readers WHERE name = ?", [name]),
+    );
+    if (state.length <= own) return true;
+    const total = Number(this.#file.readNumber("SELECT total(length(state)) FROM _trivet_readers"));
+    return total - own + state.length <= READER_BYTES_MAX;
   }
 
   /** Updates the total size of retained messages for `messages`. Returns false, and changes nothing, if it would grow past its limit. */
