@@ -2,7 +2,7 @@ import type { Scope, Task, Timeout } from "../platform/async/scope.ts";
 import { nextTurn } from "../platform/clock.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import { STEPS_MAX, type StepResult, type StreamService } from "../replica/stream-service.ts";
-import type { StreamStep } from "../store/data/stream.ts";
+import type { NewMessage, StreamStep } from "../store/data/stream.ts";
 
 /** A batch is closed once it reaches either limit. Batches must stay small, because other writes wait while one is applied. */
 const [MESSAGES_MAX, BYTES_MAX] = [256, 256 * 1024];
@@ -99,14 +99,6 @@ export class Batcher {
   }
 }
 
-export function sizeOf({
-  topic,
-  payload,
-  details,
-}: {
-  readonly topic: string;
-  readonly payload: Uint8Array;
-  readonly details: Uint8Array;
-}): number {
+export function sizeOf({ topic, payload, details }: Omit<NewMessage, "isRetained">): number {
   return topic.length + payload.length + details.length;
 }

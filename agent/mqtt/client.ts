@@ -181,19 +181,16 @@ export class Client {
     this.#accepted = { session, grant, subscriber: this.subscriber };
     this.#hasNoLocal = [...session.subscriptions.values()].some(({ isNoLocal }) => isNoLocal);
     this.will = will ?? null;
-    // Topic aliases are not supported. They need no entry here, because MQTT 5 disables them by default.
-    const abilities = {
-      receiveMaximum: QUEUED_MAX,
-      maximumPacketSize: PACKET_BYTES_MAX,
-      sharedSubscriptionAvailable: false,
-    };
     connection.send({
       cmd: "connack",
       sessionPresent: session.isPresent,
       returnCode: 0,
       reasonCode: REASON.success,
+      // Topic aliases are not supported. They need no entry here, because MQTT 5 disables them by default.
       properties: {
-        ...abilities,
+        receiveMaximum: QUEUED_MAX,
+        maximumPacketSize: PACKET_BYTES_MAX,
+        sharedSubscriptionAvailable: false,
         sessionExpiryInterval: expiryS,
         ...(clientId === "" && { assignedClientIdentifier: id }),
       },
@@ -271,7 +268,7 @@ export class Client {
       // If the client resends a QoS 2 message before its PUBREL, acknowledge the message but do not store it again [MQTT-4.3.3-2].
       const isRepeated = qos === 2 && session.received.has(messageId);
       demand(
-        isRepeated || session.received.size < RECEIVED_MAX,
+        qos === 1 || isRepeated || session.received.size < RECEIVED_MAX,
         "quotaExceeded",
         "Too many QoS 2 messages have not been released.",
       );

@@ -16,6 +16,8 @@ const PACKETS_AT_ONCE = 64;
 const BYTES_PER_PACKET = 512;
 /** The connection stops reading while this much output is waiting for the client, because most incoming packets cause more output. */
 const UNREAD_BYTES_MAX = 1024 * 1024;
+/** The approximate memory overhead of each write that waits in the socket. It is many times the size of a small packet. */
+const WRITE_BYTES = 150;
 
 export interface ConnectionOptions {
   /** The connection closes the scope when it ends. */
@@ -37,6 +39,7 @@ export class Connection {
   readonly #timer: Timeout;
   readonly #waiting = new Set<() => void>();
   #isAccepted = false;
+  #unfinishedWrites = 0;
   /** The time of the client's last packet. Null while this agent is handling packets, so that its delays do not count as client silence. */
   #heardMs: number | null;
 
@@ -46,16 +49,16 @@ export class Connection {
     this.#timer = scope.timeout();
     this.#heardMs = scope.clock.nowMs();
     this.#expectWithin(CONNECT_MS);
-    socket.on("error", () => undefined).on("drain", () => this.changed());
-    socket.once("close", () => this.changed());
+    socket.on("error", () => undefined).once("close", () => this.changed());
   }
 
   get signal(): AbortSignal {
     return this.#options.scope.signal;
   }
 
+  /** The memory used by output that the client has not read yet. */
   get backlogBytes(): number {
-    return this.#options.socket.writableLength;
+    return this.#options.socket.writableLength + this.#unfinishedWrites * WRITE_BYTES;
   }
 
   /** Passes each packet to `handle`, and pauses reading until `handle` has finished. Resolves when the connection has ended. */
@@ -68,7 +71,7 @@ export class Connection {
     let unacceptedBytes = 0;
     try {
       for await (const chunk of socket.iterator({ destroyOnReturn: false })) {
-        for (let rest: Buffer = chunk; rest.length > 0; ) {
+        for (let rest = guard.join(chunk); rest.length > 0; ) {
           const taken = guard.take(rest, PACKETS_AT_ONCE);
           demand(taken !== null, "tooLarge", `A packet exceeds the limit of ${PACKET_BYTES_MAX} bytes.`);
           reader.parse(rest.subarray(0, taken));
@@ -116,9 +119,14 @@ export class Connection {
       socket.cork();
       process.nextTick(() => socket.uncork());
     }
-    socket.write(bytes);
+    this.#unfinishedWrites++;
+    socket.write(bytes, this.#onWritten);
     return true;
   }
+
+  readonly #onWritten = (): void => {
+    if (--this.#unfinishedWrites === 0) this.changed();
+  };
 
   /** Resolves once `isMet` returns true or the connection has ended. Call `changed` whenever `isMet` may have become true. */
   async until(isMet: () => boolean): Promise<void> {

@@ -24,6 +24,8 @@ import { REFRESH_MS, type Session } from "./session.ts";
 const STOP_MS = 1_000;
 /** Extra lifetime for a session with a delayed will, because the will cannot be published once the session has expired. */
 const WILL_GRACE_MS = 60_000;
+/** The most connections and delayed wills together. Beyond this, a will is published without its delay. */
+const OWNERS_MAX = 4_000;
 
 export interface DeviceBrokerOptions
   extends Pick<Context, "scope" | "clock" | "logger">,
@@ -207,13 +209,8 @@ export class DeviceBroker implements Service {
   }
 
   #onClosed(client: Client, address: string): void {
-    const {
-      session,
-      subscriber,
-      will,
-      password,
-      connection: { error },
-    } = client;
+    const { session, subscriber, will, password } = client;
+    const { error } = client.connection;
     this.#clients.delete(client);
     subscriber?.close();
     if (error !== null && error.reason !== "shuttingDown")
@@ -223,7 +220,7 @@ export class DeviceBroker implements Service {
     const isOwner = this.#owners.get(name)?.owner === owner;
     if (isOwner) this.#owners.delete(name);
     // The will is due after its delay, or when the session ends [MQTT5-3.1.2-8].
-    const delayMs = Math.min(will?.delayMs ?? 0, expiryMs);
+    const delayMs = this.#owners.size < OWNERS_MAX ? Math.min(will?.delayMs ?? 0, expiryMs) : 0;
     if (will === null || delayMs === 0 || !isOwner) session.end(expiryMs, will?.message);
     else {
       session.end(expiryMs + WILL_GRACE_MS);

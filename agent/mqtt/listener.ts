@@ -4,6 +4,7 @@ import type { Duplex } from "node:stream";
 import { ClientLimiter } from "../bus/broker/client-limiter.ts";
 import type { Context } from "../platform/async/context.ts";
 import { type ListenAddress, listenOn } from "../platform/listen.ts";
+import { RateLimiter } from "../platform/rate-limiter.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { createTlsAcceptor } from "../tls/tls-acceptor.ts";
 import { PACKET_BYTES_MAX } from "./protocol.ts";
@@ -18,6 +19,9 @@ const [MQTT_BYTE, TLS_BYTE] = [0x10, 0x16];
 const HANDSHAKE_MS = 10_000;
 /** TCP keep-alive detects dead clients that have turned off MQTT's own keep-alive. */
 const TCP_KEEPALIVE_MS = 300_000;
+/** The limits on WebSocket frames that the MQTT rate limit does not see: the parts of one message, and frames without data. */
+const MESSAGE_PARTS = { maxFragments: 128, maxBufferedChunks: 2_048 };
+const EMPTY_FRAMES = { burst: 100, intervalMs: 100 };
 
 interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly listen: ListenAddress;
@@ -31,7 +35,7 @@ interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
 
 /** Serves MQTT over TCP, TLS, WebSocket and secure WebSocket on one port, and resolves with that port. Rejects as `listenOn` does. */
 export async function listenForDevices(options: ListenerOptions): Promise<number> {
-  const { listen, certificate, origins, scope, clock } = options;
+  const { listen, certificate, scope, clock } = options;
   const limiter = new ClientLimiter(LIMITS, clock);
   const sockets = new Set<Socket>();
   const tls =
@@ -48,7 +52,7 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
     socket.once("data", (first: Buffer) => {
       socket.pause().unshift(first);
       if (first[0] === MQTT_BYTE) accept(socket);
-      else if (first[0] !== TLS_BYTE) upgrade(socket, origins, accept);
+      else if (first[0] !== TLS_BYTE) upgrade(socket, options, accept);
       else if (!tls || !mayStartTls) socket.destroy();
       else {
         timer.cancel();
@@ -73,7 +77,11 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
 }
 
 /** Runs the WebSocket handshake (MQTT 3.1.1, 6). */
-function upgrade(socket: Socket, origins: readonly string[], accept: (stream: Duplex) => void): void {
+function upgrade(
+  socket: Socket,
+  { origins, clock }: ListenerOptions,
+  accept: (stream: Duplex) => void,
+): void {
   const onUpgrade = async (request: IncomingMessage, head: Buffer): Promise<void> => {
     // Check the origin, because a browser lets any page open a WebSocket, even to loopback, where no token is needed. Clients other than
     // browsers send either no origin or this listener's own address.
@@ -89,12 +97,17 @@ function upgrade(socket: Socket, origins: readonly string[], accept: (stream: Du
       clientTracking: false,
       autoPong: false,
       maxPayload: 2 * PACKET_BYTES_MAX,
+      ...MESSAGE_PARTS,
       handleProtocols,
     });
     server.handleUpgrade(request, socket, head, (webSocket) => {
       // Skip the pong if output is pending, so that pongs cannot pile up. Reject text frames, since MQTT uses only binary [MQTT-6.0.0-1].
       webSocket.on("ping", (data) => webSocket.bufferedAmount === 0 && webSocket.pong(data));
       webSocket.on("message", (_, isBinary) => isBinary || webSocket.terminate());
+      const emptyFrames = new RateLimiter(clock, EMPTY_FRAMES);
+      const onEmpty = () => emptyFrames.allows("") || webSocket.terminate();
+      webSocket.on("ping", onEmpty).on("pong", onEmpty);
+      webSocket.on("message", (data: Buffer) => data.length > 0 || onEmpty());
       accept(createWebSocketStream(webSocket));
     });
   };

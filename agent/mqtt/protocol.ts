@@ -6,6 +6,8 @@ import { isTopicFilter } from "../replica/topic-filter.ts";
 
 export const PACKET_BYTES_MAX = 256 * 1024;
 const [TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX] = [1_024, 32];
+/** User properties are encoded again for each subscriber, so thousands of them would block the event loop. */
+const USER_PROPERTIES_MAX = 32;
 
 /** The reason codes of MQTT 5 (2.4). */
 export const REASON = {
@@ -118,6 +120,8 @@ const DETAILS = struct<Details>({
 
 /** Throws an `MqttError` if a property is repeated or invalid. The parser accepts such properties, but they could not be forwarded. */
 export function encodeDetails(details: Details): Buffer {
+  const count = Object.values(details.properties?.userProperties ?? {}).flat().length;
+  demand(count <= USER_PROPERTIES_MAX, "quotaExceeded", "The message has too many user properties.");
   try {
     return Buffer.from(DETAILS.encode(details));
   } catch {
@@ -134,11 +138,18 @@ export interface Message extends Details {
   readonly atMs: number;
   readonly topic: string;
   readonly payload: Uint8Array;
+  /** The encoded `Details`. */
+  readonly details: Uint8Array;
 }
 
-export function withDetails(
-  stored: Omit<Message, keyof Details> & { readonly details: Uint8Array },
-): Message {
+export function withDetails(stored: Omit<Message, keyof Details>): Message {
   const { id, atMs, topic, payload, details } = stored;
-  return { id, atMs, topic, payload, ...(details.length === 0 ? ROW_CHANGE : DETAILS.decode(details)) };
+  return {
+    id,
+    atMs,
+    topic,
+    payload,
+    details,
+    ...(details.length === 0 ? ROW_CHANGE : DETAILS.decode(details)),
+  };
 }

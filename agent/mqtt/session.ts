@@ -229,6 +229,6 @@ export class Session implements Writer {
   }
 }
 
-export function unavailable(error: unknown): MqttError {
+function unavailable(error: unknown): MqttError {
   return new MqttError("unavailable", messageOf(error));
 }

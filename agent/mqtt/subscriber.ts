@@ -1,6 +1,8 @@
 import type { Clock } from "../platform/clock.ts";
+import { ownBytes } from "../platform/codec.ts";
 import { describeLoss, LOST_TOPIC, type StreamService } from "../replica/stream-service.ts";
 import { matchesTopic } from "../replica/topic-filter.ts";
+import { sizeOf } from "./batcher.ts";
 import type { Connection } from "./connection.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
 import { FilterTree } from "./filter-tree.ts";
@@ -11,7 +13,7 @@ import { READ_OPTIONS, type Session, type Subscription } from "./session.ts";
 const BACKLOG_BYTES = 64 * 1024;
 /** QoS 0 messages are dropped once the backlog reaches this size. They are not in the stream, so they cannot be sent later. */
 const DROP_BYTES = 256 * 1024;
-/** The approximate memory overhead of each message in `#held`, in addition to its topic and payload. */
+/** The approximate memory overhead of each message in `#held`, in addition to its `sizeOf`. */
 const HELD_BYTES = 200;
 const PACKET_IDS = 65_535;
 const READ_WAIT_MS = 1_000;
@@ -168,8 +170,9 @@ export class Subscriber implements Receiver {
     if (this.#connection.backlogBytes + this.#heldBytes >= DROP_BYTES)
       this.#options.onMissed("slow", 1, this.#session.name);
     else if (this.isPaused || this.#retainedDue.size + this.#held.length > 0) {
-      this.#held.push(message);
-      this.#heldBytes += message.topic.length + message.payload.length + HELD_BYTES;
+      // Copy the payload. It may be a view into a chunk from the socket, and would keep that whole chunk in memory.
+      this.#held.push({ ...message, payload: ownBytes(message.payload) });
+      this.#heldBytes += sizeOf(message) + HELD_BYTES;
     } else this.#sendMatching(message);
   }
 
@@ -204,7 +207,7 @@ export class Subscriber implements Receiver {
           this.#cursor = last;
           onMissed("trimmed", lost, this.#session.name);
           const payload = Buffer.from(describeLoss(after + 1, last));
-          this.#sendMatching({ ...NOTICE, atMs: clock.wallMs(), payload });
+          this.#sendMatching({ ...NOTICE, atMs: clock.wallMs(), payload, details: new Uint8Array() });
         }
         for (const message of messages.map(withDetails)) {
           if (this.#tree.match(message.topic).size > 0)
