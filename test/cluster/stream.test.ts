@@ -145,6 +145,19 @@ t.test("row changes reach readers on any box", { timeout: 600_000 }, async (t) =
     },
   );
 
+  await t.test("a browser is told to try again if the node has too many watches", async (t) => {
+    const over = new AbortController();
+    t.teardown(() => over.abort());
+    const open = (accept: string) =>
+      fetch(`${third.url}/stream`, { headers: { accept }, signal: over.signal });
+    const watches: Response[] = [];
+    while (!watches.some(({ status }) => status === 503))
+      watches.push(...(await Promise.all(Array.from({ length: 20 }, () => open("*/*")))));
+    const refused = await open("text/event-stream");
+    t.equal(refused.status, 200);
+    t.match(await refused.text(), /^retry: 1000\n\nevent: problem\ndata: {"code":"overloaded".*\n\n$/);
+  });
+
   await t.test("a reader is told what it has lost", async (t) => {
     await third.execute(["UPDATE sale SET what = hex(zeroblob(20000))"]);
     const lines = await take(follow(third, "from=4"), ({ topic }) => topic !== undefined);

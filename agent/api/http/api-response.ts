@@ -1,3 +1,4 @@
+import type { IncomingHttpHeaders } from "node:http";
 import { type ErrorCode, errorTraits } from "../../platform/errors.ts";
 import type { TextPieces } from "../../platform/json/write-json.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -46,6 +47,19 @@ export function describeError(code: ErrorCode, message: string): ErrorResponse {
     },
     body: `${JSON.stringify({ code, error: message })}\n`,
   };
+}
+
+export const EVENTS_HEADERS = { ...JSON_HEADERS, "content-type": "text/event-stream" } as const;
+/** Makes a browser reconnect one second after the server-sent events have ended (HTML 9.2). */
+export const RETRY_FIELD = "retry: 1000\n\n";
+
+export function acceptsEvents({ accept = "" }: IncomingHttpHeaders): boolean {
+  return accept.includes("text/event-stream");
+}
+
+/** Turns an error into a server-sent event, because a browser never reconnects after an error status such as 503. */
+export function asProblemEvent({ body }: ErrorResponse): ErrorResponse {
+  return { status: 200, headers: EVENTS_HEADERS, body: `${RETRY_FIELD}event: problem\ndata: ${body}\n` };
 }
 
 /** A successful response with a body of JSON text. */

@@ -11,7 +11,7 @@ import {
   parseHost,
   parseRequestTarget,
 } from "./api-request.ts";
-import { type ApiResponse, errorResponse } from "./api-response.ts";
+import { type ApiResponse, acceptsEvents, asProblemEvent, errorResponse } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import { listenerKind } from "./extra-listeners.ts";
 import { QueryString } from "./query-string.ts";
@@ -43,7 +43,8 @@ export async function handleRequest(
   try {
     if (!isPreflight) response = await dispatch(checkRequest(incoming, outgoing, parts));
   } catch (error) {
-    response = errorResponse(error, parts.logger);
+    const failure = errorResponse(error, parts.logger);
+    response = failure.status === 503 && acceptsEvents(incoming.headers) ? asProblemEvent(failure) : failure;
   }
   return sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }

@@ -3,13 +3,16 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { StreamMessage } from "../../replica/stream-service.ts";
 import { isTopicFilter, matchesTopic } from "../../replica/topic-filter.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
+import {
+  type ApiResponse,
+  acceptsEvents,
+  asProblemEvent,
+  EVENTS_HEADERS,
+  errorResponse,
+  RETRY_FIELD,
+} from "../http/api-response.ts";
 import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 import { NDJSON_HEADERS, PROGRESS_MS, type Watch, type WatchHandler } from "./watch-handler.ts";
-
-const EVENTS_HEADERS = { ...JSON_HEADERS, "content-type": "text/event-stream" } as const;
-/** How long a browser waits before it reconnects. */
-const RECONNECT_MS = 1_000;
 
 interface Reader {
   /** The id of the last message that the client has. Undefined if it wants only new messages. */
@@ -28,8 +31,8 @@ export function followStream(
   watches: WatchHandler,
 ): Promise<ApiResponse> {
   const { parameters, incoming } = request;
-  const { accept = "", "last-event-id": resumed = "" } = incoming.headers;
-  const isEvents = accept.includes("text/event-stream");
+  const { "last-event-id": resumed = "" } = incoming.headers;
+  const isEvents = acceptsEvents(incoming.headers);
   const reader: Reader = {
     from: /^\d{1,15}$/.test(`${resumed}`) ? Number(resumed) : parameters.integer("from", 0),
     filters: parameters.text("topic")?.split(",").map(parseFilter) ?? null,
@@ -94,13 +97,13 @@ async function* readTexts(
   }
 }
 
-/** Wraps `texts` for server-sent events. Errors become events, because a browser never reconnects after an error status such as 503. */
+/** Wraps `texts` for server-sent events. */
 async function* asEvents({ logger }: RouteContext, texts: AsyncIterable<string>): AsyncGenerator<string> {
-  yield `retry: ${RECONNECT_MS}\n\n`;
+  yield RETRY_FIELD;
   try {
     yield* texts;
   } catch (error) {
-    yield `event: problem\ndata: ${errorResponse(error, logger).body}\n`;
+    yield asProblemEvent(errorResponse(error, logger)).body;
   }
 }
 
