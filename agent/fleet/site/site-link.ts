@@ -153,12 +153,12 @@ export class SiteLink {
   }
 
   #keepSending(known: StoredFleet): void {
-    const { etag, enrolment, fault } = known;
+    const { etag, enrolment, fault, isSendRevoked } = known;
     if (this.#sending?.etag === etag || fault !== null) return;
     this.#stopSending();
+    // Without a sender, the messages wait in the stream. A sender would skip all that its `send` does not name, and lose them for good.
+    if (isSendRevoked) return;
     const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
-    // An unusable or revoked document may have lost its `send`. Start no sender, because one without `send` deletes head office's reader.
-    if (send === null && Object.values(known.documents).some((document) => document?.isRevoked)) return;
     const scope = this.#options.scope.child();
     const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
     this.#sending = {
