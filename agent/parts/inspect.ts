@@ -9,10 +9,12 @@ import type { KubeClient } from "../kubernetes/node/kube-client.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+import type { SqlValue } from "../store/data/types.ts";
 import type { AgentContext } from "./agent-context.ts";
 
 const TEXT_BYTES_MAX = 64 * 1024;
-const POD_LOG_LINES = 500;
+const CELL_LENGTH_MAX = 16 * 1024;
+const [POD_LOG_LINES, POD_LOG_BYTES] = [500, 1024 * 1024];
 const [QUERY_MS, DOCTOR_MS, FORWARD_MS] = [10_000, 40_000, 50_000];
 const USAGE =
   "The commands are: status, doctor, log, pods, log [NAMESPACE/]POD[:CONTAINER] and sql STATEMENT.";
@@ -80,18 +82,51 @@ async function query({ membership }: InspectedNode, sql: string): Promise<readon
       "sql-error",
       result?.kind === "error" && result.code !== "read-only" ? result.message : "Only queries are allowed.",
     );
-  const show = (value: unknown) =>
+  const values = [...fittingRows(result.columns, result.values)];
+  const omitted = result.values.length - values.length;
+  return [
+    ...formatResult({ ...result, values }, "table"),
+    ...(omitted > 0 ? [`[${omitted} rows left out]`] : []),
+  ];
+}
+
+/** Yields as many rows as fit a response, and at least one. A table pads every row to the widest cell, so all rows could take gigabytes. */
+function* fittingRows(
+  columns: readonly string[],
+  rows: readonly (readonly SqlValue[])[],
+): Generator<readonly unknown[]> {
+  const show = (value: SqlValue) =>
     value instanceof Uint8Array ? `x'${Buffer.from(value).toString("hex")}'` : value;
-  return formatResult({ ...result, values: result.values.map((row) => row.map(show)) }, "table");
+  const clip = (value: unknown) =>
+    typeof value === "string" && value.length > CELL_LENGTH_MAX
+      ? `${value.slice(0, CELL_LENGTH_MAX)}…`
+      : value;
+  let widths = columns.map(({ length }) => length);
+  for (const [nth, row] of rows.entries()) {
+    const cells = row.map((value) => clip(show(value)));
+    widths = widths.map((width, at) => Math.max(width, `${cells[at]}`.length));
+    // Each cell has a separator of two spaces, and the table has up to four lines besides its rows.
+    const tableBytes = (nth + 5) * widths.reduce((sum, width) => sum + width + 2, 0);
+    if (nth > 0 && tableBytes > TEXT_BYTES_MAX) return;
+    yield cells;
+  }
 }
 
 /** Runs `trivet doctor` in a child process. The child gets this agent's flags and environment, so it finds the same settings. */
 function runDoctor(): Promise<readonly string[]> {
   const [, program = "", , ...flags] = process.argv;
   return new Promise((resolve, reject) =>
-    execFile(process.execPath, [program, "doctor", ...flags], { timeout: DOCTOR_MS }, (error, stdout) =>
-      // Ignore the exit code if there is output, because `doctor` exits with 3 when it finds a problem.
-      stdout === "" ? reject(error) : resolve(stdout.trimEnd().split("\n")),
+    execFile(
+      process.execPath,
+      [program, "doctor", ...flags],
+      { timeout: DOCTOR_MS },
+      (error, stdout, stderr) => {
+        // Ignore the exit code if there is output, because `doctor` exits with 3 when it finds a problem.
+        if (stdout !== "") return resolve(stdout.trimEnd().split("\n"));
+        // Do not pass on `error`. Its message has the command line, which may contain passwords.
+        const reason = error?.killed ? `it timed out after ${DOCTOR_MS / 1_000} s` : stderr.trim();
+        reject(new TrivetError("command-failed", `doctor has failed: ${reason}`));
+      },
     ),
   );
 }
@@ -128,12 +163,13 @@ async function readPodLog(client: KubeClient, name: string): Promise<readonly st
   if (pod === undefined) throw new TrivetError("bad-parameter", USAGE);
   const parameters = new URLSearchParams({
     tailLines: `${POD_LOG_LINES}`,
-    limitBytes: `${16 * TEXT_BYTES_MAX}`,
+    limitBytes: `${POD_LOG_BYTES}`,
     ...(container && { container }),
   });
-  return (await client.request("GET", `/api/v1/namespaces/${namespace}/pods/${pod}/log?${parameters}`))
-    .trimEnd()
-    .split("\n");
+  const log = await client.request("GET", `/api/v1/namespaces/${namespace}/pods/${pod}/log?${parameters}`);
+  // Kubernetes applies `limitBytes` from the oldest line on.
+  const notice = Buffer.byteLength(log) >= POD_LOG_BYTES ? ["[newer lines left out]"] : [];
+  return [...log.trimEnd().split("\n"), ...notice];
 }
 
 /** Joins the lines and truncates the text to `TEXT_BYTES_MAX`. Keeps the end if `keepsEnd` is set (for logs), and otherwise the start. */

@@ -267,7 +267,16 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       stdout: /3 +x'ff'\n1 row/,
     });
     t.match(await ask("sql", "DELETE FROM sale RETURNING id"), { code: 1 });
-    t.match(await ask("sql", "SELECT hex(randomblob(99999))"), { code: 0, stdout: /bytes left out\]\n$/ });
+    const wide = "SELECT hex(randomblob(99999))";
+    t.match(await ask("sql", `${wide}, 1, hex(randomblob(99999))`), {
+      code: 0,
+      stdout: /bytes left out\]\n$/,
+    });
+    const many = "WITH n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 50000)";
+    t.match(await ask("sql", `${many} SELECT iif(i = 2, (${wide}), i), i FROM n`), {
+      code: 0,
+      stdout: /^1 row\n\[49999 rows left out\]\n$/m,
+    });
     t.match(await ask("pods", "--node", "n9"), {
       code: 1,
       stderr: /No box named n9 is reachable. These are: n1, n2, n3/,
@@ -282,7 +291,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       site.agents.flatMap(({ lines }) =>
         lines.filter((line) => line.includes("request from the fleet's operator")),
       ).length,
-      7,
+      8,
     );
     await t.test("a site responds to ten requests a minute", unlessLong, async (t) => {
       await until(

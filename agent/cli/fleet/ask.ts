@@ -56,7 +56,9 @@ export async function ask(args: ParsedArguments): Promise<void> {
     broker.post(topics.request, request);
     const result = await Promise.race([
       responded,
-      broker.closed,
+      broker.closed.then(() => {
+        throw new TrivetError("broker-unreachable", "The broker closed the connection. Ask again.");
+      }),
       delay(RESPONSE_MS, undefined, { ref: false }),
     ]);
     if (result === undefined) {
