@@ -76,17 +76,8 @@ export function Sites(): preact.JSX.Element | null {
   );
 }
 
-function drawRow([
-  site,
-  health,
-  state,
-  boxes,
-  agent,
-  backupAt,
-  unsentSince,
-  lost,
-  problem,
-]: Row): preact.JSX.Element {
+function drawRow(row: Row): preact.JSX.Element {
+  const [site, health, state, boxes, agent, backupAt, unsentSince, lost, problem] = row;
   return (
     <tr key={site}>
       <td>{site}</td>

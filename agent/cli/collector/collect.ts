@@ -15,7 +15,7 @@ import { type ParsedArguments, UsageError } from "../command.ts";
 import { type Fleet, readFleet } from "../fleet/fleet-file.ts";
 import { operatorKey, withBroker } from "../fleet/with-broker.ts";
 import { Collector } from "./collector.ts";
-import { LINES_SINK, SqlSink } from "./sink.ts";
+import { linesSink, SqlSink } from "./sink.ts";
 
 const RECONNECT_MS = 2_000;
 /** How often to check whether sites have been enrolled or rekeyed. */
@@ -24,7 +24,7 @@ const RELOAD_MS = 5_000;
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
   const [key, isOwn] = [operatorKey(args), parsePart(args.text("part") ?? "1/1")];
-  const sink = args.text("into") === "-" ? LINES_SINK : new SqlSink(resolveApis(args, "into"));
+  const sink = args.text("into") === "-" ? linesSink() : new SqlSink(resolveApis(args, "into"));
   const write = (line: string): void => void process.stderr.write(`${line}\n`);
   const logger = createLineLogger({ level: () => "info", journal: false, wallMs: clock.wallMs, write });
   let collector: Collector | null = null;

@@ -1,9 +1,14 @@
+import { fdatasyncSync, fstatSync, writeFileSync } from "node:fs";
+import { promisify } from "node:util";
 import type { SentMessage } from "../../fleet/private-message.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { errorFromResponse, requestApi, rotateTo } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
+import { EXIT_CODE } from "../command.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
+
+const STDOUT = 1;
 
 export interface SiteMessages {
   readonly site: string;
@@ -17,18 +22,35 @@ export interface Sink {
 }
 
 /** Prints each message as a JSON line. Duplicates are possible, because a site resends its messages until it gets a receipt. */
-export const LINES_SINK: Sink = {
-  writeMessages: (batches) =>
-    new Promise((resolve, reject) => {
-      const lines = batches.flatMap(({ site, messages }) =>
-        messages.map(
-          (message) => `${JSON.stringify({ site, ...message, text: message.text ?? undefined })}\n`,
-        ),
-      );
-      process.stdout.write(lines.join(""), (error) => (error ? reject(error) : resolve()));
-    }),
-  writeSites: async () => undefined,
-};
+export function linesSink(): Sink {
+  const print = fstatSync(STDOUT).isFile()
+    ? fileAppender()
+    : promisify<string>(process.stdout.write.bind(process.stdout));
+  // Other commands succeed if their reader stops early. The collector must fail, so that its supervisor restarts it.
+  process.stdout.prependListener("error", (error) => {
+    process.stderr.write(`trivet: Cannot print the messages: ${messageOf(error)}\n`);
+    process.exit(EXIT_CODE.failed);
+  });
+  const toLines = ({ site, messages }: SiteMessages) =>
+    messages.map((message) => `${JSON.stringify({ site, ...message, text: message.text ?? undefined })}\n`);
+  return {
+    writeMessages: async (batches) => print(batches.flatMap(toLines).join("")),
+    writeSites: async () => undefined,
+  };
+}
+
+/** Writes to a standard output that is a file. `process.stdout` does not sync it, and reports success if a full disk takes only a part. */
+function fileAppender(): (lines: string) => void {
+  // After a failed write, in this run or an earlier one, the file may end in the middle of a line.
+  let mayBeTorn = fstatSync(STDOUT).size > 0;
+  return (lines) => {
+    const text = mayBeTorn ? `\n${lines}` : lines;
+    mayBeTorn = true;
+    writeFileSync(STDOUT, text);
+    fdatasyncSync(STDOUT);
+    mayBeTorn = false;
+  };
+}
 
 /** The unique key includes the time `at`, because a rebuilt site reuses its message ids. `seq` is the order of arrival. */
 const MESSAGE_TABLE =
@@ -63,13 +85,7 @@ export class SqlSink implements Sink {
   }
 
   writeMessages(batches: readonly SiteMessages[]): Promise<void> {
-    const toRow = ({ id, at, topic, text, hex }: SentMessage) => [
-      id,
-      at,
-      topic,
-      text,
-      ...(text === null ? [hex] : []),
-    ];
+    const toRow = ({ id, at, topic, text, hex }: SentMessage) => [id, at, topic, text, hex];
     return this.#write(
       INSERT_MESSAGES,
       Object.fromEntries(batches.map(({ site, messages }) => [site, messages.map(toRow)])),
