@@ -1,6 +1,6 @@
 import { t } from "tap";
 import type { AgentProcess } from "../cluster/agent-process.ts";
-import { IS_LONG } from "../platform/long-form.ts";
+import { IS_LONG, reaches } from "../platform/long-form.ts";
 import { MQTT_PORT, startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 
@@ -34,9 +34,9 @@ t.test("three quiescent agents", { skip: obstacle ?? false, timeout: 180_000 * R
         "there is a new leader",
         ({ raft }) => raft.term > term && raft.leader !== null,
       );
-    const led = since();
+    reaches(t, 3_000, performance.now() - struckMs, `${how}: a new leader`);
     const answers = await Promise.all(others.map((agent) => agent.execute([BEAT])));
-    t.comment(`${how}: a new leader after ${led}, a write through each of the others after ${since()}`);
+    t.comment(`${how}: a write through each of the others after ${since()}`);
     for (const answer of answers)
       t.match(answer, { results: [{ rows_affected: 1 }] }, `${how}: writes continue`);
     return leader;
