@@ -13,7 +13,7 @@ const CLOSE_MS = 1_000;
 /** The connection yields to other work, including Raft, after this many packets. */
 const PACKETS_AT_ONCE = 64;
 /** For the rate limit, this many bytes count as one more packet. */
-const BYTES_PER_PACKET = 512;
+export const BYTES_PER_PACKET = 512;
 /** The connection stops reading while this much output is waiting for the client, because most incoming packets cause more output. */
 const UNREAD_BYTES_MAX = 1024 * 1024;
 /** The approximate memory overhead of each write that waits in the socket. It is many times the size of a small packet. */

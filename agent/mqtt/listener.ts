@@ -3,10 +3,11 @@ import { createServer, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { ClientLimiter } from "../bus/broker/client-limiter.ts";
 import type { Context } from "../platform/async/context.ts";
+import { type Clock, pause } from "../platform/clock.ts";
 import { type ListenAddress, listenOn } from "../platform/listen.ts";
-import { RateLimiter } from "../platform/rate-limiter.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { createTlsAcceptor } from "../tls/tls-acceptor.ts";
+import { BYTES_PER_PACKET, type ConnectionOptions } from "./connection.ts";
 import { PACKET_BYTES_MAX } from "./protocol.ts";
 
 const LIMITS = {
@@ -19,9 +20,10 @@ const [MQTT_BYTE, TLS_BYTE] = [0x10, 0x16];
 const HANDSHAKE_MS = 10_000;
 /** TCP keep-alive detects dead clients that have turned off MQTT's own keep-alive. */
 const TCP_KEEPALIVE_MS = 300_000;
-/** The limits on WebSocket frames that the MQTT rate limit does not see: the parts of one message, and frames without data. */
-const MESSAGE_PARTS = { maxFragments: 128, maxBufferedChunks: 2_048 };
-const EMPTY_FRAMES = { burst: 100, intervalMs: 100 };
+/** The most TCP segments that one WebSocket frame may arrive in, because each takes memory however small it is. */
+const FRAME_PIECES_MAX = 2_048;
+
+type Charge = ConnectionOptions["charge"];
 
 interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly listen: ListenAddress;
@@ -30,7 +32,7 @@ interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   /** The origins of the web pages that may connect. */
   readonly origins: readonly string[];
   /** Called with the MQTT byte stream of each new connection. See `ConnectionOptions` for `charge`. */
-  readonly accept: (stream: Duplex, address: string, charge: (packets: number) => number) => void;
+  readonly accept: (stream: Duplex, address: string, charge: Charge) => void;
 }
 
 /** Serves MQTT over TCP, TLS, WebSocket and secure WebSocket on one port, and resolves with that port. Rejects as `listenOn` does. */
@@ -44,15 +46,16 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
   const route = (socket: Socket, mayStartTls: boolean): void => {
     const address = socket.remoteAddress ?? "";
     const timer = clock.setTimer(HANDSHAKE_MS, () => socket.destroy());
+    const charge: Charge = (packets) => limiter.spend(address, packets);
     const accept = (stream: Duplex): void => {
       timer.cancel();
-      options.accept(stream, address.replace(/^::ffff:/, ""), (packets) => limiter.spend(address, packets));
+      options.accept(stream, address.replace(/^::ffff:/, ""), charge);
     };
     socket.on("error", () => socket.destroy()).once("close", () => timer.cancel());
     socket.once("data", (first: Buffer) => {
       socket.pause().unshift(first);
       if (first[0] === MQTT_BYTE) accept(socket);
-      else if (first[0] !== TLS_BYTE) upgrade(socket, options, accept);
+      else if (first[0] !== TLS_BYTE) upgrade(socket, options, charge, accept);
       else if (!tls || !mayStartTls) socket.destroy();
       else {
         timer.cancel();
@@ -80,6 +83,7 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
 function upgrade(
   socket: Socket,
   { origins, clock }: ListenerOptions,
+  charge: Charge,
   accept: (stream: Duplex) => void,
 ): void {
   const onUpgrade = async (request: IncomingMessage, head: Buffer): Promise<void> => {
@@ -90,6 +94,8 @@ function upgrade(
       /^[\d.]+:\d+$/.test(`${host}`) && /^https?:/.test(`${origin}`) && `${origin}`.endsWith(`//${host}`);
     if (origin !== undefined && !isOwn && !origins.includes(origin)) return void socket.end(FOREIGN_ORIGIN);
     const { createWebSocketStream, WebSocketServer } = await import("ws");
+    // A client must wait for the handshake's response (RFC 6455, 4.1). Earlier frames would bypass `throttle`.
+    if (head.length + socket.readableLength > 0) return void socket.destroy();
     const handleProtocols = (offered: Set<string>) =>
       ["mqtt", "mqttv3.1"].find((name) => offered.has(name)) ?? false;
     const server = new WebSocketServer({
@@ -97,17 +103,14 @@ function upgrade(
       clientTracking: false,
       autoPong: false,
       maxPayload: 2 * PACKET_BYTES_MAX,
-      ...MESSAGE_PARTS,
+      maxBufferedChunks: FRAME_PIECES_MAX,
       handleProtocols,
     });
     server.handleUpgrade(request, socket, head, (webSocket) => {
       // Skip the pong if output is pending, so that pongs cannot pile up. Reject text frames, since MQTT uses only binary [MQTT-6.0.0-1].
       webSocket.on("ping", (data) => webSocket.bufferedAmount === 0 && webSocket.pong(data));
       webSocket.on("message", (_, isBinary) => isBinary || webSocket.terminate());
-      const emptyFrames = new RateLimiter(clock, EMPTY_FRAMES);
-      const onEmpty = () => emptyFrames.allows("") || webSocket.terminate();
-      webSocket.on("ping", onEmpty).on("pong", onEmpty);
-      webSocket.on("message", (data: Buffer) => data.length > 0 || onEmpty());
+      throttle(socket, clock, charge);
       accept(createWebSocketStream(webSocket));
     });
   };
@@ -117,6 +120,21 @@ function upgrade(
     .on("upgrade", (request, _, head) => onUpgrade(request, head).catch(() => socket.destroy()))
     .emit("connection", socket);
   socket.resume();
+}
+
+/**
+ * Delays each chunk from `socket` until its address is within the rate limit. `Connection` charges only for MQTT bytes, so WebSocket frames
+ * that carry few or none could otherwise block the event loop.
+ */
+function throttle(socket: Socket, clock: Clock, charge: Charge): void {
+  const push = socket.push.bind(socket);
+  let previous: Promise<unknown> = Promise.resolve();
+  socket.push = (chunk: Buffer | null) => {
+    const waitMs = charge((chunk?.length ?? 0) / BYTES_PER_PACKET);
+    previous = Promise.all([previous, waitMs > 0 && pause(clock, waitMs)]).then(() => push(chunk));
+    // The socket stops reading until the real `push`.
+    return false;
+  };
 }
 
 const FOREIGN_ORIGIN =

@@ -4,11 +4,9 @@ import { t } from "tap";
 import { WebSocket } from "ws";
 import { freePorts } from "../cluster/free-ports.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
-import { until } from "../cluster/until.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
-const DEADLINE_MS = 30_000;
 const QUOTA_EXCEEDED = 0x97;
 
 t.test("a device cannot use up the memory or the CPU of its box", { timeout: 600_000 }, async (t) => {
@@ -50,16 +48,17 @@ t.test("a device cannot use up the memory or the CPU of its box", { timeout: 600
     t.equal((await dropped()) - before, 5);
   });
 
-  await t.test("a flood of WebSocket frames without data ends the connection", async (t) => {
-    for (const send of ["ping", "pong", "send"] as const) {
-      const socket = new WebSocket(`ws://127.0.0.1:${port}`, "mqtt").on("error", () => undefined);
-      await once(socket, "open");
-      socket.send(generate({ cmd: "connect", clientId: send, keepalive: 0 }));
-      await once(socket, "message");
-      for (let nth = 0; nth < 1_000; nth++) socket[send](Buffer.alloc(0));
-      await until("the end", DEADLINE_MS, async () => socket.readyState === WebSocket.CLOSED || null);
-      t.pass(send);
-    }
+  await t.test("WebSocket frames without MQTT data count against the rate limit", async (t) => {
+    const socket = new WebSocket(`ws://127.0.0.1:${port}`, "mqtt");
+    t.teardown(() => socket.terminate());
+    await once(socket, "open");
+    socket.send(generate({ cmd: "connect", clientId: "browser", keepalive: 0 }));
+    await once(socket, "message");
+    const [startMs, padding] = [performance.now(), Buffer.alloc(125)];
+    for (let bytes = 0; bytes < 5_000_000; bytes += padding.length) socket.pong(padding);
+    socket.send(generate({ cmd: "pingreq" }));
+    await once(socket, "message");
+    t.ok(performance.now() - startMs > 3_000, "after a burst, the agent reads 1 MB a second");
   });
 
   await t.test("delayed wills have a limit", { skip: !IS_LONG && "npm test -- data runs it" }, async (t) => {
