@@ -15,7 +15,7 @@ export const CALL_BYTES = HEADER_LIST_BYTES_MAX + 4 * 1024;
 const PREFIX_BYTES = 5;
 /** `send` waits only once this many bytes are queued, so that small messages can share a socket write. */
 const QUEUED_BYTES = 16 * 1024;
-/** A connection with more unsent bytes than this gets no further large response. One more of the largest size still fits the `Backlog`. */
+/** Large responses wait while their connection has more unsent bytes than this. One more of the largest size still fits the `Backlog`. */
 const BEHIND_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const POLL_MS = 20;
 const STATUS_CHARACTERS_MAX = 1_000;
@@ -76,8 +76,9 @@ export class CallStream implements GrpcCall, StreamListener, Holder {
     return context.largeResponses.run(async () => {
       // The previous holder of the permit queues its response first.
       await nextTurn(context.clock);
-      while (context.unsentBytes > BEHIND_BYTES_MAX && !deadline.hasPassed)
+      while (this.isOpen && context.unsentBytes > BEHIND_BYTES_MAX && !deadline.hasPassed)
         await pause(context.clock, POLL_MS);
+      if (!this.isOpen) throw new TrivetError("grpc-cancelled", "the client cancelled the request");
       return build();
     });
   }

@@ -1,6 +1,7 @@
 import { randomInt } from "node:crypto";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { connect as connectTcp } from "node:net";
+import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import {
   PUT_REQUEST,
@@ -117,13 +118,17 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     await repeat(4, 1, (nth) => honest.put(`large/${nth}`, MEGABYTE));
     const clients = Array.from({ length: 5 }, () => connect(t, leader));
     const request = frame(RANGE_REQUEST.encode(below("large")));
-    for (const client of clients)
-      for (let nth = 0; nth < 100; nth++) client.open("KV/Range").stream.pause().end(request);
-    await until(
-      "a client is cut off",
-      WAIT_MS,
-      async () => clients.find(({ session }) => session.destroyed) ?? null,
-    );
+    const send = (count: number): void => {
+      for (const client of clients)
+        for (let nth = 0; nth < count; nth++) client.open("KV/Range").stream.pause().end(request);
+    };
+    send(100);
+    await until("a client is cut off", WAIT_MS, async () => {
+      if (clients.some(({ session }) => session.destroyed)) return true;
+      // On a slow machine, the first lists may time out before their responses have filled the memory.
+      send(1);
+      return delay(500, null);
+    });
     t.equal((await honest.range(below("large"))).kvs.length, 4);
   });
 
