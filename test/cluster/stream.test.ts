@@ -153,7 +153,12 @@ t.test("row changes reach readers on any box", { timeout: 600_000 }, async (t) =
     const watches: Response[] = [];
     while (!watches.some(({ status }) => status === 503))
       watches.push(...(await Promise.all(Array.from({ length: 20 }, () => open("*/*")))));
-    const refused = await open("text/event-stream");
+    // A watch of an earlier test may end only now, and make room for one more. Only a refusal has a length.
+    const refused = await until("a refusal", DEADLINE_MS, async () => {
+      const response = await open("text/event-stream");
+      watches.push(response);
+      return response.headers.has("content-length") ? response : null;
+    });
     t.equal(refused.status, 200);
     t.match(await refused.text(), /^retry: 1000\n\nevent: problem\ndata: {"code":"overloaded".*\n\n$/);
   });

@@ -44,7 +44,8 @@ export async function handleRequest(
     if (!isPreflight) response = await dispatch(checkRequest(incoming, outgoing, parts));
   } catch (error) {
     const failure = errorResponse(error, parts.logger);
-    response = failure.status === 503 && acceptsEvents(incoming.headers) ? asProblemEvent(failure) : failure;
+    const isEventSource = /^\/stream(?:\?|$)/.test(incoming.url ?? "") && acceptsEvents(incoming.headers);
+    response = failure.status === 503 && isEventSource ? asProblemEvent(failure) : failure;
   }
   return sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }
