@@ -3,6 +3,7 @@ import { generateKeyPairSync, randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
 import { connectAsync } from "mqtt";
 import { chromium } from "playwright-core";
 import { t } from "tap";
@@ -418,6 +419,39 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
         "the upload is tried",
         DEADLINE_MS,
         async () => box.lines.find((line) => /Cannot upload a backup.*HTTP 200/.test(line)) ?? null,
+      );
+    },
+  );
+
+  await t.test(
+    "a new key loses none of the messages that a site's own document sends",
+    unlessLong,
+    async (t) => {
+      const box = await site.untilLed();
+      const apply = async (content: object, ...keys: readonly string[]) => {
+        const count = () => box.lines.filter((line) => line.includes("Applied the fleet documents")).length;
+        const before = count();
+        await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...content }));
+        t.match(await fleet(["publish", "shop.yaml", ...keys, "--replace", ...as("operator")]), { code: 0 });
+        await until("the site applies it", DEADLINE_MS, async () => count() > before || null);
+      };
+      const own = { site: "0421", send: { ...document.send, topics: ["oven"] } };
+      await apply(own, "--key", "fleet.key");
+      await fleet(["keygen", "new.key"]);
+      await apply(document, "--key", "fleet.key", "--new-key", "new.key");
+      const [device] = await RawClient.connect({ port: devicePorts[site.agents.indexOf(box)] ?? 0 });
+      device.send(
+        publishOf("oven", "warm", { qos: 0 }),
+        publishOf("oven", "hot"),
+        publishOf("fridge/3", "4"),
+      );
+      // A sender that followed the fleet's document alone would now send the last message, and skip the other two.
+      await delay(25_000);
+      await apply(own, "--key", "new.key");
+      await until(
+        "both messages",
+        60_000,
+        async () => /"text":"warm".*"text":"hot"/s.test(collected) || null,
       );
     },
   );

@@ -121,9 +121,13 @@ t.test("versions restart once the key that signed them is revoked", async (t) =>
   const known = knownAfter(stolen, rotate(2, old, next));
   t.equal(known.documents.fleet?.content.version, 2);
   t.equal(known.documents.site?.isRevoked, true);
-  t.equal(known.isSendRevoked, true, "the site must not send by the fleet's document alone");
+  t.strictSame(
+    known.revokedSends,
+    [leak.send, leak.send],
+    "the site must not send by the fleet's document alone",
+  );
   const quiet = { site: signed({ site: "0421" }, old.privateKey) };
-  t.equal(knownAfter(quiet, rotate(2, old, next)).isSendRevoked, false, "unless its own has no `send`");
+  t.strictSame(knownAfter(quiet, rotate(2, old, next)).revokedSends, [], "unless its own has no `send`");
   t.equal(known.documents.site?.content.broker, undefined, "a revoked key names no broker");
   t.match(JSON.stringify(knownAfter(stolen).documents.site?.content), /"send".*backup-recipient/);
   t.notMatch(

@@ -10,6 +10,7 @@ import {
   openDocument,
   openSealedValues,
   refused,
+  type SendConfig,
 } from "../document/fleet-document.ts";
 import { findSigners, idOfKey, parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
 import { appTexts } from "./apps.ts";
@@ -39,8 +40,8 @@ export interface StoredFleet {
   readonly documents: Readonly<Record<DocumentName, StoredDocument | null>>;
   /** Why a stored document is unusable, for example because another release of Trivet stored it. Null if all documents are usable. */
   readonly fault: string | null;
-  /** True if a revoked document has a `send`. That field is ignored, so the other document alone may give the wrong topics. */
-  readonly isSendRevoked: boolean;
+  /** Each `send` in a revoked document, including any null. They are ignored, so the other document alone may give the wrong topics. */
+  readonly revokedSends: readonly (SendConfig | null)[];
   /** A hash of the documents. It is equal on all nodes and sites that have the same documents. */
   readonly etag: string;
 }
@@ -58,7 +59,7 @@ export function parseStoredFleet(
   const hash = createHash("sha256");
   const documents: Record<DocumentName, StoredDocument | null> = { fleet: null, site: null };
   let fault: string | null = null;
-  let isSendRevoked = false;
+  const revokedSends: (SendConfig | null)[] = [];
   for (const name of NAMES) {
     const body = stored[name] ?? before?.documents[name]?.body;
     if (body === undefined) continue;
@@ -73,7 +74,7 @@ export function parseStoredFleet(
       // A document whose key is revoked stays in effect until it is replaced, but the fields that send data off the site are removed.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
       const configs = [content, ...(content.rules ?? []).map(({ set }) => set)];
-      isSendRevoked ||= isRevoked && configs.some(({ send }) => send !== undefined);
+      for (const { send } of configs) if (isRevoked && send !== undefined) revokedSends.push(send);
       documents[name] = {
         ...found,
         body,
@@ -87,7 +88,7 @@ export function parseStoredFleet(
   }
   const etag = hash.digest("hex").slice(0, 16);
   const { rotations = {} } = JSON.parse(enrolmentText);
-  return { enrolment, enrolmentText, rotations, documents, fault, isSendRevoked, etag };
+  return { enrolment, enrolmentText, rotations, documents, fault, revokedSends, etag };
 }
 
 /** Removes `broker`, `send` and the backup upload settings. An attacker with a stolen key could have set them to get the site's data. */

@@ -272,7 +272,8 @@ export class FleetSite {
           node: nodeName,
           arch: ARCHITECTURE,
         });
-        this.sentTopics = send?.topics ?? [];
+        // Keep storing the QoS 0 messages of a revoked `send`, so that they can be sent once the document is published again.
+        this.sentTopics = [send, ...known.revokedSends].flatMap((each) => each?.topics ?? []);
         const applySettings = async () => apply(openSettings(settings, enrolment));
         // Apply the settings first, because they may set the update window. Pass the documents to the updater even if the settings fail,
         // because a box that holds the turn must continue its update.

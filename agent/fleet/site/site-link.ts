@@ -153,11 +153,11 @@ export class SiteLink {
   }
 
   #keepSending(known: StoredFleet): void {
-    const { etag, enrolment, fault, isSendRevoked } = known;
+    const { etag, enrolment, fault, revokedSends } = known;
     if (this.#sending?.etag === etag || fault !== null) return;
     this.#stopSending();
     // Without a sender, the messages wait in the stream. A sender would skip all that its `send` does not name, and lose them for good.
-    if (isSendRevoked) return;
+    if (revokedSends.length > 0) return;
     const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
     const scope = this.#options.scope.child();
     const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
