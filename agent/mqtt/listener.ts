@@ -131,7 +131,12 @@ function throttle(socket: Socket, clock: Clock, charge: Charge): void {
   let previous: Promise<unknown> = Promise.resolve();
   socket.push = (chunk: Buffer | null) => {
     const waitMs = charge((chunk?.length ?? 0) / BYTES_PER_PACKET);
-    previous = Promise.all([previous, waitMs > 0 && pause(clock, waitMs)]).then(() => push(chunk));
+    previous = Promise.all([previous, waitMs > 0 && pause(clock, waitMs)]).then(() => {
+      // Without the cork, each of a chunk's thousands of pings would find no pending output, and get its pong in a system call of its own.
+      socket.cork();
+      push(chunk);
+      socket.uncork();
+    });
     // The socket stops reading until the real `push`.
     return false;
   };

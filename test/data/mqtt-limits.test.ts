@@ -61,6 +61,19 @@ t.test("a device cannot use up the memory or the CPU of its box", { timeout: 600
     t.ok(performance.now() - startMs > 3_000, "after a burst, the agent reads 1 MB a second");
   });
 
+  await t.test("a flood of WebSocket pings gets few pongs", async (t) => {
+    const socket = new WebSocket(`ws://127.0.0.1:${port}`, "mqtt");
+    t.teardown(() => socket.terminate());
+    const [[response]] = await Promise.all([once(socket, "upgrade"), once(socket, "open")]);
+    let pongs = 0;
+    socket.on("pong", () => pongs++);
+    // A thousand empty, masked pings in one write (RFC 6455, 5.2).
+    response.socket.write(Buffer.alloc(6_000, "898000000000", "hex"));
+    socket.send(generate({ cmd: "connect", clientId: "pinger", keepalive: 0 }));
+    await once(socket, "message");
+    t.ok(pongs > 0 && pongs < 100, `${pongs} pongs`);
+  });
+
   await t.test("delayed wills have a limit", { skip: !IS_LONG && "npm test -- data runs it" }, async (t) => {
     const watcher = await enter();
     await watcher.subscribe("will");
