@@ -81,13 +81,23 @@ export class TestCluster {
       return cluster;
     } catch (error) {
       await cluster.end();
-      const lines = agents.map(({ name, lines }) => [name, ...lines.slice(-20)].join("\n"));
-      throw new Error(`The cluster did not start.\n${lines.join("\n\n")}`, { cause: error });
+      throw error;
     }
   }
 
   /** Waits until every running agent follows the same leader, which considers itself leader too. Resolves with the leader. */
-  untilLed(): Promise<AgentProcess> {
+  async untilLed(): Promise<AgentProcess> {
+    try {
+      return await this.#untilLed();
+    } catch (cause) {
+      const logs = this.agents.map(({ name, isRunning, lines }) =>
+        [`${name} is ${isRunning ? "running" : "down"}`, ...lines.slice(-20)].join("\n"),
+      );
+      throw new Error(`The agents follow no common leader.\n${logs.join("\n\n")}`, { cause });
+    }
+  }
+
+  #untilLed(): Promise<AgentProcess> {
     return until("one leader that all follow", this.#deadlineMs, async () => {
       const running = this.agents.filter((agent) => agent.isRunning);
       const statuses = await Promise.all(running.map((agent) => agent.status().catch(() => null)));
