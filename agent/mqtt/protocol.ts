@@ -118,7 +118,7 @@ const DETAILS = struct<Details>({
   ),
 });
 
-/** Throws an `MqttError` if a property is repeated or invalid. The parser accepts such properties, but they could not be forwarded. */
+/** Throws an `MqttError` if there are too many properties, or if one is repeated or invalid. The parser checks none of this. */
 export function encodeDetails(details: Details): Buffer {
   const count = Object.values(details.properties?.userProperties ?? {}).flat().length;
   demand(count <= USER_PROPERTIES_MAX, "quotaExceeded", "The message has too many user properties.");
