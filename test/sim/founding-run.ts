@@ -1,7 +1,7 @@
 import { Stuck } from "./checks/violation.ts";
-import { FoundingBox, type FoundingSite } from "./model/founding-box.ts";
 import { SimNetwork } from "./model/sim-network.ts";
 import { SimRandom } from "./model/sim-random.ts";
+import { type Site, SiteBox } from "./model/site-box.ts";
 import { NOBODY, World } from "./model/world.ts";
 
 const FAULT_PHASE_MS_MIN = 2_000;
@@ -31,8 +31,8 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
   );
   const count = random.pick([2, 3, 3, 3, 4, 5]);
   const faultPhaseMs = random.magnitude(FAULT_PHASE_MS_MIN, FAULT_PHASE_MS_MAX);
-  const boxes: FoundingBox[] = [];
-  const site: FoundingSite = {
+  const boxes: SiteBox[] = [];
+  const site: Site = {
     ...{ world, network, boxes, random: random.fork() },
     disk: {
       ...{ syncMs: random.magnitude(0.5, 300), slowRate: maybe(0.3, 0.01, 0.2), slowMs: 5_000 },
@@ -45,7 +45,7 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
   const expect = random.pick([1, Math.min(3, count), count]);
   const areAlike = random.isTrue(0.7);
   for (const number of site.nodeIds.keys())
-    boxes.push(new FoundingBox(number, areAlike ? expect : 1 + random.below(count), site));
+    boxes.push(new SiteBox(number, areAlike ? expect : 1 + random.below(count), site));
   log?.(`founding of seed ${seed}: expect ${boxes.map((box) => box.expect)}, ${JSON.stringify(site.disk)}`);
   for (const box of boxes) world.at(random.magnitude(1, 20_000), box.number, () => box.start());
 
@@ -71,10 +71,10 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
 }
 
 /** Takes the founder down for a long time after some boxes have joined, but before it can lead them. Sometimes takes down a second box. */
-function strikeFounder({ world, random, boxes }: FoundingSite): void {
+function strikeFounder({ world, random, boxes }: Site): void {
   const joinedCount = random.below(boxes.length);
   const alsoCount = random.pick([0, 0, 1]);
-  let founder: FoundingBox | undefined;
+  let founder: SiteBox | undefined;
   world.onStep = () => {
     const members = boxes.filter(({ clusterId }) => clusterId !== null);
     founder ??= members[0];
@@ -85,14 +85,14 @@ function strikeFounder({ world, random, boxes }: FoundingSite): void {
   };
 }
 
-function isOneCluster(boxes: readonly FoundingBox[]): boolean {
+function isOneCluster(boxes: readonly SiteBox[]): boolean {
   const all = boxes.map(({ process }) => process?.status);
   const clusters = new Set(all.map((status) => status?.cluster.id));
   const leaders = new Set(all.map((status) => status?.raft.leader?.nodeId));
   return clusters.size === 1 && leaders.size === 1 && !clusters.has(null) && !leaders.has(undefined);
 }
 
-function describe(boxes: readonly FoundingBox[]): string {
+function describe(boxes: readonly SiteBox[]): string {
   const states = boxes.map(({ number, process }) => `box ${number}: ${process?.status.cluster.health}`);
   return `after ${SETTLED_MS_MAX} ms the boxes are not one cluster: ${states.join(" / ")}`;
 }

@@ -31,7 +31,7 @@ const NEW = {
 } as const;
 
 /** A box's persistent state (`DataDirectory`), which outlives its processes. */
-export class FoundingDisk {
+export class SiteDisk {
   readonly data: NodeData;
   record: {
     readonly clusterId: string | null;
@@ -54,17 +54,17 @@ export class FoundingDisk {
 }
 
 /** One process's view of the disk. `written` resolves once a small file is durable, or never if the process dies first. */
-export class FoundingDirectory implements Kept {
+export class SiteDirectory implements Kept {
   readonly isRecovering = false;
   readonly lostLog = null;
   readonly damagedDatabases = null;
   readonly identity: { readonly nodeId: string };
   readonly epoch: number;
-  readonly #disk: FoundingDisk;
+  readonly #disk: SiteDisk;
   readonly #written: () => Promise<void>;
   #lastWrite: Promise<void> = Promise.resolve();
 
-  constructor(disk: FoundingDisk, nodeId: string, epoch: number, written: () => Promise<void>) {
+  constructor(disk: SiteDisk, nodeId: string, epoch: number, written: () => Promise<void>) {
     this.#disk = disk;
     this.identity = { nodeId };
     this.epoch = epoch;
@@ -142,7 +142,7 @@ export class FoundingDirectory implements Kept {
     return "elsewhere";
   }
 
-  #write(change: Partial<FoundingDisk["record"]>, also: () => void = () => undefined): Promise<void> {
+  #write(change: Partial<SiteDisk["record"]>, also: () => void = () => undefined): Promise<void> {
     const write = async (): Promise<void> => {
       await this.#written();
       this.#disk.record = { ...this.#disk.record, ...change };

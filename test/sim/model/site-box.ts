@@ -19,7 +19,6 @@ import { BusRefusals } from "../faults/bus-refusals.ts";
 import { diskFaults } from "../faults/disk-faults.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import { WrongResults } from "../faults/wrong-results.ts";
-import { FoundingDirectory, FoundingDisk } from "./founding-directory.ts";
 import { ModelStore } from "./model-store.ts";
 import { ModelWork } from "./model-work.ts";
 import { SimClock } from "./sim-clock.ts";
@@ -27,6 +26,7 @@ import { SimDiskSpace } from "./sim-disk-space.ts";
 import type { SimNetwork } from "./sim-network.ts";
 import type { SimRandom } from "./sim-random.ts";
 import { SimTransport } from "./sim-transport.ts";
+import { SiteDirectory, SiteDisk } from "./site-directory.ts";
 import type { World } from "./world.ts";
 
 const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
@@ -37,38 +37,38 @@ const KEEPALIVE_MS = 5_000;
 const SERVICE_RESTART_MS = 2_000;
 
 /** What all boxes of a run share. */
-export interface FoundingSite {
+export interface Site {
   readonly world: World;
   readonly random: SimRandom;
   readonly network: SimNetwork;
   readonly disk: FaultMix["disk"];
-  readonly boxes: readonly FoundingBox[];
+  readonly boxes: readonly SiteBox[];
   readonly nodeIds: readonly string[];
   readonly isFaultPhase: () => boolean;
   readonly log: (box: number, text: string) => void;
 }
 
 /** A brand-new box with a real `Membership`. No cluster has been founded yet. */
-export class FoundingBox {
+export class SiteBox {
   readonly number: number;
   readonly expect: number;
   readonly clock: SimClock;
-  readonly #site: FoundingSite;
-  readonly #disk: FoundingDisk;
-  #process: FoundingProcess | null = null;
+  readonly #site: Site;
+  readonly #disk: SiteDisk;
+  #process: SiteProcess | null = null;
   #starts = 0;
   #hangsSinceMs = 0;
 
-  constructor(number: number, expect: number, site: FoundingSite) {
+  constructor(number: number, expect: number, site: Site) {
     this.number = number;
     this.expect = expect;
     this.#site = site;
-    this.#disk = new FoundingDisk(site.nodeIds[number] ?? "");
+    this.#disk = new SiteDisk(site.nodeIds[number] ?? "");
     this.clock = new SimClock(site.world, { rate: 1, offsetMs: site.random.between(0, 1e6) });
   }
 
   /** Null while it is down. */
-  get process(): FoundingProcess | null {
+  get process(): SiteProcess | null {
     return this.#process;
   }
 
@@ -91,7 +91,7 @@ export class FoundingBox {
     if (this.#process !== null) return;
     this.#starts += 1;
     this.#site.log(this.number, "starts");
-    this.#process = new FoundingProcess(this, this.#site, this.#disk);
+    this.#process = new SiteProcess(this, this.#site, this.#disk);
     this.#process.run();
   }
 
@@ -136,7 +136,7 @@ export class FoundingBox {
     else this.crash(ms, { isPowerCut: random.isTrue(0.8), isWiped: random.isTrue(0.1) });
   }
 
-  failed(process: FoundingProcess, error: unknown): void {
+  failed(process: SiteProcess, error: unknown): void {
     if (this.#process !== process) return;
     this.#site.log(this.number, `fails: ${error}`);
     // The service manager restarts the agent.
@@ -146,7 +146,7 @@ export class FoundingBox {
 }
 
 /** The part of the bus that `Membership` uses without encryption. */
-class FoundingBus
+class SiteBus
   extends SimTransport
   implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "keyMismatches">
 {
@@ -170,19 +170,19 @@ class FoundingBus
   }
 }
 
-class FoundingProcess implements MemberStorage {
-  readonly #box: FoundingBox;
-  readonly #site: FoundingSite;
-  readonly #disk: FoundingDisk;
-  readonly #directory: FoundingDirectory;
+class SiteProcess implements MemberStorage {
+  readonly #box: SiteBox;
+  readonly #site: Site;
+  readonly #disk: SiteDisk;
+  readonly #directory: SiteDirectory;
   readonly #clock: Clock;
-  readonly #bus: FoundingBus;
+  readonly #bus: SiteBus;
   readonly #membership: Membership;
   readonly #heard = new Map<string, Peer>();
   #isAlive = true;
   #opened: { readonly log: DurableLog; readonly store: ModelStore } | null = null;
 
-  constructor(box: FoundingBox, site: FoundingSite, disk: FoundingDisk) {
+  constructor(box: SiteBox, site: Site, disk: SiteDisk) {
     const { number, starts, expect } = box;
     const { nodeIds, random, network, boxes, world, log } = site;
     this.#box = box;
@@ -190,14 +190,14 @@ class FoundingProcess implements MemberStorage {
     this.#disk = disk;
     this.#clock = box.clock.forProcess(number, this.#alive, () => 0.1);
     const nodeId = nodeIds[number] ?? "";
-    this.#directory = new FoundingDirectory(disk, nodeId, starts, async () => {
+    this.#directory = new SiteDirectory(disk, nodeId, starts, async () => {
       box.step();
       await this.#wait(2 * site.disk.syncMs);
       box.step();
     });
     const clock = this.#clock;
     const bad = { noRouteRate: 0, tooManyRate: 0, busyRate: 0 };
-    this.#bus = new FoundingBus({
+    this.#bus = new SiteBus({
       ...{ epoch: starts, nodeIds, clock, isAlive: this.#alive },
       send: (to, packet) => network.send(number, to, packet),
       epochOf: (other) => boxes[other]?.starts ?? 0,
