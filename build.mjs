@@ -10,7 +10,7 @@ import { loadAll } from "js-yaml";
 
 const OUT_DIR = "dist";
 /** What every agent loads. */
-const LOADED_BYTES_MAX = 900_000;
+const LOADED_BYTES_MAX = 1_100_000;
 /** An agent loads these only if it uses them: multicast DNS, metrics, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",

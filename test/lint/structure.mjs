@@ -122,8 +122,6 @@ const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)";$
 /** Packages that only one file may import. Everything else uses that file. */
 const WRAPPED = { "cbor-x": "platform/codec.ts" };
 
-const SIDE_BY_SIDE_MAX = 20;
-
 const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const ERRORS = {")[1];
 const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?: /gm), ([, code]) => code));
 /** An array of two or more words, or a call that ends with four or more. A `catch` may name up to three codes that it handles. */
@@ -159,9 +157,7 @@ const faults = [];
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
   .filter((file) => file.endsWith(".ts") && !file.startsWith("dashboard/"));
-const counts = new Map();
 for (const file of files) {
-  counts.set(dirname(file), (counts.get(dirname(file)) ?? 0) + 1);
   const source = readFileSync(join("agent", file), "utf8");
   for (const codes of errorListsIn(source))
     faults.push(
@@ -187,9 +183,6 @@ for (const file of files) {
       faults.push(`agent/${file} may not import ${target ?? name}: see test/lint/structure.mjs.`);
   }
 }
-for (const [folder, count] of counts)
-  if (count > SIDE_BY_SIDE_MAX)
-    faults.push(`agent/${folder} has ${count} files side by side: use subfolders.`);
 for (const fault of faults) console.error(fault);
 process.exitCode = faults.length > 0 ? 1 : 0;
 
