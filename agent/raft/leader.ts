@@ -4,7 +4,7 @@ import type { Core } from "./core.ts";
 import { entryBytes } from "./entry-log.ts";
 import { Handover } from "./handover.ts";
 import type { AppendResponse, HeartbeatResponse, Message } from "./messages.ts";
-import { type Pause, pauseFrom } from "./pace.ts";
+import { PauseSchedule } from "./pace.ts";
 import { type PeerStatus, Peers, Replicator } from "./peers.ts";
 import type { Reads } from "./reads.ts";
 import type { Role, Transitions } from "./role.ts";
@@ -12,9 +12,6 @@ import type { Configuration, Entry, MemberId } from "./types.ts";
 
 /** The leader announces a new commit index within this time, even if it has nothing else to send. */
 const COMMIT_NOTICE_MS = 20;
-/** Heartbeat pauses stay short for this long after an append, so that writes need not wait long for a new leader if this one fails. */
-const BUSY_MS = 3_000;
-const BUSY_PAUSE_MS_MAX = 1_000;
 
 type ProposeRefusal = "not-leader" | "overloaded" | "transferring";
 
@@ -53,10 +50,9 @@ export class Leader implements Role {
   #checkQuorumMs: number;
   /** The time at which a commit began to wait for a learner (see `Peers.secondReplicaMatch`), or null if no commit is waiting. */
   #awaitsLearnerSinceMs: number | null = null;
-  /** The time at which the newest entry was appended. */
-  #appendedMs = 0;
-  /** The pause that the last heartbeats offered (see `Quiescence`). Null if they offered none, or if new work has ended the pause. */
-  #pause: Pause | null = null;
+  readonly #pauses = new PauseSchedule();
+  /** The end of the pause that the last heartbeats offered (see `Quiescence`). Null if they offered none, or if new work has ended it. */
+  #pauseEndMs: number | null = null;
 
   constructor(core: Core, transitions: Transitions, reads: Reads) {
     // A leader is never forked, because its log is now the history that the other members follow.
@@ -238,7 +234,7 @@ export class Leader implements Role {
 
   #append(entry: Entry): Proposed {
     this.#core.append([entry]);
-    this.#appendedMs = this.#core.nowMs;
+    this.#pauses.appended(this.#core.nowMs);
     this.#endPause();
     this.#uncommittedBytes += entryBytes(entry);
     this.#gatheredBytes += entryBytes(entry);
@@ -247,12 +243,12 @@ export class Leader implements Role {
   }
 
   #endPause(): void {
-    if (this.#pause === null) return;
+    if (this.#pauseEndMs === null) return;
     // mark: raft: work ends the rest
     const { nowMs, timing } = this.#core;
     // If the pause has made a heartbeat overdue, postpone that heartbeat. The message that ends the pause serves the same purpose.
     if (this.#heartbeatMs <= nowMs) this.#heartbeatMs = Math.min(nowMs + timing.heartbeatMs, this.#routineMs);
-    this.#pause = null;
+    this.#pauseEndMs = null;
     this.#peers.endPauses();
   }
 
@@ -287,9 +283,9 @@ export class Leader implements Role {
   #sendHeartbeats(): void {
     this.#release();
     this.#peers.forgetDeparted();
-    this.#pause = this.#possiblePause;
-    if (this.#pause === null) this.#peers.endPauses();
-    this.#replicator.sendHeartbeats(this.#reads.context, this.#pause);
+    this.#pauseEndMs = this.#possiblePauseEndMs;
+    if (this.#pauseEndMs === null) this.#peers.endPauses();
+    this.#replicator.sendHeartbeats(this.#reads.context, this.#pauseEndMs);
     this.#heartbeatMs = this.#core.nowMs + this.#core.timing.heartbeatMs;
   }
 
@@ -320,19 +316,15 @@ export class Leader implements Role {
 
   /** The time at which the next heartbeat or quorum check is due. Both are postponed while heartbeats to all peers are paused. */
   get #routineMs(): number {
-    const pauseEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.pauseEndMs);
+    const pauseEndMs = this.#pauseEndMs === null ? 0 : Math.min(this.#pauseEndMs, this.#peers.pauseEndMs);
     return Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
   }
 
-  /** The heartbeat pause to offer. Null if the leader has uncommitted entries or is transferring leadership. */
-  get #possiblePause(): Pause | null {
+  /** The end of the heartbeat pause to offer. Null if the leader is busy, has uncommitted entries or is transferring leadership. */
+  get #possiblePauseEndMs(): number | null {
     const { nowMs, timing, commit, log } = this.#core;
     if (timing.idleHeartbeatMs === undefined || commit < log.lastIndex || this.#handover.isOn) return null;
-    const isBusy = nowMs - this.#appendedMs < BUSY_MS;
-    return pauseFrom(
-      nowMs,
-      isBusy ? Math.min(timing.idleHeartbeatMs, BUSY_PAUSE_MS_MAX) : timing.idleHeartbeatMs,
-    );
+    return this.#pauses.endMs(nowMs, timing.idleHeartbeatMs);
   }
 
   get #refusal(): "transferring" | "overloaded" | null {

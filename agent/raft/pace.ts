@@ -95,7 +95,7 @@ function median(values: readonly number[]): number {
 export const PAUSE_MS_MAX = 60_000;
 
 /**
- * Tracks the pause in heartbeats that the leader has agreed with one follower. The leader offers a pause whenever its whole log is
+ * Tracks the pause in heartbeats that the leader has agreed with one follower. Unless it is busy, it offers one when its whole log is
  * committed. A pause needs no extra messages: the heartbeat that announces a commit carries the offer, and the next append ends the pause.
  *
  *     leader                                    follower
@@ -108,8 +108,8 @@ export const PAUSE_MS_MAX = 60_000;
  * usual. Safety is not affected, because no vote, commit or read relies on time.
  */
 export class Quiescence {
-  /** The newest heartbeat, and the pause that it offers. */
-  #newest: { readonly sentMs: number; hasResponse: boolean; offered: Pause | null } | null = null;
+  /** The newest heartbeat, and the end of the pause that it offers. */
+  #newest: { readonly sentMs: number; hasResponse: boolean; offered: number | null } | null = null;
   #endMs = 0;
 
   /** The time at which the last agreed heartbeat pause ends. Until then, the follower is expected to be silent. */
@@ -118,12 +118,12 @@ export class Quiescence {
   }
 
   /**
-   * Records an outgoing heartbeat. Returns `pause` if the heartbeat may offer it, and otherwise null. An offer requires that the follower
+   * Records an outgoing heartbeat. Returns `pauseEndMs` if it may offer that pause, and otherwise null. An offer requires that the follower
    * has responded to the previous heartbeat. It also requires a new `sentMs`, because responses identify their heartbeat by it.
    */
-  sent(sentMs: number, pause: Pause | null): Pause | null {
+  sent(sentMs: number, pauseEndMs: number | null): number | null {
     const mayOffer = this.#newest?.hasResponse === true && sentMs > this.#newest.sentMs;
-    this.#newest = { sentMs, hasResponse: false, offered: mayOffer ? pause : null };
+    this.#newest = { sentMs, hasResponse: false, offered: mayOffer ? pauseEndMs : null };
     return this.#newest.offered;
   }
 
@@ -134,7 +134,7 @@ export class Quiescence {
     newest.hasResponse = true;
     if (!isResting || newest.offered === null) return;
     // mark: raft: a follower agrees to rest
-    this.#endMs = newest.offered.endMs;
+    this.#endMs = newest.offered;
   }
 
   /** Ends the pause and withdraws any offer that the follower has not accepted yet. */
@@ -144,15 +144,29 @@ export class Quiescence {
   }
 }
 
-/** A pause that the leader offers in its heartbeats. */
-export interface Pause {
-  /** The duration announced to the follower. */
-  readonly pauseMs: number;
-  /** The end of the pause on the leader's clock. */
-  readonly endMs: number;
-}
+/** Pauses stay short for this long after an append, because more writes are likely. */
+const RECENT_MS = 3_000;
+const RECENT_PAUSE_MS_MAX = 1_000;
+/** A leader that has appended this many entries within `BUSY_MS` is busy. An occasional write, such as a lease renewal, stays below that. */
+const BUSY_APPENDS = 3;
+const BUSY_MS = 1_000;
 
-/** Returns a pause that ends at the next multiple of `pauseMs`, so that the leader wakes up once for all followers. */
-export function pauseFrom(nowMs: number, pauseMs: number): Pause {
-  return { pauseMs, endMs: (Math.floor(nowMs / pauseMs) + 1) * pauseMs };
+/** Chooses the length of a leader's pauses. A pause saves CPU and traffic, but delays the election if the leader loses power. */
+export class PauseSchedule {
+  /** The times of the last `BUSY_APPENDS` appends, oldest first. */
+  readonly #appendsMs = Array<number>(BUSY_APPENDS).fill(Number.NEGATIVE_INFINITY);
+
+  appended(nowMs: number): void {
+    this.#appendsMs.shift();
+    this.#appendsMs.push(nowMs);
+  }
+
+  /** Returns the end of a pause that begins now, or null while the leader is busy. */
+  endMs(nowMs: number, idleHeartbeatMs: number): number | null {
+    if (this.#appendsMs.every((atMs) => nowMs - atMs < BUSY_MS)) return null;
+    const isRecent = this.#appendsMs.some((atMs) => nowMs - atMs < RECENT_MS);
+    const pauseMs = isRecent ? Math.min(idleHeartbeatMs, RECENT_PAUSE_MS_MAX) : idleHeartbeatMs;
+    // End at a multiple of the length, so that the leader wakes up once for all followers.
+    return (Math.floor(nowMs / pauseMs) + 1) * pauseMs;
+  }
 }

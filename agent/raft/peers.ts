@@ -1,7 +1,6 @@
 import { invariant } from "../platform/invariant.ts";
 import type { Core } from "./core.ts";
 import { entryBytes } from "./entry-log.ts";
-import type { Pause } from "./pace.ts";
 import { Progress, type ProgressState } from "./progress.ts";
 import { hasQuorum, membersOf, quorumWatermark, votersOf } from "./quorum.ts";
 import type { MemberId } from "./types.ts";
@@ -196,8 +195,8 @@ export class Replicator {
     }
   }
 
-  /** Sends a heartbeat to every peer that is not paused. Peers that have the whole log are also offered `pause`, a break in heartbeats. */
-  sendHeartbeats(readContext: number, pause: Pause | null): void {
+  /** Sends a heartbeat to every peer that is not paused. Peers that have the whole log are also offered a pause until `pauseEndMs`. */
+  sendHeartbeats(readContext: number, pauseEndMs: number | null): void {
     const { id, term, commit, outbox, nowMs, pace, log } = this.#core;
     pace.lead(this.#peers.quorumRttMs());
     const header = { kind: "heartbeat-request", from: id, term, readContext } as const;
@@ -206,8 +205,8 @@ export class Replicator {
       if (nowMs < quiescence.endMs) continue;
       const isForked = state === "forked";
       const heartbeat = { to, commit: Math.min(commit, match), sentMs, electionMs, isForked, ...header };
-      const offered = quiescence.sent(sentMs, match === log.lastIndex ? pause : null);
-      outbox.send(offered === null ? heartbeat : { ...heartbeat, pauseMs: offered.pauseMs });
+      const offered = quiescence.sent(sentMs, match === log.lastIndex ? pauseEndMs : null);
+      outbox.send(offered === null ? heartbeat : { ...heartbeat, pauseMs: offered - sentMs });
     }
   }
 

@@ -18,6 +18,32 @@ export async function measureFailover(contender: Contender): Promise<number> {
   return tookMs;
 }
 
+/**
+ * Freezes the leader, which closes no socket, as in a power cut. Resolves with the milliseconds until a follower has acknowledged a write
+ * that it got at that moment. Before that, the follower gets `writesPerSecond` for a few seconds. Restarts the old leader afterwards.
+ */
+export async function measureFreeze(contender: Contender, writesPerSecond: number): Promise<number> {
+  const leader = await contender.untilLed();
+  const follower = contender.members.find((member) => member !== leader);
+  if (follower === undefined) throw new Error("The cluster has no follower.");
+  await follower.write();
+  const writes: Promise<void>[] = [];
+  const till =
+    writesPerSecond > 0
+      ? setInterval(() => writes.push(follower.write()), 1_000 / writesPerSecond)
+      : undefined;
+  // The random part keeps the freeze out of step with the writes and the heartbeats.
+  await delay(SETTLE_MS * (4 + Math.random()));
+  clearInterval(till);
+  process.kill(leader.pid, "SIGSTOP");
+  const startMs = performance.now();
+  await Promise.all([...writes, follower.write()]);
+  const tookMs = performance.now() - startMs;
+  await leader.kill();
+  await recover(contender, leader);
+  return tookMs;
+}
+
 /** Counts the writes that are sent through the other members while the leader stops gracefully, and how many of them fail. */
 export async function measureCleanStop(contender: Contender): Promise<{ failed: number; sent: number }> {
   const leader = await contender.untilLed();

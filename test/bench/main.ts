@@ -34,6 +34,11 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     about: "the time until pods are ready elsewhere after a power cut",
     scripts: ["power-cuts.js"],
   },
+  leader: {
+    about: "the time until writes resume when the leader is killed or frozen",
+    scripts: ["leader-loss.js"],
+    env: AS_SERVICE,
+  },
   broker: {
     about: "the time until writes resume when a site's broker returns",
     scripts: ["broker-return.js"],

@@ -48,7 +48,7 @@ t.test("a write costs an append and a commit notice, and the notice starts a sho
     t,
     conversation,
   )(`
-    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 1000
+    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 980
     b: commit 3
     b -> a  heartbeat-response 2, round 0, resting
     c: commit 3
@@ -72,6 +72,20 @@ t.test("pauses add no messages to steady writes, at any rate", async (t) => {
     t.ok(paused > 0 && paused <= plain, `every ${intervalMs} ms: ${paused} against ${plain}`);
   }
 });
+
+t.test(
+  "a busy leader offers no pause, so that a silent failure costs only an election timeout",
+  async (t) => {
+    const conversation = resting();
+    for (let write = 0; write < 6; write++) {
+      conversation.propose("a", "x");
+      conversation.run(200);
+      t.equal(conversation.takeTranscript().includes("resting"), write < 2, `write ${write}`);
+    }
+    conversation.run(1_000);
+    t.match(conversation.takeTranscript(), "resting", "the pauses resume after the last write");
+  },
+);
 
 t.test("an append ends the followers' pause", async (t) => {
   const conversation = resting(2_000);
@@ -105,7 +119,7 @@ t.test("a read is confirmed at once, and does not end quiescence", async (t) => 
     conversation,
   )(`
     a: reads, 1
-    a -> b, c  heartbeat-request 2, commit 2, round 1, rest 5000
+    a -> b, c  heartbeat-request 2, commit 2, round 1, rest 3000
     b -> a  heartbeat-response 2, round 1, resting
     c -> a  heartbeat-response 2, round 1, resting
     a: read 1 is good at 2
@@ -142,7 +156,7 @@ t.test("a lost heartbeat is repeated at the usual interval, to that follower onl
     a -x c  heartbeat-request 2, commit 2, round 0
     a -> c  heartbeat-request 2, commit 2, round 0
     c -> a  heartbeat-response 2, round 0
-    a -> c  heartbeat-request 2, commit 2, round 0, rest 5000
+    a -> c  heartbeat-request 2, commit 2, round 0, rest 4700
     c -> a  heartbeat-response 2, round 0, resting
   `);
 });
@@ -165,7 +179,7 @@ t.test("a follower that lacks entries is offered no pause, and an overlong pause
   behind.propose("a", "x");
   behind.run(REST_MS);
   t.notMatch(behind.takeTranscript("c"), ", rest");
-  const endless = ledByA(["a", "b"], PAUSE_MS_MAX + 1);
+  const endless = ledByA(["a", "b"], 2 * PAUSE_MS_MAX);
   endless.run(REST_MS);
   endless.takeTranscript();
   endless.run(REST_MS);

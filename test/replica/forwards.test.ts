@@ -10,6 +10,7 @@ const memberOf = (letter: string): string => memberIdOf(letter.repeat(32), "0000
 function forward(respond: (signal: AbortSignal) => Promise<Uint8Array>) {
   const clock = new ManualClock();
   let onChange = (_leader: string): void => undefined;
+  let onWorking: (() => void) | undefined;
   const leader = { member: memberOf("a"), term: 1 };
   const client = new LeaderClient({
     leaders: {
@@ -22,17 +23,27 @@ function forward(respond: (signal: AbortSignal) => Promise<Uint8Array>) {
       },
     },
     proposer: null,
-    transport: { request: (_node, _method, _body, { signal }) => respond(signal as AbortSignal) },
+    transport: {
+      request: (_node, _method, _body, options) => {
+        onWorking = options.onWorking;
+        return respond(options.signal as AbortSignal);
+      },
+    },
     scope: testScope(clock),
     clock,
   });
   const response = client.request(leader, "method", new Uint8Array(0), { timeoutMs: 600_000 });
-  return { clock, response, elect: (letter: string) => onChange(memberOf(letter)) };
+  return {
+    clock,
+    response,
+    work: () => onWorking?.(),
+    elect: (letter: string) => onChange(memberOf(letter)),
+  };
 }
 
 t.test("a request to a former leader is aborted after a grace period", async (t) => {
   let isAborted = false;
-  const { clock, response, elect } = forward(
+  const { clock, response, work, elect } = forward(
     (signal) =>
       new Promise((_, reject) =>
         signal.addEventListener("abort", () => {
@@ -46,12 +57,29 @@ t.test("a request to a former leader is aborted after a grace period", async (t)
   elect("a");
   clock.advance(60_000);
   t.notOk(isAborted, "a re-elected leader may take its time");
+  work();
   elect("b");
   clock.advance(499);
   t.notOk(isAborted, "a leader that transferred leadership still responds");
   clock.advance(1);
   await ended;
   t.equal(clock.timers, 0);
+});
+
+t.test("a former leader that has been silent through the election gets no more time", async (t) => {
+  let isAborted = false;
+  const { clock, elect } = forward(
+    (signal) =>
+      new Promise(() =>
+        signal.addEventListener("abort", () => {
+          isAborted = true;
+        }),
+      ),
+  );
+  clock.advance(900);
+  elect("b");
+  clock.advance(0);
+  t.ok(isAborted);
 });
 
 t.test("a response within the grace period counts", async (t) => {
