@@ -17,6 +17,7 @@ class Scene {
   readonly waiters = new Waiters(this.clock);
   readonly terms = new Map([[POSITION.index, POSITION.term]]);
   membership: AppliedMembership = appliedAt(1, { voters: ["a", "b"], outgoing: [], learners: [] });
+  readonly raft = { configurationIndex: 1, termAt: (index: number) => this.terms.get(index) };
   hasQuorum = true;
   hasProposed = false;
   #tellProposed = (): void => undefined;
@@ -28,7 +29,7 @@ class Scene {
     leadership: { isLeader: true },
     reads: { confirmLeadership: () => (this.hasQuorum ? Promise.resolve() : new Promise(() => undefined)) },
     consensus: {
-      raft: { configurationIndex: 1, termAt: (index) => this.terms.get(index) },
+      raft: this.raft,
       changeConfiguration: () => {
         this.hasProposed = true;
         this.#tellProposed();
@@ -65,6 +66,14 @@ t.test(
     t.notOk(scene.hasProposed);
   },
 );
+
+t.test("change() does not undo another change that has overtaken it", async (t) => {
+  const scene = new Scene();
+  scene.raft.configurationIndex = 3;
+  scene.apply(3, { voters: ["a", "b"], outgoing: [], learners: ["d"] });
+  await t.rejects(scene.done, { code: "change-pending" });
+  t.notOk(scene.hasProposed);
+});
 
 t.test("change() resolves once the target is applied, not during joint consensus", async () => {
   const scene = await Scene.begin();

@@ -53,11 +53,14 @@ export class MemberChanges {
     const deadline = new Deadline(clock, timeoutMs);
     waiters.throwIfFailed();
     this.#assertPossible(target);
+    const { configurationIndex } = consensus.raft;
     await this.#assertReplicas(target, deadline);
     // Confirm leadership first, because followers adopt a configuration even before it is committed. A leader that can send but not receive
     // could otherwise switch them to a set of voters that has no reachable majority.
     await deadline.race(reads.confirmLeadership(), noQuorum);
     waiters.throwIfFailed();
+    // The caller derived `target` from the earlier configuration. It would now undo the other change, and could remove a new member.
+    if (consensus.raft.configurationIndex !== configurationIndex) throw changePending();
     const position = this.#propose(target);
     if (position === null) return;
     await this.#untilSettled(position.index, deadline);
