@@ -34,6 +34,11 @@ export function wasBlank(peers: Peers, clusterId: string): boolean {
   return announcedClusters(peers).some(({ id, isBlank }) => id === clusterId && isBlank);
 }
 
+/** Returns the number of nodes that the cluster's leader announces, or 0 if no leader is reachable. */
+export function announcedSize(peers: Peers, clusterId: string | null): number {
+  return openClustersIn(peers).find(({ id }) => id === clusterId)?.size ?? 0;
+}
+
 export function isOpenClusterReachable(peers: Peers): boolean {
   return openClustersIn(peers).length > 0;
 }
@@ -55,7 +60,8 @@ export function isOutnumbered(
     return up && presence !== null && (presence.clusterId === null || presence.clusterId === cluster.id);
   });
   const isHere = (memberId: string): boolean =>
-    memberId === cluster.memberId || others.some((peer) => isOrMayBe(peer, memberId));
+    memberId === cluster.memberId ||
+    (others.some(({ nodeId }) => nodeId === nodeIdOf(memberId)) && !isKnownLost(peers, cluster.id, memberId));
   // A node that is back under a new member ID has lost its data, so it counts as missing. But a blank cluster had no data to lose.
   const hadNothing = wasBlank(peers, cluster.id);
   const isPresent = (id: string): boolean =>
@@ -65,9 +71,11 @@ export function isOutnumbered(
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
 
-/** True if `memberId` may be running on the peer. An inactive peer announces an empty member ID, which matches any member of that node. */
-function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
-  return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
+/** True if the member's node announces another member ID or cluster. A node that is offline or still starting may have all its data. */
+export function isKnownLost(peers: Peers, clusterId: string, memberId: string): boolean {
+  const peer = peers.get(nodeIdOf(memberId));
+  if (!peer?.up) return false;
+  return isOfAnotherCluster(peer, clusterId) || (peer.presence?.memberId ?? memberId) !== memberId;
 }
 
 /** True if every other member's node is up but belongs to no cluster, which means that none of them still has this cluster's data. */

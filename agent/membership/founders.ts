@@ -20,7 +20,7 @@ export interface Newcomer extends FoundingIntent {
 }
 
 export function parseNewcomer({ nodeId, presence }: Peer): readonly Newcomer[] {
-  if (presence === null) return [];
+  if (presence?.memberId == null) return [];
   return [{ nodeId, memberId: presence.memberId, ...FOUNDING_INTENT.read(presence.extra?.["founding"]) }];
 }
 

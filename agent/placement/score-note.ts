@@ -44,6 +44,11 @@ export function parseScoreNote(value: unknown): ScoreNote {
   };
 }
 
+/** True if the node's operator has set `voter: never`. */
+export function neverVotes({ ineligible }: ScoreNote): boolean {
+  return ineligible.includes("voter-never" satisfies ObstacleCode);
+}
+
 /** Returns the text for a code in `ScoreNote.ineligible`, as a phrase that follows the node's name. */
 export function describeObstacle(code: string): string {
   return Object.hasOwn(OBSTACLES, code)

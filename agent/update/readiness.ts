@@ -5,6 +5,7 @@ import type { Manifest } from "../fleet/artifact.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
 import { announcedConditions, CONDITIONS, mayStandIn } from "../membership/view/conditions.ts";
+import { HA_VOTERS } from "../placement/plan/choose-members.ts";
 import { parseScoreNote } from "../placement/score-note.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 
@@ -31,13 +32,16 @@ export function whyOutsideWindow(
 }
 
 /** Returns why the cluster needs this box to stay up now, or null. This box's own problems are ignored, since the update may fix them. */
-export function whyNeeded({ node, raft, members }: AgentStatus, peers: Peers): string | null {
+export function whyNeeded({ node, cluster, raft, members }: AgentStatus, peers: Peers): string | null {
   if (raft.leader === null) return "waiting for a leader";
   for (const { nodeId, name, role, reachable } of members) {
     if (role === "incoming" || role === "outgoing") return "waiting for a change of the voters";
     if (nodeId === node.id) continue;
+    // Three voters can spare this box without any standby. A dead voter that has been replaced is such a standby.
+    if (role === "learner" && cluster.voters >= HA_VOTERS) continue;
     const peer = peers.get(nodeId);
-    if (!reachable || !peer?.up) return `${name} is unreachable. If it is gone for good, run trivet remove`;
+    if (!reachable || !peer?.up)
+      return `${name} is unreachable. If it is gone for good, plug in a new box or run trivet remove`;
     const condition = announcedConditions(peer).find((code) => !mayStandIn([code]));
     if (condition) return `${name} ${CONDITIONS[condition]}`;
   }

@@ -77,12 +77,12 @@ t.test("ten boxes plugged in at once, then lost one after the other", { skip }, 
   await Promise.all(both.map((agent) => agent.kill()));
   await boxes.write(t);
 
-  // Go from eight boxes down to one. When two are left, the only voter must not be the one that is lost.
-  for (let left = 8; left > 1; left--) {
+  // Go from eight boxes down to two.
+  for (let left = 8; left > 2; left--) {
     const voters = Math.min(5, left % 2 === 1 ? left : left - 1);
     const standbys = Math.min(left - voters, (voters - 1) / 2 + 1);
     const { members } = await boxes.untilSettled(voters, standbys);
-    const victims = left === 2 ? members.filter((member) => !isVoter(member)) : members.filter(isVoter);
+    const victims = members.filter(isVoter);
     const [victim] = boxes.agentsOf(victims.filter(({ reachable }) => reachable));
     await victim?.kill();
     await boxes.write(t);

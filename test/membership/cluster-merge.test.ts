@@ -116,7 +116,7 @@ t.test("a cluster whose voters have come back as new members", async (t) => {
   t.notOk(isOutnumberedBy({ 2: null, 3: null }, [1, 2, 3]), "with their original member IDs, they will join");
   t.ok(isOutnumberedBy({ 2: anew(2), 3: anew(3) }, [1, 2, 3]), "their votes do not exist any more");
   t.notOk(isOutnumberedBy({ 2: anew(2) }, [1, 2, 3]), "the third one may be the last that is needed");
-  const silent = { clusterId: CLUSTER, memberId: "" };
+  const silent = { clusterId: CLUSTER, memberId: null };
   t.notOk(
     isOutnumberedBy({ 2: silent, 3: silent }, [1, 2, 3]),
     "they have not announced their member IDs yet",

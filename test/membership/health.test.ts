@@ -102,6 +102,7 @@ for (const {
 } of CASES) {
   t.test(`assessHealth(): ${says}`, async (t) => {
     const health = assessHealth({
+      nodes: up.length + down.length,
       reachable: [...up],
       impaired,
       forked,

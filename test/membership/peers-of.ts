@@ -5,7 +5,7 @@ import { memberIdOf } from "../../agent/replica/member-id.ts";
 export interface PeerOverrides {
   readonly up?: boolean;
   readonly clusterId?: string | null;
-  readonly memberId?: string;
+  readonly memberId?: string | null;
   readonly role?: string;
   readonly leader?: string | null;
   readonly term?: number;

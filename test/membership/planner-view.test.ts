@@ -63,8 +63,13 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
     t.has(planned({ ...returning, announced: old, active: [current] }), replaced, "the old one still is");
     t.has(
       planned({ voter: old, announced: current, active: [] }),
-      replaced,
-      "the new one has not joined yet",
+      { memberId: old, formerMemberId: null },
+      "the new one has not asked to join yet",
+    );
+    t.has(
+      planned({ voter: old, active: [] }),
+      { memberId: old, formerMemberId: null },
+      "the node is starting",
     );
     t.has(
       planned({ voter: current, announced: old, active: [current] }),

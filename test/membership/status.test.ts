@@ -30,6 +30,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
     clusterName: "shop",
     clusterId: "one",
     expect: 3,
+    size: 0,
     conditions: [],
     keys: null,
     replica: {
@@ -420,7 +421,7 @@ t.test("buildPresence() does not announce a damaged member", async (t) => {
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
   const reported = buildPresence(status, [{ code: "damaged", text: "" }], absent);
-  t.match(reported, { memberId: "", clusterId: "one", extra: { conditions: ["damaged"] } });
+  t.match(reported, { memberId: null, clusterId: "one", extra: { conditions: ["damaged"] } });
   const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
   t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
   t.ok(announcedFormat(low));

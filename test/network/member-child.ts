@@ -110,6 +110,7 @@ function status(): AgentStatus {
     clusterName: cluster,
     clusterId: data.clusterId,
     expect: 1,
+    size: 0,
     conditions: [],
     replica: member?.replica.status() ?? null,
     peers: bus.peers(),

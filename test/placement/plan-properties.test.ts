@@ -13,13 +13,18 @@ const FAST = { graceMs: 2_000, shrinkMs: 8_000, swapAfterMs: 5_000 };
 const REST_MS = 40_000;
 const REST_WITHIN_MS = 600_000;
 
+const NEVER = "its operator said so";
+
 const domains = fc.constantFrom(null, "r1", "r2", "r3", "r4");
 const drawnBox = fc.record({
   role: fc.constantFrom("voter", "standby", "spare", "spare"),
   isUp: fc.oneof({ weight: 5, arbitrary: fc.constant(true) }, fc.boolean()),
   score: fc.option(fc.integer({ min: 0, max: 100 }), { freq: 8 }),
   domain: domains,
-  ineligible: fc.oneof({ weight: 8, arbitrary: fc.constant(null) }, fc.constant("its operator said so")),
+  ineligible: fc.oneof(
+    { weight: 8, arbitrary: fc.constant(null) },
+    fc.constantFrom(NEVER, "it is running on battery"),
+  ),
   isLeaving: fc.oneof({ weight: 12, arbitrary: fc.constant(false) }, fc.boolean()),
   isStuck: fc.oneof({ weight: 12, arbitrary: fc.constant(false) }, fc.boolean()),
   ageMs: fc.nat({ max: 100_000 }),
@@ -59,7 +64,7 @@ t.test(
 
 function settle(world: PlanWorld, drawn: readonly DrawnBox[]): void {
   drawn.forEach((box, nth) => {
-    world.add(`n${nth}`, box);
+    world.add(`n${nth}`, { ...box, neverVotes: box.ineligible === NEVER });
   });
   const named = (role: string) => drawn.flatMap((box, nth) => (box.role === role ? [`n${nth}`] : []));
   const voters = named("voter").slice(0, 9);
@@ -100,12 +105,15 @@ function checkRest(world: PlanWorld): void {
   const count = Math.min(most, able.length);
   const wanted = count % 2 === 1 ? count : count - 1;
   const state = `${world.roles} of ${able.map(({ name }) => name).join(" ")}`;
-  if (world.voters.length !== wanted) throw new Error(`${wanted} voters wanted: ${state}`);
+  const voters = world.voters.map((member) => world.box(nameOf(member)));
+  if (voters.length < wanted || voters.length > most) throw new Error(`${wanted} voters wanted: ${state}`);
   const standing = world.learners.filter((member) => able.some(({ name }) => name === nameOf(member)));
-  const standbys = Math.min(able.length - wanted, (wanted - 1) / 2 + 1);
+  const standbys = Math.min(able.length - voters.length, (wanted - 1) / 2 + 1);
   if (standing.length < standbys) throw new Error(`${standbys} standbys wanted: ${state}`);
-  if (world.voters.some((member) => !able.some(({ name }) => name === nameOf(member))))
-    throw new Error(`a voter is dead or not eligible: ${state}`);
+  if (voters.some((box) => !able.includes(box)) && able.some((box) => !voters.includes(box)))
+    throw new Error(`a voter is dead or not eligible, and could be replaced: ${state}`);
+  if (voters.some(({ isUp, neverVotes }) => neverVotes || (!isUp && voters.length > 3)))
+    throw new Error(`a voter should have lost its vote: ${state}`);
   const leaving = [...world.voters, ...world.learners].filter(
     (member) => world.box(nameOf(member)).isLeaving,
   );
@@ -142,11 +150,11 @@ function checkNoMajorityDomain(world: PlanWorld, able: readonly string[]): void 
 }
 
 t.test("plan() on clusters that lose a node every minute", async (t) => {
-  await t.test("keeps them writable at every moment, down to one", async () => {
+  await t.test("keeps them writable at every moment, down to two", async () => {
     const losses = fc.array(fc.nat({ max: 1_000 }), { minLength: 12, maxLength: 12 });
     fc.assert(
       fc.property(
-        fc.integer({ min: 2, max: 10 }),
+        fc.integer({ min: 3, max: 10 }),
         losses,
         fc.nat({ max: 999 }),
         (size, victims, offsetMs) => {
@@ -159,13 +167,9 @@ t.test("plan() on clusters that lose a node every minute", async (t) => {
           };
           world.run(120_000, isWritable);
           world.nowMs += offsetMs;
-          for (const victim of victims.slice(0, size - 1)) {
+          for (const victim of victims.slice(0, size - 2)) {
             const living = [...world.boxes.values()].filter(({ isUp }) => isUp);
-            // Losing the only voter cannot be survived. So with two nodes, only the other one may be lost.
-            const losable = living.filter(
-              ({ name }) => world.voters.length > 1 || world.voters[0] !== world.memberOf(name),
-            );
-            world.stop(losable[victim % losable.length]?.name ?? "");
+            world.stop(living[victim % living.length]?.name ?? "");
             isWritable();
             world.run(60_000, isWritable);
           }

@@ -10,7 +10,10 @@ export function checkStep({ atMs, input, step }: WorldStep): void {
     return;
   }
   const next = step.voters;
-  expect(next.length % 2 === 1, `${next.length} voters are an odd number`);
+  expect(
+    next.length % 2 === 1 || next.join() === voters.join(),
+    `${next.length} new voters are an odd number`,
+  );
   expect(
     new Set([...next, ...step.learners]).size === next.length + step.learners.length,
     "each member is listed once",
@@ -18,7 +21,13 @@ export function checkStep({ atMs, input, step }: WorldStep): void {
   expect(hasMajority(input, voters), "the old voters have a quorum");
   expect(hasMajority(input, next), "the new voters have a quorum");
   const joined = next.filter((member) => !voters.includes(member));
-  for (const member of joined) expect(isEntitled(nodeOf(input, member)), `${member} may get a vote`);
+  const isDecided = voters.some((member) => isExcluded(nodeOf(input, member)));
+  const mayShrink = isDecided || input.policy.voters === 1;
+  expect(voters.length < 3 || next.length >= 3 || mayShrink, "only a person leaves fewer than three voters");
+  for (const node of joined.map((member) => nodeOf(input, member))) {
+    const isLastResort = isDecided && next.length <= 3 && isSound(node) && !isExcluded(node);
+    expect(isEntitled(node) || isLastResort, `${node?.name} may get a vote`);
+  }
   // A voluntary change need not improve the spread.
   if (isVoluntary({ atMs, input, step }))
     expect(crowding(input, next) <= crowding(input, voters), "the spread gets no worse");
@@ -75,6 +84,10 @@ function isSound(node: PlannedNode | undefined): boolean {
 function isEntitled(node: PlannedNode | undefined): boolean {
   if (node === undefined || !isSound(node) || !isWelcome(node)) return false;
   return node.absences === 0 || node.presentMs >= 30_000 * 2 ** (node.absences - 1);
+}
+
+function isExcluded(node: PlannedNode | undefined): boolean {
+  return node === undefined || node.isLeaving || node.neverVotes;
 }
 
 function isWelcome({ ineligible, isLeaving }: PlannedNode): boolean {

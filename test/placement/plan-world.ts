@@ -32,6 +32,7 @@ export interface Box {
   score: number | null;
   domain: string | null;
   ineligible: string | null;
+  neverVotes: boolean;
   mayLead: boolean;
   isLeaving: boolean;
 }
@@ -85,6 +86,7 @@ export class PlanWorld {
       score: null,
       domain: null,
       ineligible: null,
+      neverVotes: false,
       mayLead: true,
       isLeaving: false,
       ...facts,
@@ -261,6 +263,7 @@ export class PlanWorld {
       mayLead: box.mayLead,
       score,
       ineligible,
+      neverVotes: box.neverVotes,
       isLeaving,
       domain,
     };

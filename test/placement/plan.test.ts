@@ -44,20 +44,77 @@ interface Story {
   readonly roles: string;
 }
 
-const NEVER = { ineligible: "its operator said voter: never" };
+const NEVER = { ineligible: "its operator said voter: never", neverVotes: true };
+const BATTERY = { ineligible: "it is running on battery" };
 
 const STORIES: readonly Story[] = [
   {
-    title: "changes nothing during a short outage if there is no standby",
+    title: "keeps three voters however long one is away",
     world: clusterOf(["abc"]),
     happens: (world) => {
       world.stop("c");
-      world.run(40_000);
+      world.run(7_200_000);
       world.start("c");
       world.run(60_000);
     },
     steps: [],
     roles: "a b c | ",
+  },
+  {
+    title: "gives a dead voter's place to a new box",
+    world: clusterOf(["abc"]),
+    happens: (world) => {
+      world.stop("c");
+      world.run(600_000);
+      world.add("d");
+      world.run(60_000);
+    },
+    steps: [
+      "601 s: d becomes a standby",
+      "630 s: d replaces c, which has been unreachable for 10 min 30 s (voters now: a, b and d)",
+    ],
+    roles: "a b d | c",
+  },
+  {
+    title: "keeps ineligible voters that no other node can replace",
+    world: clusterOf(["abc"], { b: BATTERY, c: BATTERY }),
+    happens: (world) => world.run(3_600_000),
+    steps: [],
+    roles: "a b c | ",
+  },
+  {
+    title: "replaces a dead voter before an ineligible one",
+    world: clusterOf(["abc"], { b: BATTERY }),
+    happens: (world) => {
+      world.stop("c");
+      world.run(90_000);
+      world.add("d");
+      world.run(600_000);
+    },
+    steps: [
+      "91 s: d becomes a standby",
+      "120 s: d replaces c, which has been unreachable for 2 min (voters now: a, d and b)",
+    ],
+    roles: "a b d | c",
+  },
+  {
+    title: "goes down to one voter if the operator says that one of three must never vote",
+    world: clusterOf(["abc"], { c: NEVER }),
+    happens: (world) => world.run(60_000),
+    steps: [
+      "1 s: c, which cannot vote (its operator said voter: never), loses its vote without a replacement; b becomes a standby to keep the number of voters odd (voters now: a)",
+    ],
+    roles: "a | b c",
+  },
+  {
+    title: "gives a removed voter's place to an ineligible standby rather than go down to one voter",
+    world: clusterOf(["abc", "d"], { d: BATTERY }),
+    happens: (world) => {
+      world.remove("c");
+      world.run(600_000);
+    },
+    steps: ["1 s: d (score 50) replaces c.1, which has left the cluster (voters now: a, b and d)"],
+    roles: "a b d | ",
   },
   {
     title: "replaces a dead voter with a standby, and makes it a standby when it returns",
@@ -84,20 +141,19 @@ const STORIES: readonly Story[] = [
     roles: "a b d e f | c g h i",
   },
   {
-    title: "shrinks the voters as they are lost one by one, and grows them when they return",
+    title: "shrinks five voters to three as they are lost one by one, and grows them when they return",
     world: clusterOf(["abcde"]),
     happens: (world) => {
-      for (const name of "edcb") {
+      for (const name of "edc") {
         world.stop(name);
         world.run(60_000);
       }
-      for (const name of "edcb") world.start(name);
+      for (const name of "edc") world.start(name);
       world.run(60_000);
     },
     steps: [
       "60 s: e, which has been unreachable for 1 min, loses its vote without a replacement; d becomes a standby to keep the number of voters odd (voters now: a, b and c)",
-      "165 s: c, which has been unreachable for 45 s, loses its vote without a replacement; b becomes a standby to keep the number of voters odd (voters now: a)",
-      "271 s: b, c, d and e become voters (voters now: a, b, c, d and e)",
+      "211 s: d and e become voters (voters now: a, b, c, d and e)",
     ],
     roles: "a b c d e | ",
   },
@@ -204,10 +260,10 @@ const STORIES: readonly Story[] = [
   },
   {
     title: "replaces an ineligible leader with an eligible standby",
-    world: clusterOf(["abc", "de"], { a: NEVER, d: NEVER }, { voters: 3 }),
+    world: clusterOf(["abc", "de"], { a: BATTERY, d: NEVER }, { voters: 3 }),
     happens: (world) => world.run(120_000),
     steps: [
-      "61 s: e (score 50) replaces a, which cannot vote (its operator said voter: never) (voters now: b, c and e)",
+      "61 s: e (score 50) replaces a, which cannot vote (it is running on battery) (voters now: b, c and e)",
     ],
     roles: "b c e | a d",
   },
@@ -279,7 +335,7 @@ t.test("plan() says what it waits for", async (t) => {
   world.run(12_000);
   t.match(
     world.decision.join("\n"),
-    /b has been unreachable for 12 s\. Unless a standby replaces it first, it loses its vote in 33 s/,
+    /b has been unreachable for 12 s\. It remains a voter until another node can replace it/,
   );
 });
 
@@ -300,7 +356,7 @@ t.test("a new leader learns from the nodes' own records which of them are flappi
   world.run(40_000);
   t.strictSame(world.story(), [], "d was away four times, and has to stay for 4 minutes");
   world.run(10_000);
-  t.equal(world.roles, "a | b c d");
+  t.equal(world.roles, "a b c | d");
   world.run(200_000);
   t.equal(world.roles, "a b d | c");
 });

@@ -188,11 +188,11 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     );
     await cluster.agents.find((agent) => agent.name === name)?.kill();
     const leader = await cluster.untilLed();
-    // The vote shrinks after 45 s, which gives the other boxes ample time to take a turn that they should not get.
+    // Give the other boxes ample time to take a turn that they should not get.
     await until(
-      "one voter is left",
+      "the box has been away for 45 s",
       DEADLINE_MS,
-      async () => (await leader.status()).cluster.voters === 1 || null,
+      async () => (await leader.status()).members.some(({ awayMs }) => Number(awayMs) > 45_000) || null,
     );
     await site.untilShown(
       new RegExp(`till on ${name} updating: 14: installing`),

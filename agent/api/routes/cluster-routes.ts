@@ -1,3 +1,4 @@
+import type { Departure } from "../../membership/controller/leave.ts";
 import { HISTORIES, type History, type Recovered } from "../../membership/lifecycle/recovery.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
@@ -12,14 +13,11 @@ const USES_MAX = 1_000;
 /** The administrative operations on the cluster. */
 export interface ClusterControl {
   /** Removes this node from the cluster and stops the agent. Rejects with `leaving` on timeout. */
-  leave(timeoutMs: number): Promise<void>;
+  leave(timeoutMs: number): Promise<Departure>;
   /** Makes this node the leader. Rejects with `not-elected`. */
   lead(): Promise<void>;
   /** Removes a permanently lost node by name or id. With `isForced`, the node is removed even if it is still reachable. */
-  remove(
-    node: string,
-    how: { readonly isForced: boolean },
-  ): Promise<{ readonly nodeId: string; readonly name: string }>;
+  remove(node: string, how: { readonly isForced: boolean }): Promise<Departure>;
   /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
   /** Null if the cluster has no cluster key. */
@@ -57,8 +55,8 @@ export function addClusterRoutes(router: Router, api: RouteContext & ClusterRout
 function addMembershipRoutes(router: Router, { control, limits }: RouteContext & ClusterRoutesOptions): void {
   const local = { POST: "local" } as const;
   router.route("/cluster/leave", local, async ({ parameters }) => {
-    await control.leave(parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"));
-    return json({ left: true });
+    const { warning } = await control.leave(parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"));
+    return json({ left: true, warning });
   });
   router.route("/cluster/lead", local, async () => {
     await control.lead();
@@ -71,8 +69,8 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
         "bad-parameter",
         "Specify the node by name or id, for example /cluster/remove?node=shop-3",
       );
-    const { nodeId: id, name } = await control.remove(node, { isForced: parameters.flag("force") });
-    return json({ removed: { id, name } });
+    const { nodeId: id, name, warning } = await control.remove(node, { isForced: parameters.flag("force") });
+    return json({ removed: { id, name }, warning });
   });
   router.route("/cluster/recover", local, async ({ parameters }) => {
     const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");

@@ -62,7 +62,7 @@ export const leaveCommand: Command = {
     const response = await callAgent(apis, "/cluster/leave");
     const text =
       "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.";
-    printResult(args, response, text);
+    printResult(args, response, withWarning(text, response));
   },
 };
 
@@ -92,6 +92,10 @@ export const removeCommand: Command = {
       `/cluster/remove?node=${encodeURIComponent(node)}${args.has("force") ? "&force" : ""}`,
     );
     const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`;
-    printResult(args, response, text);
+    printResult(args, response, withWarning(text, response));
   },
 };
+
+function withWarning(text: string, { warning }: Readonly<Record<string, unknown>>): string {
+  return typeof warning === "string" ? `${text}\nWarning: ${printable(warning)}` : text;
+}

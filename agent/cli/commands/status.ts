@@ -101,7 +101,7 @@ function isReached(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): b
   return raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
 }
 
-/** Returns the exit code for `--check`. A healthy single box passes, although it tolerates no failure. */
+/** Returns the exit code for `--check`. One or two healthy boxes pass, although they tolerate no failure. */
 function checkCode(status: StatusResponse): number {
   const { unready, cluster, members, node, kubernetes, failover, update } = status;
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;

@@ -153,7 +153,8 @@ export class MembershipCheck {
       void this.#scope.close();
       return onRetired();
     }
-    if (!this.#isAccepted) logger.log("info", "Rejoined the cluster as a new member.", { member: memberId });
+    if (!this.#isAccepted && this.#options.isRejoining())
+      logger.log("info", "Rejoined the cluster as a new member.", { member: memberId });
     this.#isAccepted = true;
   }
 

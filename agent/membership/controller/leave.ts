@@ -1,4 +1,6 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
+import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
+import { neverVotes, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { bool } from "../../platform/codec.ts";
@@ -6,6 +8,8 @@ import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
 import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
+import type { AgentStatus } from "../view/agent-status.ts";
+import { peersIn } from "../view/presence.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
 import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
 
@@ -64,6 +68,32 @@ async function requestLeave(options: LeaverOptions): Promise<boolean> {
 /** True if the leader will never release this node. Any other refusal may be temporary. */
 function isFinal(code: ErrorCode): boolean {
   return code === "last-node" || code === "members-fixed";
+}
+
+/** A node that has left or was removed. */
+export interface Departure {
+  readonly nodeId: string;
+  readonly name: string;
+  /** See `warnOfDeparture`. */
+  readonly warning: string | null;
+}
+
+/** Returns a warning for the operator if the cluster has only one voter without the node `nodeId`. Otherwise returns null. */
+export function warnOfDeparture(
+  nodeId: string,
+  { node, cluster, members }: AgentStatus,
+  ownNote: ScoreNote,
+  peers: ReadonlyMap<string, Peer>,
+): string | null {
+  const voters = members.filter(({ role }) => role !== "learner");
+  const willing = peersIn(peers, cluster.id ?? "").filter(
+    ({ presence }) => !neverVotes(parseScoreNote(presence.extra?.["placement"])),
+  );
+  const remaining = new Set([...voters, ...willing].map((each) => each.nodeId));
+  if (!neverVotes(ownNote)) remaining.add(node.id);
+  remaining.delete(nodeId);
+  if (remaining.size >= HA_VOTERS) return null;
+  return "Fewer than three boxes can vote now, so the cluster continues with one voter, and stops if that box fails. High availability returns with the third box.";
 }
 
 /** The shortest ID prefix that selects a node. A shorter one could match by accident. */

@@ -1,7 +1,7 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PlannedNode } from "../../placement/plan/plan-types.ts";
 import type { PresenceHistory } from "../../placement/plan/roster.ts";
-import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
+import { describeObstacle, neverVotes, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import type { MemberReport } from "../../replica/health/member-reports.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
@@ -55,7 +55,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const ours = findIncarnations(replica, nodeId);
     // Ignore the member ID that the node announces if the announcement is for another cluster.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
-    const announced = isOurs ? peer.presence?.memberId : undefined;
+    const announced = isOurs ? (peer.presence?.memberId ?? null) : null;
     const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && announcedFormat(peer.presence) < input.format;
     // If a node's release is too old for the data, hide its member ID so that the planner cannot add it. Marking the node as ineligible is
@@ -82,6 +82,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       absences: returns,
       score: note.score,
       ineligible: reason === undefined ? null : `it ${reason}`,
+      neverVotes: neverVotes(note),
       isLeaving,
       domain: note.labels["domain"] ?? null,
     };
@@ -90,16 +91,17 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
 
 /**
  * Returns the member ID that a node currently uses. `configured` has the node's IDs in the configuration, newest last, and the planner
- * permanently removes all but the returned one. `announced` comes from presence and can be stale, so it counts only if it is a new ID.
+ * permanently removes all but the returned one. Presence is too weak a reason for that, because it can be stale. So `announced` counts only
+ * for a node without a member. A node that has really lost its data says so in a join request, which adds its new ID to `configured`.
  */
 function currentMember(
   configured: readonly string[],
-  announced: string | undefined,
+  announced: string | null,
   { replica, isRetired }: PlannerViewInput,
 ): string | undefined {
   const responding = configured.find((member) => respondingPeer(member, replica) !== undefined);
-  const isNew = announced !== undefined && !configured.includes(announced) && !isRetired(announced);
-  return responding ?? (isNew ? announced : configured.at(-1));
+  const candidate = announced === null || isRetired(announced) ? undefined : announced;
+  return responding ?? configured.at(-1) ?? candidate;
 }
 
 /** The leader's view of another member. */

@@ -14,10 +14,10 @@ import type { StreamService } from "../../replica/stream-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
 import { changeFilter } from "../change-filter.ts";
-import { isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
+import { announcedSize, isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
-import { removeNode, untilReleased } from "../controller/leave.ts";
+import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
 import { allMembers, findIncarnations } from "../member-sets.ts";
@@ -73,7 +73,7 @@ export class Membership {
   readonly keys: KeyManager | null;
   /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
   names: ReadonlyMap<string, string> = new Map();
-  #leaving: Promise<void> | null = null;
+  #leaving: Promise<Departure> | null = null;
   #isCheckingSuccessor = false;
   #hasLeader = false;
 
@@ -135,6 +135,7 @@ export class Membership {
       clusterName,
       clusterId: data.clusterId,
       expect,
+      size: this.#present?.openCluster?.size ?? announcedSize(bus.peers(), data.clusterId),
       conditions,
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
@@ -164,7 +165,7 @@ export class Membership {
    * `last-node`, `members-fixed`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
    * keeps trying in the background.
    */
-  leave(timeoutMs: number): Promise<void> {
+  leave(timeoutMs: number): Promise<Departure> {
     this.#leaving ??= this.#leave().catch((error: unknown) => {
       this.#leaving = null;
       throw error;
@@ -178,7 +179,7 @@ export class Membership {
   }
 
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
-  async remove(node: string, { isForced }: { readonly isForced: boolean }): ReturnType<typeof removeNode> {
+  async remove(node: string, { isForced }: { readonly isForced: boolean }): Promise<Departure> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
     const nodes = new ClusterNodes(this.objects);
@@ -191,7 +192,9 @@ export class Membership {
       return true;
     };
     const ownNodeId = data.identity.nodeId;
-    return removeNode(node, { nodes, peers: bus.peers(), ownNodeId, silence: isForced ? silence : null });
+    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isForced ? silence : null };
+    const { nodeId, name } = await removeNode(node, cluster);
+    return { nodeId, name, warning: this.#warnOfDeparture(nodeId) };
   }
 
   /**
@@ -215,7 +218,7 @@ export class Membership {
     return this.#recovery.run(clusterId, false);
   }
 
-  async #leave(): Promise<void> {
+  async #leave(): Promise<Departure> {
     const { data, keys, clock, random, logger, services, onLeft } = this.#options;
     const requester = this.#asRequester();
     const { member, clusterId } = requester;
@@ -229,8 +232,15 @@ export class Membership {
       const message = "This node has left its cluster. Stopping the agent.";
       logger.log("info", message, { cluster: clusterId, quarantine });
     };
+    const warning = this.#warnOfDeparture(requester.nodeId);
     await services.leaveWith(() => this.#lifecycle.leave(release, quarantineData));
     onLeft();
+    return { nodeId: requester.nodeId, name: this.#options.node.name, warning };
+  }
+
+  #warnOfDeparture(nodeId: string): string | null {
+    const { bus, scoreCard } = this.#options;
+    return warnOfDeparture(nodeId, this.status(), scoreCard.note, bus.peers());
   }
 
   /** Returns the options for sending a request to this member's leader. Throws `no-cluster` if no member is running. */

@@ -1,4 +1,5 @@
 import type { Bus } from "../../bus/bus.ts";
+import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { DEFAULT_PLACEMENT_POLICY } from "../../placement/plan/plan-types.ts";
 import type { ScoreCard } from "../../placement/score-note.ts";
 import type { Context } from "../../platform/async/context.ts";
@@ -16,6 +17,7 @@ import type { Servers } from "../../replica/datastore.ts";
 import {
   clusterToFollow,
   isForgotten,
+  isKnownLost,
   isOpenClusterReachable,
   isOutnumbered,
   wasBlank,
@@ -33,7 +35,7 @@ import {
 import type { FoundingIntent } from "../founders.ts";
 import { announcedLeaders } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
-import { replicaHolders } from "../view/presence.ts";
+import { peersIn, replicaHolders } from "../view/presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
@@ -192,12 +194,27 @@ export class NodeLifecycle {
     if (clusterId === null || !this.#running?.member.isBlank) return false;
     const { member, check } = this.#running;
     if (check.leaderlessMs < ORPHAN_MS || announcedLeaders(bus.peers(), clusterId).length > 0) return false;
+    if (this.#mayBeNeeded(member, clusterId)) return false;
     if (isOpenClusterReachable(bus.peers())) return true;
     if (member.hasReceivedNothing)
       return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
     const { leadership } = member.replica;
     const couldElect = leadership.couldElect.bind(leadership);
     return isOutnumbered(bus.peers(), { id: clusterId, ...this.#memberIds, couldElect });
+  }
+
+  /**
+   * True if the cluster may yet return and rely on this member. The other nodes may have writes that this member has missed, and a voter
+   * that left would cost them their quorum. So this member waits for any starting node, and until a majority is known to be lost.
+   */
+  #mayBeNeeded({ replica }: Member, clusterId: string): boolean {
+    const peers = this.#options.bus.peers();
+    if (peersIn(peers, clusterId).some(({ presence }) => presence.memberId === null)) return true;
+    const { voters, outgoing } = replica.raft.configuration;
+    // While the first voters are being promoted, the cluster still depends on its founder alone.
+    const isHa = voters.length >= HA_VOTERS && outgoing.length !== 1;
+    const mayReturn = (member: string): boolean => !isKnownLost(peers, clusterId, member);
+    return isHa && replica.leadership.couldElect(mayReturn);
   }
 
   /** This member's ID, and all member IDs in its latest configuration. */
@@ -362,7 +379,7 @@ export class NodeLifecycle {
     const peers = this.#options.bus.peers();
     const [led] = announcedLeaders(peers, clusterId);
     const leader = led && peers.get(led.leader)?.presence?.memberId;
-    if (leader === undefined) return false;
+    if (leader == null) return false;
     return (await this.member?.isHeldBy(leader)) ?? false;
   }
 

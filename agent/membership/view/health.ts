@@ -1,5 +1,6 @@
 import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import type { LinkStatus } from "../../bus/open-broker-client.ts";
+import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/applier.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
@@ -8,6 +9,8 @@ import { CONDITIONS, type ConditionCode } from "./conditions.ts";
 import type { routeReads } from "./presence.ts";
 
 interface HealthInput {
+  /** The number of nodes in the cluster, whatever their role, online or not. */
+  readonly nodes: number;
   /** Names of the voters that are reachable, this node included if it votes. */
   readonly reachable: readonly string[];
   /** The number of voters that are reachable, but have a problem that may keep them from covering for a failed voter. */
@@ -34,7 +37,7 @@ const RESTORE_QUORUM =
 
 /** Counts the failures that the cluster still tolerates, and summarizes its state. */
 export function assessHealth(input: HealthInput): Health {
-  const { reachable, impaired, forked, unreachable, unreachableMs, hasLeader, isFull, cutOff } = input;
+  const { nodes, reachable, impaired, forked, unreachable, unreachableMs, hasLeader, isFull, cutOff } = input;
   const voters = reachable.length + unreachable.length;
   const votersReachable = reachable.length;
   const quorum = Math.floor(voters / 2) + 1;
@@ -53,7 +56,12 @@ export function assessHealth(input: HealthInput): Health {
   if (!hasLeader) return summary(`no leader: ${count} are holding an election`);
   if (isFull) return summary(`no writes: ${count}, the leader is low on disk space`);
   const tolerance = `${count}, tolerates ${more(failuresTolerated)}`;
-  if (votersReachable < voters || impaired > 0) return summary(`degraded: ${tolerance}`);
+  const lacksVoters = voters < HA_VOTERS && nodes >= HA_VOTERS;
+  if (lacksVoters)
+    problems.push(
+      `The cluster has ${nodes} nodes, but too few of them vote. \`trivet status\` on the leader says why.`,
+    );
+  if (votersReachable < voters || impaired > 0 || lacksVoters) return summary(`degraded: ${tolerance}`);
   return summary(`HA: ${failuresTolerated > 0 ? "yes" : "no"}, ${tolerance}`);
 }
 

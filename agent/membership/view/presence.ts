@@ -77,7 +77,7 @@ export function buildPresence(
     name: node.name,
     version,
     // A stopped member must not announce its ID, or it would count as reachable.
-    memberId: isAbsent ? "" : node.memberId,
+    memberId: isAbsent ? null : node.memberId,
     clusterId,
     api: node.api,
     broker: node.broker,
@@ -121,7 +121,7 @@ export function reachableLeader(peers: Peers, clusterId: string): Leader | null 
   const peer = newest && peers.get(newest.leader);
   if (newest === undefined || !isUpIn(peer, clusterId)) return null;
   const { memberId } = peer.presence;
-  if (!isMemberId(memberId) || nodeIdOf(memberId) !== newest.leader) return null;
+  if (memberId === null || !isMemberId(memberId) || nodeIdOf(memberId) !== newest.leader) return null;
   return { member: memberId, term: newest.term };
 }
 

@@ -38,6 +38,8 @@ export interface StatusInput {
   readonly clusterName: string;
   readonly clusterId: string | null;
   readonly expect: number;
+  /** The number of nodes in the cluster according to its leader, or 0 if unknown. */
+  readonly size: number;
   readonly conditions: readonly Condition[];
   /** The sizes of the etcd key space and of its database file. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
@@ -195,6 +197,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     );
     const conditions = reachable.map(({ nodeId }) => conditionsAt(input, nodeId));
     return assessHealth({
+      nodes: Math.max(input.size, members.length),
       reachable: reachable.map(nameOf),
       impaired: conditions.filter((codes) => !mayStandIn(codes)).length,
       forked: conditions.filter((codes) => codes.includes("forked")).length,

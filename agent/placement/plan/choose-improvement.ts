@@ -43,7 +43,7 @@ export function findImprovements(
       return relief > 0 || isBetter ? { kind, present, next, relief } : null;
     };
   const votes = swapsWithin("vote", countDomains(roster.voters), roster.voters.length);
-  // An ineligible voter loses its vote anyway, so it is not considered here.
+  // `chooseVoters` replaces an ineligible voter anyway, so it is not considered here.
   const eligible = voters.filter(({ ineligible }) => ineligible === null);
   const found = pairs(eligible, standbys, votes);
   // Replace the leader only if no other voter can be replaced, because a leader change briefly blocks writes.

@@ -16,41 +16,53 @@ import {
 const URGENT_SHARE = 0.75;
 
 const VOTERS_MAX = 5;
+/** The fewest voters that tolerate a failure. Only an operator's decision takes a cluster below this number. */
+export const HA_VOTERS = 3;
 
 /**
- * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`. The order of preference is:
- *
- *     1. reachable voters        2. standbys that may vote        3. unreachable voters, for a limited time
+ * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`.
  *
  * The number of voters is always odd. Four voters tolerate no more failures than three, and have one more voter that can fail. So with two
  * or four nodes, one node is a standby. The standby can replace the next failed voter, which lets the cluster survive one more failure.
  *
+ * Five voters shrink to three if some stay unreachable. Three never shrink for that reason: the one remaining voter could fail next, and
+ * the other two nodes could then not elect a leader.
+ *
  * Returns the current voters if no change is needed or possible.
  */
 export function chooseVoters(roster: Roster, leader: string, policy: PlacementPolicy): readonly Candidate[] {
-  const { voters } = roster;
-  const entitled = roster.standbys.filter(mayVote);
-  const isReplaceable = [...voters, ...entitled].some((each) => isHealthy(each) && each.ineligible === null);
-  const fit = voters.filter((voter) => !(voter.isUnfit && isReplaceable));
-  const present = fit.filter(({ lostMs }) => lostMs < policy.graceMs);
-  const delayMs = shrinkDelayMs(voters, policy);
-  const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
+  const { voters, standbys } = roster;
+  const staying = voters.filter(({ isExcluded }) => !isExcluded);
+  const present = staying.filter(({ lostMs }) => lostMs < policy.graceMs);
+  const lost = staying
+    .filter((each) => !present.includes(each))
+    .sort((one, other) => one.lostMs - other.lostMs);
+  const entitled = standbys.filter(mayVote);
+  // If the operator withdraws one of three voters, even a standby on probation or on battery is better than going down to one voter.
+  const lastResorts = standbys.filter(
+    (each) => voters.length >= HA_VOTERS && isHealthy(each) && !each.isExcluded && !mayVote(each),
+  );
 
-  // Add voters only if there are enough reachable, eligible nodes. However, an unreachable or ineligible voter keeps its vote for now.
-  const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
-  const most = votersMax(policy);
-  const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
-  const count = Math.max(oddUpTo(Math.min(most, able.length + entitled.length)), oddUpTo(seatsKept));
+  const eligible = present.filter(({ ineligible }) => ineligible === null);
+  const awaited = lost.filter(({ lostMs }) => lostMs < shrinkDelayMs(voters, policy));
+  const reachable = present.length + entitled.length;
+  const grown = eligible.length + entitled.length;
+  const kept = Math.min(voters.length, reachable + awaited.length);
+  // Three voters have a quorum with one lost voter, but not with two.
+  const floor = Math.min(voters.length, HA_VOTERS, reachable + lastResorts.length + Math.min(1, lost.length));
+  const count = oddUpTo(Math.min(votersMax(policy), Math.max(grown, kept, floor)));
 
-  const kept = present.length <= count ? present : keepBest(present, count, leader);
-  const joined = pickSpread(entitled, count - kept.length, kept);
-  const lastSeenFirst = awaited.toSorted((one, other) => one.lostMs - other.lostMs);
-  const next = [...kept, ...joined, ...lastSeenFirst.slice(0, count - kept.length - joined.length)];
+  // Fill the seats in order of preference. Of the lost voters, the one that was seen last comes first.
+  const fit = present.filter(({ isUnfit }) => !isUnfit);
+  const unfit = present.filter(({ isUnfit }) => isUnfit);
+  const next = [...(fit.length <= count ? fit : keepBest(fit, count, leader))];
+  for (const group of [entitled, unfit, ...lost.map((voter) => [voter]), lastResorts])
+    next.push(...pickSpread(group, count - next.length, next));
   // The change is committed by joint consensus, so the new voters need a healthy majority too.
   return hasHealthyMajority(next) ? next : voters;
 }
 
-/** Returns how long a voter may be unreachable before it loses its vote even without a replacement. */
+/** Returns how long one of more than three voters may be unreachable before it loses its vote even without a replacement. */
 export function shrinkDelayMs(voters: readonly Candidate[], { graceMs, shrinkMs }: PlacementPolicy): number {
   const present = voters.filter(({ lostMs }) => lostMs < graceMs).length;
   const isUrgent = present - 1 <= voters.length / 2;

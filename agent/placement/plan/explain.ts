@@ -1,4 +1,4 @@
-import { shrinkDelayMs } from "./choose-members.ts";
+import { HA_VOTERS, shrinkDelayMs } from "./choose-members.ts";
 import type { PlacementPolicy } from "./plan-types.ts";
 import type { Candidate, Roster } from "./roster.ts";
 
@@ -63,14 +63,14 @@ export function explainWaiting(roster: Roster, policy: PlacementPolicy): readonl
   const onProbation = others.filter(({ ineligible, probationMs }) => ineligible === null && probationMs > 0);
   return [
     ...each(lost, (voter) =>
-      voter.lostMs < delayMs
+      voters.length > HA_VOTERS && voter.lostMs < delayMs
         ? `${voter.name} ${describeLoss(voter)}. Unless a standby replaces it first, it loses its vote in ${describeTime(delayMs - voter.lostMs)}`
-        : `${voter.name} ${voter.isForked ? "has a diverged log" : "is unreachable"}, but remains a voter until a majority of the others has caught up`,
+        : `${voter.name} ${describeLoss(voter)}. It remains a voter until another node can replace it`,
     ),
-    ...each(refused, ({ name, ineligible, isUnfit }) =>
-      isUnfit
+    ...each(refused, ({ name, ineligible, isUnfit, isExcluded }) =>
+      isUnfit || isExcluded
         ? `${name} remains a voter although ${ineligible}: no other node can replace it`
-        : `${name} will lose its vote if this continues: ${ineligible}`,
+        : `${name} will lose its vote if this continues and another node can replace it: ${ineligible}`,
     ),
     ...each(absent, (standby) => `${standby.name}, a standby, ${describeLoss(standby)}`),
     ...(copying.length > 0 ? [`${describeNames(copying)} ${verb(copying, "is", "are")} catching up`] : []),
@@ -129,11 +129,11 @@ function describeLoss({ lostMs, isForked }: Candidate): string {
 
 /** Returns a clause that follows the node's name and states its fault, or null if it has none. */
 function describeFault(candidate: Candidate): string | null {
-  const { isOver, lostMs, isUnfit, ineligible } = candidate;
+  const { isOver, lostMs, isUnfit, isExcluded, ineligible } = candidate;
   if (isOver) {
     if (lostMs === Number.POSITIVE_INFINITY) return "which has left the cluster";
     return isUnfit ? "which is leaving the cluster" : "whose data is lost";
   }
   if (lostMs > 0) return `which ${describeLoss(candidate)}`;
-  return isUnfit ? `which cannot vote (${ineligible})` : null;
+  return isUnfit || isExcluded ? `which cannot vote (${ineligible})` : null;
 }

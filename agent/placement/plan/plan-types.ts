@@ -28,8 +28,10 @@ export interface PlannedNode {
   readonly score: number | null;
   /** False if the node would give up leadership immediately, because its clock is wrong or its replica is incomplete. */
   readonly mayLead: boolean;
-  /** The reason why the node must not vote, as text for the operator. Null if it may vote. */
+  /** The reason why the node should not vote, as text for the operator. Null if it may vote. */
   readonly ineligible: string | null;
+  /** The operator has set `voter: never`. Unlike any other reason in `ineligible`, this takes a vote away even without a replacement. */
+  readonly neverVotes: boolean;
   /** The operator is removing the node from the cluster, so it must lose its role immediately. */
   readonly isLeaving: boolean;
   /** The failure domain, such as "rack-2". A node without one is its own domain. */
@@ -49,7 +51,7 @@ export interface PlacementPolicy {
   readonly voters: "auto" | 1 | 3 | 5 | 7;
   /** A voter that is unreachable for this long is replaced by a standby. */
   readonly graceMs: number;
-  /** If there is no standby, an unreachable voter loses its vote after this long. */
+  /** If there is no standby, an unreachable voter loses its vote after this long, provided that three voters remain. */
   readonly shrinkMs: number;
   /** A node replaces another only if it outscores the other node by more than this percentage. */
   readonly swapMarginPercent: number;

@@ -2,13 +2,15 @@ import type { AbsenceRecord, PlannedNode, PlannerInput } from "./plan-types.ts";
 
 /** The unit that the planner's rules work on: a node, or a member whose node or data is gone. */
 export interface Candidate
-  extends Omit<PlannedNode, "formerMemberId" | "presentMs" | "absences" | "isLeaving"> {
+  extends Omit<PlannedNode, "formerMemberId" | "presentMs" | "absences" | "neverVotes" | "isLeaving"> {
   /** How long the replica has been unavailable. 0 while it is available, and infinite if its node has left the cluster. */
   readonly lostMs: number;
   /** True if the member's data is lost, or its node is leaving or has left. The member must then leave the configuration for good. */
   readonly isOver: boolean;
-  /** The node has been ineligible for long enough to lose its role. */
+  /** The node has been ineligible for long enough to lose its role to another node. */
   readonly isUnfit: boolean;
+  /** The operator has decided that the node does not vote: it is leaving, was removed, or has `voter: never`. */
+  readonly isExcluded: boolean;
   /** How much longer the node must stay online before it may vote. See `probationLeftMs`. */
   readonly probationMs: number;
   readonly domain: string;
@@ -45,6 +47,7 @@ export function buildRoster(
       score: node.score,
       ineligible: node.isLeaving ? "it is leaving the cluster" : node.ineligible,
       isUnfit: node.isLeaving || (memberId !== null && node.ineligible !== null && isUnfit(memberId)),
+      isExcluded: node.isLeaving || node.neverVotes,
       probationMs: probationLeftMs(node, absences[node.nodeId], leaderPresentMs, nowMs),
       domain: domainOf(node),
     };
@@ -86,6 +89,7 @@ function goneMember(memberId: string): Candidate {
     score: null,
     ineligible: null,
     isUnfit: false,
+    isExcluded: true,
     probationMs: 0,
     domain: `member ${memberId}`,
   };
