@@ -40,6 +40,8 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
     },
     nodeIds: Array.from({ length: count }, () => Buffer.from(random.bytes(16)).toString("hex")),
     isFaultPhase: () => world.nowMs < faultPhaseMs,
+    openingMs: () => (world.nowMs < faultPhaseMs ? maybe(0.3, 100, 10_000) : 0),
+    onDiscard: () => undefined,
     log: (box, text) => log?.(`${world.nowMs.toFixed(0).padStart(8)} box ${box} ${text}`),
   };
   const expect = random.pick([1, Math.min(3, count), count]);
@@ -93,6 +95,5 @@ function isOneCluster(boxes: readonly SiteBox[]): boolean {
 }
 
 function describe(boxes: readonly SiteBox[]): string {
-  const states = boxes.map(({ number, process }) => `box ${number}: ${process?.status.cluster.health}`);
-  return `after ${SETTLED_MS_MAX} ms the boxes are not one cluster: ${states.join(" / ")}`;
+  return `after ${SETTLED_MS_MAX} ms the boxes are not one cluster: ${boxes.join(" / ")}`;
 }

@@ -1,4 +1,5 @@
 import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { runAvailability } from "./availability-run.ts";
 import { ClusterWatch, isMajorityLeft } from "./checks/cluster-watch.ts";
 import { historyFault } from "./checks/history-fault.ts";
 import { KvWatch } from "./checks/kv-watch.ts";
@@ -53,12 +54,15 @@ const FAULT_PHASE_MS_MIN = 8_000;
 const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
- * Runs one seed: the scenarios of founding, the fence and updates, and then a cluster with a fault phase and a recovery phase. The result depends
- * only on the seed and on the code under test.
+ * Runs one seed: the scenarios of founding, availability, the fence and updates, and then a cluster with a fault phase and a recovery
+ * phase. The result depends only on the seed and on the code under test.
  */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
   const earlyError =
-    (await runFounding(seed, log)) ?? (await runFence(seed, log)) ?? (await runTurns(seed, log));
+    (await runFounding(seed, log)) ??
+    (await runAvailability(seed, log)) ??
+    (await runFence(seed, log)) ??
+    (await runTurns(seed, log));
   const random = new SimRandom(seed);
   const streams = new Map<string, SimRandom>();
   const streamOf = (purpose: string): SimRandom => {

@@ -8,7 +8,7 @@ import type { MemberStorage, Storage, StoreOwner } from "../../../agent/membersh
 import { Membership } from "../../../agent/membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../../../agent/membership/view/agent-status.ts";
 import { Services } from "../../../agent/membership/view/service.ts";
-import { NO_NOTE } from "../../../agent/placement/score-note.ts";
+import { NO_NOTE, type ScoreNote } from "../../../agent/placement/score-note.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
@@ -21,6 +21,7 @@ import type { FaultMix } from "../faults/fault-mix.ts";
 import { WrongResults } from "../faults/wrong-results.ts";
 import { ModelStore } from "./model-store.ts";
 import { ModelWork } from "./model-work.ts";
+import { OBJECT_KIND } from "./object-kind.ts";
 import { SimClock } from "./sim-clock.ts";
 import { SimDiskSpace } from "./sim-disk-space.ts";
 import type { SimNetwork } from "./sim-network.ts";
@@ -29,10 +30,10 @@ import { SimTransport } from "./sim-transport.ts";
 import { SiteDirectory, SiteDisk } from "./site-directory.ts";
 import type { World } from "./world.ts";
 
-const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
+const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000, idleHeartbeatMs: 1_000 };
 /** How often a box polls the presence of the others. */
 const HEAR_MS = 200;
-/** How long a broker keeps the presence of a hung process. */
+/** How long a broker keeps the presence of a box that hangs or has lost power. */
 const KEEPALIVE_MS = 5_000;
 const SERVICE_RESTART_MS = 2_000;
 
@@ -45,10 +46,20 @@ export interface Site {
   readonly boxes: readonly SiteBox[];
   readonly nodeIds: readonly string[];
   readonly isFaultPhase: () => boolean;
+  /** Returns how long a box takes to open its storage. The box already announces its presence meanwhile. */
+  readonly openingMs: () => number;
+  /** Called when a box gives up its member and that member's data. */
+  readonly onDiscard: (box: SiteBox) => void;
   readonly log: (box: number, text: string) => void;
 }
 
-/** A brand-new box with a real `Membership`. No cluster has been founded yet. */
+interface Crash {
+  readonly isPowerCut?: boolean;
+  /** With `disk`, the box keeps nothing but its key. */
+  readonly loses?: "log" | "disk" | null;
+}
+
+/** A box with a real `Membership`. It starts brand-new, without a cluster. */
 export class SiteBox {
   readonly number: number;
   readonly expect: number;
@@ -57,13 +68,16 @@ export class SiteBox {
   readonly #disk: SiteDisk;
   #process: SiteProcess | null = null;
   #starts = 0;
-  #hangsSinceMs = 0;
+  #silentSinceMs = 0;
+  /** The presence that outlives a power cut, because no socket closes. */
+  #lingering: PresenceBody | null = null;
+  #ineligibleUntilMs = 0;
 
   constructor(number: number, expect: number, site: Site) {
     this.number = number;
     this.expect = expect;
     this.#site = site;
-    this.#disk = new SiteDisk(site.nodeIds[number] ?? "");
+    this.#disk = new SiteDisk(site.nodeIds[number] ?? "", () => site.onDiscard(this));
     this.clock = new SimClock(site.world, { rate: 1, offsetMs: site.random.between(0, 1e6) });
   }
 
@@ -77,14 +91,33 @@ export class SiteBox {
     return this.#disk.record.clusterId;
   }
 
+  get memberId(): string {
+    return this.#disk.data.memberId;
+  }
+
+  /** True while its agent runs, and has opened its storage. */
+  get isUp(): boolean {
+    return this.#process?.isOpen === true && !this.clock.isPaused;
+  }
+
+  get note(): ScoreNote {
+    const isOnBattery = this.#site.world.nowMs < this.#ineligibleUntilMs;
+    return { ...NO_NOTE, score: 50, ineligible: isOnBattery ? ["on-battery"] : [] };
+  }
+
+  toString(): string {
+    return `box ${this.number}: ${this.#process?.status.cluster.health ?? "off"}`;
+  }
+
   get starts(): number {
     return this.#starts;
   }
 
   /** The presence that other boxes see. Null once they know that this box is gone. */
   get announced(): PresenceBody | null {
-    const hangsMs = this.clock.isPaused ? this.#site.world.nowMs - this.#hangsSinceMs : 0;
-    return hangsMs > KEEPALIVE_MS ? null : (this.#process?.announced ?? null);
+    const isSilent = this.#process === null || this.clock.isPaused;
+    if (isSilent && this.#site.world.nowMs - this.#silentSinceMs > KEEPALIVE_MS) return null;
+    return this.#process === null ? this.#lingering : this.#process.announced;
   }
 
   start(): void {
@@ -95,27 +128,35 @@ export class SiteBox {
     this.#process.run();
   }
 
-  /** Cuts the power or kills the process. The box returns after `awayMs`, possibly with nothing but its key. */
-  crash(awayMs: number, { isPowerCut = true, isWiped = false } = {}): void {
+  /** Cuts the power or kills the process. The box returns after `awayMs`. */
+  crash(awayMs: number, { isPowerCut = true, loses = null }: Crash = {}): void {
     if (this.#process === null) return;
     const { network, random, world, log } = this.#site;
     log(
       this.number,
-      `${isPowerCut ? "loses power" : "ends"} for ${Math.round(awayMs)} ms${isWiped ? ", and its disk" : ""}`,
+      `${isPowerCut ? "loses power" : "ends"} for ${Math.round(awayMs)} ms${loses ? `, and its ${loses}` : ""}`,
     );
+    this.#lingering = isPowerCut ? this.announced : null;
+    this.#silentSinceMs = world.nowMs;
     this.#process.died();
     this.#process = null;
     network.attach(this.number, null);
     this.clock.wake();
     this.#disk.data.crash(random, isPowerCut);
-    if (isWiped) this.#disk.wipe();
+    if (loses === "log") this.#disk.data.loseLog();
+    if (loses === "disk") this.#disk.wipe();
     world.at(awayMs, this.number, () => this.start());
   }
 
   hang(ms: number): void {
     this.#site.log(this.number, `hangs for ${Math.round(ms)} ms`);
-    this.#hangsSinceMs = this.#site.world.nowMs;
+    if (this.#process !== null && !this.clock.isPaused) this.#silentSinceMs = this.#site.world.nowMs;
     this.clock.pause(ms);
+  }
+
+  becomeIneligible(ms: number): void {
+    this.#site.log(this.number, `runs on battery for ${Math.round(ms)} ms`);
+    this.#ineligibleUntilMs = this.#site.world.nowMs + ms;
   }
 
   /** Called just before and just after a write becomes durable, where a fault may strike. */
@@ -133,7 +174,7 @@ export class SiteBox {
     const { random } = this.#site;
     const ms = random.magnitude(msMin, 60_000);
     if (random.isTrue(0.4)) this.hang(ms);
-    else this.crash(ms, { isPowerCut: random.isTrue(0.8), isWiped: random.isTrue(0.1) });
+    else this.crash(ms, { isPowerCut: random.isTrue(0.8), loses: random.isTrue(0.1) ? "disk" : null });
   }
 
   failed(process: SiteProcess, error: unknown): void {
@@ -215,7 +256,6 @@ class SiteProcess implements MemberStorage {
     };
     const onFailed = (error: unknown): void => box.failed(this, error);
     const space = new SimDiskSpace(random, () => false);
-    const note = { ...NO_NOTE, score: 50 };
     const scope = new Scope(clock, onFailed);
     this.#membership = new Membership({
       scope,
@@ -229,7 +269,9 @@ class SiteProcess implements MemberStorage {
       bus: this.#bus as unknown as Bus,
       diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: {
-        note,
+        get note() {
+          return box.note;
+        },
         report: { score: 50, legs: [], mayVote: true, obstacles: [], labels: {} } as never,
       },
       brokers: () => [],
@@ -245,6 +287,18 @@ class SiteProcess implements MemberStorage {
     return this.#membership.status();
   }
 
+  get isOpen(): boolean {
+    return this.#opened !== null;
+  }
+
+  /** Resolves once a write through this process is acknowledged. Rejects like `ObjectsService.write`. */
+  async write(timeoutMs: number): Promise<void> {
+    const key = { kind: OBJECT_KIND, namespace: "", name: "sale" };
+    await this.#membership.objects.write([{ kind: "put", key, body: Uint8Array.of(1), revision: null }], {
+      timeoutMs,
+    });
+  }
+
   run(): void {
     this.#hear();
     this.#membership.start().catch((error: unknown) => this.#box.failed(this, error));
@@ -256,7 +310,8 @@ class SiteProcess implements MemberStorage {
 
   async open({ onFailed = () => undefined }: StoreOwner): Promise<Storage> {
     const { data } = this.#disk;
-    const { random, isFaultPhase, disk: mix } = this.#site;
+    const { random, isFaultPhase, openingMs, disk: mix } = this.#site;
+    await this.#wait(openingMs());
     data.disk.onCall = diskFaults({
       ...{ random, isFaultPhase, isFull: () => false, wait: (ms) => this.#wait(ms) },
       mix: { ...mix, failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },

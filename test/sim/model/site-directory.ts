@@ -33,6 +33,7 @@ const NEW = {
 /** A box's persistent state (`DataDirectory`), which outlives its processes. */
 export class SiteDisk {
   readonly data: NodeData;
+  readonly onDiscard: () => void;
   record: {
     readonly clusterId: string | null;
     readonly follows: string | null;
@@ -41,7 +42,8 @@ export class SiteDisk {
     readonly rejoin: "emptying" | "empty" | "begun" | null;
   } = NEW;
 
-  constructor(nodeId: string) {
+  constructor(nodeId: string, onDiscard: () => void) {
+    this.onDiscard = onDiscard;
     this.data = new NodeData(nodeId, { events: 100, bytes: 10_000 });
   }
 
@@ -135,6 +137,7 @@ export class SiteDirectory implements Kept {
     _random: Random,
     { leavesCluster = false, follows = null }: Renewal = {},
   ): Promise<string> {
+    this.#disk.onDiscard();
     const left = leavesCluster && { clusterId: null, hasOtherMembers: false, follows };
     await this.#write({ ...left, promisedTo: null, rejoin: "emptying" }, () => this.#disk.data.renew());
     this.#disk.data.clear();

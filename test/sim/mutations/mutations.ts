@@ -1,6 +1,7 @@
 import { FENCE_MUTATIONS } from "./fence-mutations.ts";
 import { KV_MUTATIONS } from "./kv-mutations.ts";
 import { LOG_MUTATIONS } from "./log-mutations.ts";
+import { MEMBERSHIP_MUTATIONS } from "./membership-mutations.ts";
 import type { Mutation } from "./mutation.ts";
 import { RAFT_MUTATIONS } from "./raft-mutations.ts";
 import { REPLICA_MUTATIONS } from "./replica-mutations.ts";
@@ -11,6 +12,7 @@ export const MUTATIONS: readonly Mutation[] = [
   ...RAFT_MUTATIONS,
   ...LOG_MUTATIONS,
   ...REPLICA_MUTATIONS,
+  ...MEMBERSHIP_MUTATIONS,
   ...KV_MUTATIONS,
   ...FENCE_MUTATIONS,
   ...TURN_MUTATIONS,
