@@ -6,7 +6,7 @@ import { runTool } from "./run-tool.ts";
 
 /**
  * The pods of a box are attached to a bridge. A packet for another box's pod is routed to that box unchanged, without a tunnel or NAT. Only
- * traffic that leaves the cluster is masqueraded.
+ * traffic that leaves the cluster is masqueraded. Other hosts reach pods only through node ports, load balancers and host ports.
  */
 
 /** The protocol number that marks our routes (rtnetlink(7)). No routing daemon uses it. */
@@ -15,9 +15,20 @@ const TABLE = "ip trivet";
 /** The table of the add-on `network-policy`. */
 export const POLICY_TABLE = "inet trivet-policy";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+/** kube-proxy sets this bit in the mark of the packets that it wants masqueraded. */
+const MASQUERADE_MARK = "0x4000";
 
 /** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
-export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }: BoxSpec): Promise<void> {
+export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
+  const { subnet, others, reservedPorts, addons } = spec;
+  const address = bridgeAddressOf(subnet);
+  // The firewall comes first, so that the box never forwards without it, even if a later step fails.
+  await replaceTable(TABLE, [
+    dropStrangers(spec),
+    sendAsThisBox(spec),
+    masquerade(`ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`),
+    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, address, reservedPorts)),
+  ]);
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
   for (const path of [
@@ -27,7 +38,6 @@ export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }:
   ])
     await writeFile(path, "1");
 
-  const address = bridgeAddressOf(subnet);
   const bridge = await findBridge();
   // A missing bridge means a fresh start. Block the pods' traffic until the add-on replaces this table with their policies.
   if (!bridge && addons.includes("network-policy"))
@@ -57,10 +67,6 @@ export async function setUpPodNetwork({ subnet, others, reservedPorts, addons }:
     `address replace ${address}/24 dev ${POD_BRIDGE}`,
     `link set ${POD_BRIDGE} up`,
     ...[...routes].map(([network, nextHop]) => `route replace ${network} ${nextHop} proto ${PROTOCOL}`),
-  ]);
-  await replaceTable(TABLE, [
-    masquerade(`ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`),
-    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, address, reservedPorts)),
   ]);
   await setForwarding(POD_BRIDGE, true);
 }
@@ -110,6 +116,36 @@ export function masquerade(match: string): string {
   return chain("postrouting", [
     "type nat hook postrouting priority srcnat",
     `${match} ip daddr != 224.0.0.0/4 masquerade`,
+  ]);
+}
+
+/**
+ * Returns an nft chain that lets only the boxes and their pods send to the addresses of pods and Services. The chain runs before DNAT, where
+ * a packet for a node port or a load balancer still has a box's address, as does the reply to a masqueraded connection.
+ */
+function dropStrangers({ others }: BoxSpec): string {
+  return chain("strangers", [
+    "type filter hook prerouting priority raw",
+    `ip daddr != { ${POD_NETWORK}, ${SERVICE_NETWORK} } accept`,
+    `iifname { lo, ${POD_BRIDGE} } accept`,
+    ...others.map(({ address, subnet }) => `ip saddr { ${address}, ${podNetworkOf(subnet)} } accept`),
+    // A box whose LAN overlaps these ranges must stay reachable, so that it can report the mistake.
+    "fib daddr . iif type local accept",
+    "counter drop",
+  ]);
+}
+
+/**
+ * Returns an nft chain that makes this box use its Node's address towards the pods of other boxes, because `dropStrangers` knows only that
+ * address. On a box with several addresses, the kernel might choose another one, both for its own packets and when it masquerades.
+ */
+function sendAsThisBox({ address, subnet }: BoxSpec): string {
+  const toOtherBox = `ip daddr ${POD_NETWORK} ip daddr != ${podNetworkOf(subnet)}`;
+  return chain("to_other_boxes", [
+    "type nat hook postrouting priority srcnat - 10",
+    ...[`ip saddr != ${POD_NETWORK}`, `meta mark & ${MASQUERADE_MARK} != 0`].map(
+      (match) => `${toOtherBox} ${match} snat to ${address} fully-random`,
+    ),
   ]);
 }
 
