@@ -1,6 +1,5 @@
 import { isIPv4 } from "node:net";
 import { isAddress, isHostEntry, isHostName } from "../config/setting-kind.ts";
-import type { Settings } from "../config/settings.ts";
 import {
   bool,
   type Codec,
@@ -49,6 +48,7 @@ export const PORTS = {
   api: 6443,
   sql: 6444,
   kubeletHealth: 10248,
+  proxyMetrics: 10249,
   kubelet: 10250,
   dnsHealth: 10254,
   proxyHealth: 10256,
@@ -60,14 +60,12 @@ export const PORTS = {
 
 const SSH_PORT = 22;
 
-/** Returns the TCP ports that the box needs to stay in its cluster and to be administered. */
-export function reservedPorts({
-  mqtt,
-  http,
-  https,
-  etcd,
-}: Pick<Settings, "mqtt" | "http" | "https" | "etcd">): readonly number[] {
-  const listeners = [mqtt, http, https, etcd].flatMap((listener) => listener?.port || []);
+/**
+ * Returns the TCP ports of SSH, of Kubernetes and of the agents on `boxes`. A port that one agent listens on is reserved on all boxes, since
+ * its clients may use the site address, which any box may hold.
+ */
+export function reservedPorts(boxes: readonly { readonly ports: readonly number[] }[]): readonly number[] {
+  const listeners = boxes.flatMap(({ ports }) => ports);
   return [...new Set([SSH_PORT, ...listeners, ...Object.values(PORTS)])].sort((a, b) => a - b);
 }
 

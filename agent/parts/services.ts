@@ -78,11 +78,12 @@ export async function startServices(core: CoreParts): Promise<void> {
   const api = await add("api", serveApi);
   await add("etcd", serveEtcd);
   const failover = await add("failover", runFailover);
+  await add("devices", (context) => serveDevices(context, fleet));
+  // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
   updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
   await add("kubernetes cleanup", retireKubernetes);
   backups.push(await add("backups", makeBackups));
   await add("stream", (context) => new ClusterStream(context));
-  await add("devices", (context) => serveDevices(context, fleet));
   // The fleet may set `backup-to` at any time, so poll the setting and start the offsite backups once it appears.
   const awaitingSetting = node.scope.child();
   awaitingSetting.every(
@@ -225,7 +226,7 @@ async function runKubernetes(
 ): Promise<KubernetesBox | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
   const { KubernetesBox } = await import("../kubernetes/node/kubernetes-box.ts");
-  const box = new KubernetesBox({
+  const box = await KubernetesBox.start({
     ...node,
     identity: node.data.identity,
     failover,

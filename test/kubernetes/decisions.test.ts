@@ -39,7 +39,7 @@ const newSecret = (): string => deriveSecret(randomBytes(32));
 function rosterOf(...names: readonly string[]): Roster {
   return names.reduce(
     (roster, name, nth) =>
-      withBox(roster, { nodeId: [A, B, C][nth] ?? "", name, address: `192.168.1.${nth + 1}` }),
+      withBox(roster, { nodeId: [A, B, C][nth] ?? "", name, address: `192.168.1.${nth + 1}`, ports: [] }),
     EMPTY_ROSTER,
   );
 }
@@ -47,22 +47,26 @@ function rosterOf(...names: readonly string[]): Roster {
 t.test("withBox() gives each box a permanent, unique name and subnet", async (t) => {
   const roster = rosterOf("raspberrypi", "raspberrypi", "Till_3.");
   t.strictSame(Object.values(roster.boxes), [
-    { name: "raspberrypi", subnet: 1, address: "192.168.1.1" },
-    { name: "raspberrypi-bbbbbb", subnet: 2, address: "192.168.1.2" },
-    { name: "till-3", subnet: 3, address: "192.168.1.3" },
+    { name: "raspberrypi", subnet: 1, address: "192.168.1.1", ports: [] },
+    { name: "raspberrypi-bbbbbb", subnet: 2, address: "192.168.1.2", ports: [] },
+    { name: "till-3", subnet: 3, address: "192.168.1.3", ports: [] },
   ]);
   t.equal(
-    withBox(roster, { nodeId: A, name: "renamed", address: "192.168.1.1" }),
+    withBox(roster, { nodeId: A, name: "renamed", address: "192.168.1.1", ports: [] }),
     roster,
     "nothing to write",
   );
-  t.strictSame(withBox(withRetired(roster, B), { nodeId: B, name: "renamed", address: null }).boxes[B], {
-    ...{ name: "raspberrypi-bbbbbb", subnet: 2, address: "10.42.2.1" },
-  });
+  t.strictSame(
+    withBox(withRetired(roster, B), { nodeId: B, name: "renamed", address: null, ports: [] }).boxes[B],
+    {
+      ...{ name: "raspberrypi-bbbbbb", subnet: 2, address: "10.42.2.1", ports: [] },
+    },
+  );
   const replaced = withBox(withoutBox(roster, A), {
     nodeId: "d".repeat(32),
     name: "raspberrypi",
     address: "192.168.1.9",
+    ports: [],
   });
   t.match(replaced.boxes["d".repeat(32)], { name: /^raspberrypi$/, subnet: 1 });
   for (const { name } of Object.values(
@@ -74,7 +78,7 @@ t.test("withBox() gives each box a permanent, unique name and subnet", async (t)
 t.test("withBox() says when there is no subnet left", async (t) => {
   let roster = EMPTY_ROSTER;
   const add = (nth: number): Roster =>
-    withBox(roster, { nodeId: `${nth}`, name: `box-${nth}`, address: null });
+    withBox(roster, { nodeId: `${nth}`, name: `box-${nth}`, address: null, ports: [] });
   for (let nth = 0; nth < 254; nth++) roster = add(nth);
   t.throws(() => add(254), { code: "too-many-boxes" });
 });

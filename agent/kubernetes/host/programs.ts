@@ -314,7 +314,7 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
-      "metrics-bind-address": "127.0.0.1:10249",
+      "metrics-bind-address": `127.0.0.1:${PORTS.proxyMetrics}`,
       // Leave the size of the conntrack table to the kernel, which scales it to the box's memory.
       "conntrack-max-per-core": 0,
       "oom-score-adj": 0,

@@ -41,6 +41,7 @@ import {
 import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import type { KubeClient } from "./kube-client.ts";
+import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { serveVolumeDeletion } from "./local-path.ts";
 import { deletePods, drain } from "./move-pods.ts";
@@ -109,6 +110,7 @@ export class KubernetesBox implements Service {
   readonly routes: readonly ServiceRoute[];
   /** `#options.scope` is a child scope, so that it can be closed when the box leaves its cluster. */
   readonly #options: KubernetesBoxOptions & LoopContext;
+  readonly #ports: readonly number[];
   readonly #secrets: KnownSecrets;
   readonly #secretKeys: SecretKeys;
   readonly #addresses = new AddressChoice();
@@ -126,7 +128,13 @@ export class KubernetesBox implements Service {
   /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
   #leave: "draining" | "leaving" | null = null;
 
-  constructor(options: KubernetesBoxOptions) {
+  /** Call this after the agent has opened its listeners, because it reserves their ports. */
+  static async start(options: KubernetesBoxOptions): Promise<KubernetesBox> {
+    return new KubernetesBox(options, await findListeningPorts());
+  }
+
+  private constructor(options: KubernetesBoxOptions, ports: readonly number[]) {
+    this.#ports = ports;
     const scope = options.scope.child();
     const onChange = (): void => this.reconcileSoon();
     const loop = { ...options, scope, onChange, reconciler: new Reconciler(options, onChange) };
@@ -297,7 +305,7 @@ export class KubernetesBox implements Service {
     });
     const secrets = this.#secrets;
     const secret = secrets.settled();
-    const self = { nodeId, name: settings.name, address, addons: settings.addons };
+    const self = { nodeId, name: settings.name, address, ports: this.#ports, addons: settings.addons };
     const isEnrolled = known !== undefined && withBox(roster, self) === roster;
     const isCertified = secret === null || secrets.find(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
@@ -348,7 +356,7 @@ export class KubernetesBox implements Service {
       addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
-      reservedPorts: reservedPorts(settings),
+      reservedPorts: reservedPorts(Object.values(roster.boxes)),
       runsControllers,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };

@@ -49,6 +49,7 @@ export function reconcileCluster(cluster: Cluster): void {
     ...apiEndpoints(boxes),
     ...baseObjects(),
     ...workloadPolicy(spec.reservedPorts),
+    ...nodePortPolicy(spec.reservedPorts),
     ...API_SERVICE_POLICY,
     ...localServices(Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
@@ -167,6 +168,9 @@ interface ServicePort {
   readonly targetPort: number;
 }
 
+/** Exempts objects that are being deleted, so that finalizers can still be removed from objects that predate a policy. */
+const NOT_DELETED = { name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" };
+
 /** Returns an admission policy that rejects workloads that pass Pod Security but could still harm a box. */
 function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
   const resources = ["pods", "deployments", "daemonsets", "statefulsets", "jobs"];
@@ -181,8 +185,7 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
     "trivet-workloads",
     { apiGroups: ["", "apps", "batch"], operations: ["CREATE", "UPDATE"], resources },
     {
-      // Exempt objects that are being deleted, so that finalizers can still be removed from objects that predate this policy.
-      matchConditions: [{ name: "not-deleted", expression: "!has(object.metadata.deletionTimestamp)" }],
+      matchConditions: [NOT_DELETED],
       variables: Object.entries(variables).map(([name, expression]) => ({ name, expression })),
       validations: [
         // Each box's firewall already protects these ports, but silently. This rule gives the user an error message.
@@ -199,6 +202,28 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
           expression:
             "variables.isPrivileged || !variables.pod.?priorityClassName.orValue('').startsWith('system-')",
           message: `A system priority can evict the pods of all namespaces. ${advice}`,
+        },
+      ],
+    },
+  );
+}
+
+/**
+ * Returns an admission policy that keeps node ports off `ports`. The firewall alone is not enough: kube-proxy refuses connections to a node
+ * port without endpoints, and itself listens on a health check's port.
+ */
+function nodePortPolicy(ports: readonly number[]): readonly Manifest[] {
+  const wanted =
+    "object.spec.?ports.orValue([]).map(p, p.protocol == 'TCP', p.?nodePort.orValue(0)) + [object.spec.?healthCheckNodePort.orValue(0)]";
+  return policy(
+    "trivet-node-ports",
+    { apiGroups: [""], operations: ["CREATE", "UPDATE"], resources: ["services"] },
+    {
+      matchConditions: [NOT_DELETED],
+      validations: [
+        {
+          expression: `!(${wanted}).exists(port, port in [${ports.join()}])`,
+          message: `The boxes need TCP ports ${ports.join(", ")} themselves. Use another node port.`,
         },
       ],
     },

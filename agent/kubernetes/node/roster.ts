@@ -30,6 +30,8 @@ export interface StoredKey {
 }
 
 interface RosterBox extends BoxPlace {
+  /** The TCP ports that the box's agent listens on. */
+  readonly ports: readonly number[];
   /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
   readonly isRetired?: true;
   /** The box's setting `addons`, if it is set. */
@@ -74,10 +76,11 @@ export function withBox(
     readonly nodeId: string;
     readonly name: string;
     readonly address: string | null;
+    readonly ports: readonly number[];
     readonly addons?: readonly string[] | null;
   },
 ): Roster {
-  const { nodeId, name, address, addons } = wanted;
+  const { nodeId, name, address, ports, addons } = wanted;
   const known = roster.boxes[nodeId];
   const others = Object.values(roster.boxes);
   const subnet = known?.subnet ?? freeSubnet(others);
@@ -85,6 +88,7 @@ export function withBox(
     name: known?.name ?? freeName(name, nodeId, others),
     subnet,
     address: addressOr(address, subnet),
+    ports,
     ...(addons && { addons }),
   };
   if (isDeepStrictEqual(known, box)) return roster;
