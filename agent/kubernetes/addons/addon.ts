@@ -6,5 +6,11 @@ export interface AddonContext extends Omit<LoopContext, "nodeId">, AddonsConfig 
   readonly client: KubeClient;
 }
 
-/** Starts an add-on. The returned function runs in each round of the reconcile loop, and returns true if the add-on works. */
-export type StartAddon = (context: AddonContext) => () => boolean;
+export interface AddonState {
+  readonly isWorking: boolean;
+  /** One message for each object that the add-on cannot serve, including what to do about it. */
+  readonly problems?: readonly string[];
+}
+
+/** Starts an add-on. The returned function runs in each round of the reconcile loop. */
+export type StartAddon = (context: AddonContext) => () => AddonState;

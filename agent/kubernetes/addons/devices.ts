@@ -82,7 +82,7 @@ export const startDevices: StartAddon = (context) => {
         Number.POSITIVE_INFINITY,
       ),
     );
-    return patterns.isKnown && [...reads, ...states].every((state) => state === "done");
+    return { isWorking: patterns.isKnown && [...reads, ...states].every((state) => state === "done") };
   };
 };
 

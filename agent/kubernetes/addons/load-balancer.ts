@@ -32,7 +32,7 @@ export const startLoadBalancer: StartAddon = (context) => {
           [conflict, service.metadata.uid, service.status],
           () => update(context, service, conflict),
         );
-    return services.isKnown && siteAddress !== null;
+    return { isWorking: services.isKnown && siteAddress !== null };
   };
 };
 

@@ -10,6 +10,7 @@ import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
 import { PORTS, type ProgramAddon } from "../box-spec.ts";
 import type { AddonsConfig } from "../host/programs.ts";
+import type { AddonsStatus } from "../node/addons.ts";
 import { KubeClient } from "../node/kube-client.ts";
 import { Reconciler } from "../node/reconciler.ts";
 import type { StartAddon } from "./addon.ts";
@@ -51,16 +52,18 @@ const reconciler = new Reconciler({ clock, logger }, onChange);
 const context = { ...config, scope, clock, logger, random, client, reconciler, onChange };
 const started = config.addons.map((name) => ({ name, reconcile: ADDONS[name](context) }));
 
-let working: readonly string[] = [];
+let status: AddonsStatus = { working: [], problems: [] };
 const rounds = scope.every(BUSY_MS, () => {
-  working = started.flatMap(({ name, reconcile }) => (reconcile() ? [name] : []));
+  const states = started.map(({ name, reconcile }) => ({ name, ...reconcile() }));
+  const working = states.flatMap(({ name, isWorking }) => (isWorking ? [name] : []));
+  status = { working, problems: states.flatMap(({ problems = [] }) => problems) };
   reconciler.sweep();
   return working.length === started.length ? STEADY_MS : BUSY_MS;
 });
 
 const tls = { cert: read("server.pem"), key: read("server.pem"), ca: read("front-proxy-authority.pem") };
 createServer({ ...tls, requestCert: true, rejectUnauthorized: false }, (request, response) => {
-  if (request.url === "/working") response.end(JSON.stringify(working));
+  if (request.url === "/status") response.end(JSON.stringify(status));
   // Only API servers have a certificate from the front proxy's CA, and they authorize the user before they forward a request.
   else if ((request.socket as TLSSocket).authorized) void serveMetrics(client, request, response);
   else response.writeHead(401).end();

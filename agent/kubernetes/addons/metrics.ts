@@ -27,11 +27,10 @@ interface Summary {
 }
 
 /** Reports the add-on as working once a request for the metrics API succeeds through the API server. */
-export const startMetrics: StartAddon =
-  ({ reconciler, client }) =>
-  () =>
-    reconciler.ensure("reach the metrics API", null, () => client.request("GET", `/apis/${GROUP}`)) ===
-    "done";
+export const startMetrics: StartAddon = ({ reconciler, client }) => {
+  const request = () => client.request("GET", `/apis/${GROUP}`);
+  return () => ({ isWorking: reconciler.ensure("reach the metrics API", null, request) === "done" });
+};
 
 /** Responds to one request for the metrics API. Never rejects. */
 export async function serveMetrics(

@@ -1,66 +1,39 @@
-import { POD_BRIDGE } from "../../discovery/served-networks.ts";
-import { type BoxSpec, bridgeAddressOf, podNetworkOf } from "../box-spec.ts";
-import { chain, POLICY_TABLE, replaceTable } from "../host/pod-network.ts";
-import { KubeMirror, type KubeObject } from "../node/kube-client.ts";
-import type { Pod as KubePod } from "../node/move-pods.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { POLICY_TABLE, replaceTable } from "../host/pod-network.ts";
+import { KubeMirror } from "../node/kube-client.ts";
 import type { StartAddon } from "./addon.ts";
+import {
+  buildAllowChains,
+  buildIsolation,
+  type Cluster,
+  ENTRIES_MAX,
+  toPod,
+  toPolicy,
+} from "./policy-rules.ts";
 
-/** Enforces NetworkPolicies with one nft table per box. Each box filters what its own pods send and receive. */
-
-type Labels = Readonly<Record<string, string>>;
-
-interface Selector {
-  readonly matchLabels?: Labels;
-  readonly matchExpressions?: readonly {
-    readonly key: string;
-    readonly operator: string;
-    readonly values?: readonly string[];
-  }[];
-}
-
-interface Peer {
-  readonly podSelector?: Selector;
-  readonly namespaceSelector?: Selector;
-  readonly ipBlock?: { readonly cidr: string; readonly except?: readonly string[] };
-}
-
-interface Port {
-  readonly protocol: string;
-  readonly port?: number | string;
-  readonly endPort?: number;
-}
-
-interface Rule {
-  readonly from?: readonly Peer[];
-  readonly to?: readonly Peer[];
-  readonly ports?: readonly Port[];
-}
-
-interface Policy extends KubeObject {
-  readonly spec: {
-    readonly podSelector?: Selector;
-    readonly policyTypes: readonly string[];
-    readonly ingress?: readonly Rule[];
-    readonly egress?: readonly Rule[];
-  };
-}
-
-type Pod = NonNullable<ReturnType<typeof toPod>>;
-
-interface Cluster {
-  readonly policies: readonly Policy[];
-  readonly pods: readonly Pod[];
-  readonly namespaces: readonly KubeObject[];
-}
+/**
+ * Enforces NetworkPolicies with one nft table per box. Each box filters what its own pods send and receive.
+ *
+ * A policy isolates the pods that it selects, and allows some of their traffic. The isolation is always installed. What a policy allows is
+ * left out if it is too large, or if nft rejects it. So such a policy fails closed, and only for its own pods.
+ */
 
 /** How often the table is rewritten, in case another program has flushed the firewall. */
 const REPAIR_MS = 60_000;
+/** A namespace's share of the table, as nft text. The time to load a table grows faster than its size, and delays every new pod. */
+const NAMESPACE_BYTES_MAX = 256 * 1024;
+
+/** The nft chains for what one policy allows. */
+interface Allowance {
+  readonly id: string;
+  readonly chains: readonly string[];
+}
 
 export const startNetworkPolicy: StartAddon = (context) => {
   const policies = new KubeMirror({
     ...context,
     path: "/apis/networking.k8s.io/v1/networkpolicies",
-    read: (policy: Policy) => policy,
+    read: toPolicy,
   });
   const namespaces = new KubeMirror({
     ...context,
@@ -73,163 +46,83 @@ export const startNetworkPolicy: StartAddon = (context) => {
     fieldSelector: "status.phase!=Succeeded,status.phase!=Failed",
     read: toPod,
   });
-  let isEnforced = false;
+  let isWorking = false;
+  let rejected: readonly string[] = [];
   return () => {
-    if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return false;
-    const chains = buildChains(
-      { policies: policies.all, namespaces: namespaces.all, pods: pods.all },
-      context,
-    );
+    if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return { isWorking };
+    const local = pods.all.filter(({ node }) => node === context.name);
+    const cluster = { policies: policies.all, namespaces: namespaces.all, pods: pods.all, local };
+    const isolation = buildIsolation(cluster, context.subnet);
+    const { allowances, oversized } = buildAllowances(cluster);
+    const update = async (): Promise<void> => {
+      rejected = await install(isolation, allowances);
+    };
     const state = context.reconciler.ensure(
       "update the firewall",
-      chains,
-      () => replaceTable(POLICY_TABLE, chains),
+      [isolation, allowances],
+      update,
       REPAIR_MS,
     );
-    if (state !== "running") isEnforced = state === "done";
-    return isEnforced;
+    if (state !== "running") isWorking = state === "done";
+    return { isWorking, problems: [...rejected, ...oversized] };
   };
 };
 
-/** `address` is empty until the kubelet has published it, which it does only after the pod's `postStart` hooks have run. */
-function toPod({ metadata: { namespace, labels }, spec, status: { podIP: address = "" } }: KubePod) {
-  const ports = [...spec.containers, ...(spec.initContainers ?? [])].flatMap(({ ports = [] }) => ports);
-  return spec.hostNetwork ? null : { namespace, labels, node: spec.nodeName, address, ports };
-}
-
-function buildChains(
-  cluster: Cluster,
-  { name, subnet }: Pick<BoxSpec, "name" | "subnet">,
-): readonly string[] {
-  if (cluster.policies.length === 0) return [];
-  const local = cluster.pods.filter(({ node }) => node === name);
-  const [egress, ingress] = [filter("egress", local, cluster), filter("ingress", local, cluster)];
-  const outgoing = [`iifname != ${POD_BRIDGE} accept`, ...egress.rules];
-  // DNS is always allowed, because it has no pod that a policy could select.
-  const dns = `ip daddr ${bridgeAddressOf(subnet)} meta l4proto { tcp, udp } th dport 53 accept`;
-  // These hooks run after DNAT, so a packet sent to a Service is already addressed to a pod. After an `accept`, later chains still run.
-  return [
-    ...egress.chains,
-    ...ingress.chains,
-    chain("egress", ["type filter hook forward priority 1", ...outgoing]),
-    chain("egress_to_box", ["type filter hook input priority 1", dns, ...outgoing]),
-    chain("ingress", [
-      "type filter hook forward priority 2",
-      `ip daddr != ${podNetworkOf(subnet)} accept`,
-      ...ingress.rules,
-    ]),
-  ];
-}
-
-/**
- * Returns the nft rules for what the `local` pods send or receive, and the chains that they jump to. Each rule of a policy gets a chain for
- * its peers and one for its ports, so the table grows with the sum of pods, peers and ports rather than with their product.
- */
-function filter(direction: "ingress" | "egress", local: readonly Pod[], cluster: Cluster) {
-  const [own, other] = direction === "ingress" ? ["ip daddr", "ip saddr"] : ["ip saddr", "ip daddr"];
-  // A pod can always reach itself, even through a Service.
-  const toItself = matchSet(
-    "ip saddr . ip daddr",
-    addressesOf(local).map((address) => `${address} . ${address}`),
-  );
-  const rules = ["ct state established,related accept", ...toItself.map((match) => `${match} accept`)];
-  const chains: string[] = [];
-  const isolated = new Set<Pod>();
-  for (const { metadata, spec } of cluster.policies) {
-    if (!spec.policyTypes.some((type) => type.toLowerCase() === direction)) continue;
-    const selected = local.filter(
-      ({ namespace, labels }) => namespace === metadata.namespace && selects(spec.podSelector, labels),
-    );
-    for (const pod of selected) isolated.add(pod);
-    for (const match of matchSet(own, addressesOf(selected)))
-      for (const { from, to, ports = [] } of spec[direction] ?? []) {
-        const [id, peers] = [`${direction}_${chains.length}`, from ?? to ?? []];
-        const byPeer =
-          peers.length > 0
-            ? peers.flatMap((peer) => matchPeer(peer, other, metadata.namespace, cluster))
-            : [""];
-        const byPort = ports.length > 0 ? ports.flatMap((port) => matchPort(port, cluster.pods)) : [""];
-        chains.push(
-          chain(
-            `${id}_ports`,
-            byPort.map((port) => `${port} accept`),
-          ),
-          chain(
-            id,
-            byPeer.map((peer) => `${peer} jump ${id}_ports`),
-          ),
-        );
-        rules.push(`${match} jump ${id}`);
-      }
+/** Returns the allowances that fit, and a message for each other policy. Small policies go first, so a large one cannot displace them. */
+function buildAllowances(cluster: Cluster) {
+  const allowances: Allowance[] = [];
+  const oversized: string[] = [];
+  const usedBytes = new Map<string, number>();
+  const policies = cluster.policies.toSorted((a, b) => a.entries - b.entries || (a.id < b.id ? -1 : 1));
+  for (const policy of policies) {
+    const { id, namespace, entries } = policy;
+    const chains = buildAllowChains(policy, `policy_${allowances.length}`, cluster);
+    const bytes = chains.reduce((sum, { length }) => sum + length, usedBytes.get(namespace) ?? 0);
+    if (entries > ENTRIES_MAX)
+      oversized.push(
+        describeFailure(id, `It has more than ${ENTRIES_MAX} rules, peers, exceptions and ports`),
+      );
+    else if (bytes > NAMESPACE_BYTES_MAX)
+      oversized.push(describeFailure(id, "The policies of its namespace need too many firewall rules"));
+    else if (chains.length > 0) {
+      allowances.push({ id, chains });
+      usedBytes.set(namespace, bytes);
+    }
   }
-  // A starting pod's address is not known yet. Unknown addresses are normally blocked, so that a policy applies from a pod's first packet.
-  // But if no policy selects any starting pod, unknown addresses are accepted, because a `postStart` hook may need the network.
-  const starting = local.filter(({ address }) => address === "");
-  if (starting.length > 0 && !starting.some((pod) => isolated.has(pod)))
-    rules.push(
-      ...matchSet(own, addressesOf([...isolated])).map((match) => `${match} drop`),
-      "meta nfproto ipv4 accept",
-    );
-  else
-    rules.push(
-      ...matchSet(own, addressesOf(local.filter((pod) => !isolated.has(pod)))).map(
-        (match) => `${match} accept`,
-      ),
-    );
-  return { rules: [...rules, "drop"], chains };
+  return { allowances, oversized };
 }
 
-/** Returns an nft expression that compares `field` with the peer's addresses, or none if there are no such addresses. */
-function matchPeer(
-  { ipBlock, podSelector, namespaceSelector }: Peer,
-  field: string,
-  home: string | undefined,
-  cluster: Cluster,
-): readonly string[] {
-  if (ipBlock) {
-    // Strip leading zeros and skip IPv6 blocks. Kubernetes accepts both, but one address that nft rejects would fail every table update.
-    const blocks = [ipBlock.cidr, ...(ipBlock.except ?? [])].map((cidr) => cidr.replace(/\b0+(?=\d)/g, ""));
-    return blocks.some((cidr) => cidr.includes(":")) ? [] : [`${field} ${blocks.join(` ${field} != `)}`];
-  }
-  const namespaces = namespaceSelector
-    ? cluster.namespaces
-        .filter(({ metadata }) => selects(namespaceSelector, metadata.labels))
-        .map(({ metadata }) => metadata.name)
-    : [home];
-  const peers = cluster.pods.filter(
-    ({ namespace, labels }) => namespaces.includes(namespace) && selects(podSelector, labels),
-  );
-  return matchSet(field, addressesOf(peers));
+/** Replaces the table, and resolves with a message for each allowance that nft rejects. Rejects if even `isolation` alone fails. */
+async function install(
+  isolation: readonly string[],
+  allowances: readonly Allowance[],
+): Promise<readonly string[]> {
+  const load = (some: readonly Allowance[], isDryRun: boolean): Promise<void> =>
+    replaceTable(POLICY_TABLE, [...isolation, ...some.flatMap(({ chains }) => chains)], { isDryRun });
+  const accepted: Allowance[] = [];
+  const rejected: string[] = [];
+  const bisect = async (some: readonly Allowance[]): Promise<void> => {
+    try {
+      await load([...accepted, ...some], true);
+      accepted.push(...some);
+    } catch (error) {
+      if (some.length > 1) {
+        const half = Math.floor(some.length / 2);
+        await bisect(some.slice(0, half));
+        await bisect(some.slice(half));
+      } else
+        rejected.push(...some.map(({ id }) => describeFailure(id, messageOf(error).replace(/\n.*/s, ""))));
+    }
+  };
+  await load(allowances, false).catch(async () => {
+    // If nft does not work at all, no policy is to blame.
+    await load([], true);
+    await bisect(allowances);
+    await load(accepted, false);
+  });
+  return rejected;
 }
 
-/** Returns the nft expression for a port, if any. A named port is matched by address and number, since its number may differ by pod. */
-function matchPort({ protocol, port, endPort }: Port, pods: readonly Pod[]): readonly string[] {
-  const transport = protocol.toLowerCase();
-  if (port === undefined) return [`meta l4proto ${transport}`];
-  if (typeof port === "number")
-    return [`${transport} dport ${endPort && endPort > port ? `${port}-${endPort}` : port}`];
-  const pairs = pods.flatMap(({ address, ports }) =>
-    ports
-      .filter((each) => address && each.name === port && each.protocol === protocol)
-      .map(({ containerPort }) => `${address} . ${containerPort}`),
-  );
-  return matchSet(`ip daddr . ${transport} dport`, pairs);
-}
-
-function addressesOf(pods: readonly Pod[]): readonly string[] {
-  return pods.flatMap(({ address }) => address || []);
-}
-
-function matchSet(field: string, values: readonly string[]): readonly string[] {
-  return values.length > 0 ? [`${field} { ${[...new Set(values)].sort().join(", ")} }`] : [];
-}
-
-function selects({ matchLabels = {}, matchExpressions = [] }: Selector = {}, labels: Labels = {}): boolean {
-  return (
-    Object.entries(matchLabels).every(([key, value]) => labels[key] === value) &&
-    matchExpressions.every(({ key, operator, values }) => {
-      const isPresent = Object.hasOwn(labels, key) && (values?.includes(labels[key] ?? "") ?? true);
-      return isPresent === (operator === "In" || operator === "Exists");
-    })
-  );
+function describeFailure(id: string, reason: string): string {
+  return `Cannot install the NetworkPolicy ${id}, so it isolates its pods and allows nothing. ${reason}. Simplify or delete the policy.`;
 }

@@ -167,12 +167,16 @@ export function chain(name: string, lines: readonly string[]): string {
 }
 
 /** Replaces an nft table atomically, or deletes it if there are no chains. `name` begins with the address family. */
-export async function replaceTable(name: string, chains: readonly string[]): Promise<void> {
+export async function replaceTable(
+  name: string,
+  chains: readonly string[],
+  { isDryRun = false } = {},
+): Promise<void> {
   // Create the table first, so that the delete cannot fail.
   const lines = [
     `table ${name}`,
     `delete table ${name}`,
     ...(chains.length > 0 ? [`table ${name} {`, ...chains, "}"] : []),
   ];
-  await runTool("nft", ["-f", "-"], `${lines.join("\n")}\n`);
+  await runTool("nft", [...(isDryRun ? ["--check"] : []), "-f", "-"], `${lines.join("\n")}\n`);
 }

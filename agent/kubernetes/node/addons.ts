@@ -89,10 +89,15 @@ const CHECK_MS = 15_000;
 const RECHECK_MS = 500;
 const WARN_MS = 60_000;
 
+/** The response of the program `addons` to `GET /status`. */
+export type AddonsStatus = Pick<LocalAddons, "working" | "problems">;
+
 /** The state of the add-ons on this box. */
 export class LocalAddons {
   /** The add-ons that the program `addons` reports as working. */
   working: readonly string[] = [];
+  /** One message for each object that the program cannot serve. */
+  problems: readonly string[] = [];
   /** One message for each disabled add-on that some object needs. */
   warnings: readonly string[] = [];
   /** False while Traefik's Service has no address, as when another Service has taken its ports. */
@@ -120,9 +125,11 @@ export class LocalAddons {
 
   async #check(hasIngress: boolean): Promise<void> {
     const { client } = this.#options;
-    const response = client.open({ port: PORTS.addons, path: "/working" });
+    const response = client.open({ port: PORTS.addons, path: "/status" });
     // A failure needs no report of its own: the status lists each add-on that does not work.
-    this.working = await response.then(text).then(JSON.parse, () => []);
+    const status: AddonsStatus | null = await response.then(text).then(JSON.parse, () => null);
+    this.working = status?.working ?? [];
+    this.problems = status?.problems ?? [];
     const service = hasIngress
       ? await client.get<Served>("/api/v1/namespaces/kube-system/services/trivet-ingress")
       : null;

@@ -285,6 +285,7 @@ export class LocalNode {
           `Cannot set the Kubernetes label ${label}: the key and value must end in a letter or digit.`,
       ),
       ...this.storage.problems,
+      ...this.addons.problems,
     ];
   }
 }
