@@ -32,3 +32,25 @@ spec:
   versionPriority: 100
   service: { name: trivet-metrics, namespace: kube-system, port: 10260 }
   insecureSkipTLSVerify: true
+---
+# Each API server checks only its own box, but writes the result into the APIService, which all of them obey. Without this policy, a box whose
+# program is down or still starting would keep turning metrics off on the others.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: trivet-metrics }
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [apiregistration.k8s.io]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [apiservices/status]
+        resourceNames: [v1beta1.metrics.k8s.io]
+  validations:
+    - expression: object.status.?conditions.orValue([]).all(c, c.?reason.orValue('') != 'FailedDiscoveryCheck')
+      message: "The add-on metrics is down on this box, but may work on others. See: journalctl -u trivet-kube@addons"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { name: trivet-metrics }
+spec: { policyName: trivet-metrics, validationActions: [Deny] }

@@ -5,12 +5,11 @@ import { PORTS } from "../box-spec.ts";
 import type { KubeClient, KubeObject } from "../node/kube-client.ts";
 import type { Node } from "../node/local-node.ts";
 import type { StartAddon } from "./addon.ts";
+import { DOCUMENTS, GROUP, KINDS } from "./metrics-documents.ts";
 
 /** The resource metrics API. The kubelets compute the rates, so this add-on keeps no state and does nothing until it is asked. */
 
-const GROUP = "metrics.k8s.io/v1beta1";
 const PATH = /^\/apis\/metrics\.k8s\.io\/v1beta1(\/namespaces\/[\w-]+)?\/(nodes|pods)(?:\/([\w.-]+))?$/;
-const KINDS = { nodes: "NodeMetrics", pods: "PodMetrics" } as const;
 const KUBELET_MS = 3_000;
 
 /** These types are parts of the kubelet's `/stats/summary`. */
@@ -51,15 +50,7 @@ function failure(code: number, reason: string, message: string): readonly [numbe
 
 async function find(client: KubeClient, url: string): Promise<object | undefined> {
   const { pathname, searchParams } = new URL(url, "https://localhost");
-  if (pathname === `/apis/${GROUP}`) {
-    const resources = Object.entries(KINDS).map(([name, kind]) => ({
-      name,
-      kind,
-      namespaced: name === "pods",
-      verbs: ["get", "list"],
-    }));
-    return { apiVersion: "v1", kind: "APIResourceList", groupVersion: GROUP, resources };
-  }
+  if (DOCUMENTS.has(pathname)) return DOCUMENTS.get(pathname);
   const [, namespace = "", resource, name] = PATH.exec(pathname) ?? [];
   if (resource !== "nodes" && resource !== "pods") return undefined;
   const selectors = new URLSearchParams([...searchParams].filter(([key]) => key.endsWith("Selector")));
