@@ -33,6 +33,8 @@ export const startNetworkPolicy: StartAddon = (context) => {
   const policies = new KubeMirror({
     ...context,
     path: "/apis/networking.k8s.io/v1/networkpolicies",
+    // A page of huge policies would exceed this program's memory limit before `toPolicy` could shrink them.
+    pageSize: 1,
     read: toPolicy,
   });
   const namespaces = new KubeMirror({

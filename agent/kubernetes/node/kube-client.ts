@@ -189,6 +189,8 @@ interface MirrorOptions<Found, Kept> extends Context {
   readonly path: string;
   readonly fieldSelector?: string;
   readonly labelSelector?: string;
+  /** How many objects to list with one request. A whole page is in memory at once. */
+  readonly pageSize?: number;
   /** Returns the value to keep for an object, or null to skip the object. */
   readonly read: (object: Found) => Kept | null;
   readonly onChange: () => void;
@@ -232,7 +234,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   async #list(): Promise<string> {
     const kept = new Map<string, Kept>();
     for (let from = ""; ; ) {
-      const path = this.#pathWith({ limit: PAGE, continue: from });
+      const path = this.#pathWith({ limit: this.#options.pageSize ?? PAGE, continue: from });
       const page = JSON.parse(await this.#options.client.request("GET", path));
       for (const object of page.items) this.#keep(kept, object);
       from = page.metadata.continue;
