@@ -59,7 +59,7 @@ t.test("add-ons", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) =
   ];
   two.bootScript = DEVICES;
   for (const box of shop.boxes) box.boot(...flags);
-  await one.untilHealthy(3);
+  for (const box of shop.boxes) await box.untilHealthy(3);
   const step = stepsOf(t);
   const untilStatus = (box: Box, wanted: RegExp) =>
     eventually(`status shows ${wanted}`, async () => wanted.test(await box.trivet("status")));
