@@ -5,12 +5,11 @@ import { PORTS } from "../box-spec.ts";
 import type { KubeClient, KubeObject } from "../node/kube-client.ts";
 import type { Node } from "../node/local-node.ts";
 import type { StartAddon } from "./addon.ts";
+import { DOCUMENTS, GROUP, KINDS } from "./metrics-documents.ts";
 
 /** The resource metrics API. The kubelets compute the rates, so this add-on keeps no state and does nothing until it is asked. */
 
-const GROUP = "metrics.k8s.io/v1beta1";
 const PATH = /^\/apis\/metrics\.k8s\.io\/v1beta1(\/namespaces\/[\w-]+)?\/(nodes|pods)(?:\/([\w.-]+))?$/;
-const KINDS = { nodes: "NodeMetrics", pods: "PodMetrics" } as const;
 const KUBELET_MS = 3_000;
 
 /** These types are parts of the kubelet's `/stats/summary`. */
@@ -27,11 +26,10 @@ interface Summary {
 }
 
 /** Reports the add-on as working once a request for the metrics API succeeds through the API server. */
-export const startMetrics: StartAddon =
-  ({ reconciler, client }) =>
-  () =>
-    reconciler.ensure("reach the metrics API", null, () => client.request("GET", `/apis/${GROUP}`)) ===
-    "done";
+export const startMetrics: StartAddon = ({ reconciler, client }) => {
+  const request = () => client.request("GET", `/apis/${GROUP}`);
+  return () => ({ isWorking: reconciler.ensure("reach the metrics API", null, request) === "done" });
+};
 
 /** Responds to one request for the metrics API. Never rejects. */
 export async function serveMetrics(
@@ -52,15 +50,7 @@ function failure(code: number, reason: string, message: string): readonly [numbe
 
 async function find(client: KubeClient, url: string): Promise<object | undefined> {
   const { pathname, searchParams } = new URL(url, "https://localhost");
-  if (pathname === `/apis/${GROUP}`) {
-    const resources = Object.entries(KINDS).map(([name, kind]) => ({
-      name,
-      kind,
-      namespaced: name === "pods",
-      verbs: ["get", "list"],
-    }));
-    return { apiVersion: "v1", kind: "APIResourceList", groupVersion: GROUP, resources };
-  }
+  if (DOCUMENTS.has(pathname)) return DOCUMENTS.get(pathname);
   const [, namespace = "", resource, name] = PATH.exec(pathname) ?? [];
   if (resource !== "nodes" && resource !== "pods") return undefined;
   const selectors = new URLSearchParams([...searchParams].filter(([key]) => key.endsWith("Selector")));
