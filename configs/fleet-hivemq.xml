@@ -2,6 +2,7 @@
 <!--
   What a site may do on the broker of its fleet, for HiveMQ with its File RBAC extension (credentials.xml). Written by its manual, not tried.
   The extension does not tie client ids to users: a site could end the connection of another one, but not read or write for it.
+  Replace `shop` with the name of your fleet, and set max-packet-size to 262144 in config.xml.
 -->
 <file-rbac>
   <users>
@@ -27,16 +28,16 @@
     <role>
       <id>site</id>
       <permissions>
-        <permission><topic>trivet/1/fleet/+/desired</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/ask</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/desired</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/online</topic></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/data</topic><activity>PUBLISH</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/receipt</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/request</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/+/site/${{username}}/response</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/desired</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/ask</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/desired</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/online</topic></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/data</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/receipt</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/request</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/response</topic><activity>PUBLISH</activity></permission>
       </permissions>
     </role>
   </roles>
