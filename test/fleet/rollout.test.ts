@@ -284,6 +284,45 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     t.strictSame(versionsOf(documents), [first]);
   });
 
+  for (const way of ["undo", "publish"])
+    void t.test(`refuses to start on top of an unfinished rollout, until ${way} ends that`, async (t) => {
+      let isPilotUp = false;
+      const tillAt = (site: string, fleet: FleetDocument) =>
+        desiredState({ fleet, site: null }, { fleet: fleet.fleet, site, node: null }).software.get("till")
+          ?.version ?? "";
+      const { cwd, run, documents } = await start(t, 2, (site, document) =>
+        site === "0001" && !isPilotUp ? null : { software: { till: tillAt(site, document) } },
+      );
+      const key = ["--key", "fleet.key"];
+      const install = async (version: number, ...flags: readonly string[]) => {
+        const file = `till_${version}_all.deb`;
+        await writeFile(join(cwd, file), file);
+        const build = [
+          "--at",
+          "https://files.example/",
+          "--artifact-key",
+          "fleet.key",
+          "--number",
+          `${version}`,
+        ];
+        return run("install", file, ...build, ...key, ...PILOT, "--soak", "0s", ...flags);
+      };
+      await install(2, "--deadline", "1ms");
+      isPilotUp = true;
+      const refusal = { code: 1, stderr: /is unfinished.*trivet fleet undo till_2_2\.rollout/s };
+      t.match(await install(3), refusal);
+      await writeFile(join(cwd, "fleet.yaml"), (await run("get")).stdout);
+      t.match(await run("prepare", "fleet.yaml", ...key), refusal);
+      t.equal(documents.length, 1);
+      const ended = way === "undo" ? run("undo", "till_2_2.rollout") : run("publish", "fleet.yaml", ...key);
+      t.match(await ended, { code: 0 });
+      t.match(await install(3), { code: 0, stdout: "All sites are updated." });
+      t.strictSame(
+        documents.map((document) => tillAt("0001", document)),
+        ["2", "", "3", "3"],
+      );
+    });
+
   void t.test("continues from the sites' version after the broker has lost the document", async (t) => {
     let isPilotUp = false;
     const fleet = await start(t, 2, (site) => (site === "0001" && !isPilotUp ? null : {}));
@@ -386,7 +425,7 @@ t.test("prepareRollout() gives the pilots the new document, and the other sites 
     ...{ ...before, settings: { labels: { domain: "b" } } },
     apps: { till: { currency: "USD" } },
   };
-  const options = { pilots: ["0001", "0002"], shares: [], key: privateKey, version: 2 };
+  const options = { file: "a", pilots: ["0001", "0002"], shares: [], key: privateKey, version: 2 };
   const [first] = prepareRollout({ before, after, ...options }).steps;
   const { content } = openDocument(Buffer.from(first?.document ?? "", "base64"), [publicKey]);
   const wantedOf = (fleet: FleetDocument, site: string) => {

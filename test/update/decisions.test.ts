@@ -133,8 +133,15 @@ t.test(
     );
     fc.assert(
       fc.property(document, document, (before, after) => {
-        for (const step of prepareRollout({ before, after, pilots: ["2"], shares: [50], key, version: 2 })
-          .steps) {
+        for (const step of prepareRollout({
+          file: "a",
+          before,
+          after,
+          pilots: ["2"],
+          shares: [50],
+          key,
+          version: 2,
+        }).steps) {
           const { content } = openDocument(Buffer.from(step.document, "base64"), [publicKey]);
           for (const place of sites.flatMap((site) =>
             ["arm64", "amd64"].map((arch) => ({ fleet: "shop", site, node: null, arch })),
@@ -151,6 +158,7 @@ t.test(
     );
     const before = { fleet: "shop", version: 1, software: { a: entryOf(1) } };
     const { steps, undo } = prepareRollout({
+      file: "a",
       before,
       after: { ...before, software: { a: entryOf(2) } },
       pilots: ["2"],

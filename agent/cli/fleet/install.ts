@@ -10,6 +10,7 @@ import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware 
 import type { FleetBroker } from "./fleet-broker.ts";
 import { exclusively, knownFleet } from "./fleet-file.ts";
 import { editDocument, parseShares, writeRollout } from "./publish.ts";
+import { assertFinished } from "./rollout.ts";
 import { log, parseRunFlags, rollOut } from "./rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
 import { operatorKey, parseSitesFlag, withBroker } from "./with-broker.ts";
@@ -62,6 +63,7 @@ export async function install(args: ParsedArguments): Promise<number> {
   const file = basename(path).replace(/\.tvt$/, ".rollout");
   const prepare = async (broker: FleetBroker): Promise<void> => {
     const before = (await broker.documents([""])).get("") ?? (await publishEmpty(broker, key));
+    assertFinished(before);
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
     const { summary } = await writeRollout(
       file,

@@ -28,7 +28,7 @@ import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../com
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
 import { describeChanges, planChange } from "./plan-change.ts";
-import { entriesOf, prepareRollout, type RolloutOptions } from "./rollout.ts";
+import { assertFinished, entriesOf, prepareRollout, type RolloutOptions, withoutRollout } from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
 import { parseSitesFlag, publicPem, read, readConnectionOptions, withBroker } from "./with-broker.ts";
@@ -39,9 +39,15 @@ const REVOKED = "\nThe old key is revoked. Publish each per-site document again 
 
 export async function get(args: ParsedArguments): Promise<void> {
   const site = args.operand;
-  const content = (await withBroker(args, (broker) => broker.documents([site]))).get(site);
-  if (content === undefined)
+  const published = (await withBroker(args, (broker) => broker.documents([site]))).get(site);
+  if (published === undefined)
     throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
+  // The output is the base of the next edit, which must not make the rules for the pilots permanent.
+  const content = withoutRollout(published);
+  if (published.rollout)
+    process.stderr.write(
+      `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.\n`,
+    );
   printResult(args, content, formatYaml(content).trimEnd());
 }
 
@@ -108,6 +114,7 @@ export async function prepare(args: ParsedArguments): Promise<void> {
         "A rollout can only update an existing fleet-wide document. Use trivet fleet publish instead",
       );
     const file = `${path}.rollout`;
+    assertFinished(before);
     assertBased(path, wanted, before);
     const { version, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
     await recordVersion(path, text, version);
@@ -137,7 +144,7 @@ export async function writeRollout(
   const version = nextVersion(after.version, before.version, false);
   assertAcceptable({ version }, signers, await pollSites(broker, after, args));
   const pilots = parseSitesFlag(args, "pilots", broker.fleet);
-  const rollout = prepareRollout({ ...change, pilots, key: signers.key, version });
+  const rollout = prepareRollout({ ...change, file, pilots, key: signers.key, version });
   await replaceFileAt(file, toText(rollout));
   const warnings = Object.keys(rollout.software)
     .filter((name) => entriesOf(before, name).length === 0)
@@ -244,6 +251,8 @@ function parseDocument(path: string, text: string): FleetDocument {
     throw new UsageError(`${path} is invalid. Nothing was published.\n${messageOf(error)}`);
   }
   const { content, notes } = checkDocument({ version: UNPUBLISHED, ...(found as object) });
+  if ("rollout" in content)
+    throw new UsageError(`${path}: only a rollout may set \`rollout\`. Start from trivet fleet get`);
   if (notes.length > 0)
     throw new TrivetError("document-refused", `${path}: ${notes.join("; ")}. Nothing was published.`);
   return content;

@@ -33,6 +33,8 @@ export interface RolloutStep {
 }
 
 export interface RolloutOptions {
+  /** The name of the rollout's file. */
+  readonly file: string;
   readonly before: FleetDocument;
   readonly after: FleetDocument;
   readonly pilots: readonly string[];
@@ -47,7 +49,14 @@ export interface RolloutOptions {
 const DOWNGRADE_DAYS = 14;
 
 /** Builds and signs the steps. Throws `document-refused` if `after` changes the broker, or changes a rule apart from its software. */
-export function prepareRollout({ pilots, shares, key, version, ...documents }: RolloutOptions): Rollout {
+export function prepareRollout({
+  file,
+  pilots,
+  shares,
+  key,
+  version,
+  ...documents
+}: RolloutOptions): Rollout {
   if (fixedPartOf(documents.before) !== fixedPartOf(documents.after))
     throw new TrivetError(
       "document-refused",
@@ -82,11 +91,35 @@ export function prepareRollout({ pilots, shares, key, version, ...documents }: R
       ...(before.rules ?? []),
       ...group.for.flatMap((each) => softwareRules(after, changed, each)),
     ];
-    return sign(group, nth, group.for.length === 0 ? after : { ...before, rules });
+    const ownRules = [group.for.length, group.for.length + (before.rules?.length ?? 0)] as const;
+    return sign(
+      group,
+      nth,
+      group.for.length === 0 ? after : { ...before, rules, rollout: { file, ownRules } },
+    );
   });
   const software = Object.fromEntries(changed.map((name) => [name, newVersions(name, before, after)]));
   const undo = sign(everyone, steps.length, undone);
   return { fleet: before.fleet, base: before.version, software, steps, undo };
+}
+
+/** Throws `conflict` if `published` is a step of an unfinished rollout. A rollout on top of it would keep its pilots' rules for good. */
+export function assertFinished({ rollout }: FleetDocument): void {
+  if (rollout === undefined) return;
+  const lines = [
+    `The rollout ${rollout.file} is unfinished. Nothing was published. End that rollout first:`,
+    `- To finish it: trivet fleet rollout ${rollout.file}`,
+    `- To revert it: trivet fleet undo ${rollout.file}`,
+    "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml --key KEY",
+  ];
+  throw new TrivetError("conflict", lines.join("\n"));
+}
+
+/** Returns the document without the changes of an unfinished rollout. Publishing the result has the effect of that rollout's undo. */
+export function withoutRollout({ rollout, ...step }: FleetDocument): FleetDocument {
+  if (rollout === undefined) return step;
+  const before = { ...step, rules: step.rules?.slice(...rollout.ownRules) ?? [] };
+  return changedSoftware(before, step).length > 0 ? withLongDelay(before) : before;
 }
 
 function fixedPartOf({ rules = [], broker }: FleetDocument): string {

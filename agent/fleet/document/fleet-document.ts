@@ -70,6 +70,15 @@ export interface FleetDocument extends DesiredConfig {
   readonly keys?: readonly string[];
   /** The broker that the site should move to. The site switches only after it has received a document from the new broker. */
   readonly broker?: NextBroker;
+  /** Present in each step of a rollout but the last. Sites ignore it. */
+  readonly rollout?: UnfinishedRollout;
+}
+
+interface UnfinishedRollout {
+  /** The file with the rollout's steps and its undo. */
+  readonly file: string;
+  /** The start and end of the slice of `rules` that the operator has written. The rollout has added the others. */
+  readonly ownRules: readonly [number, number];
 }
 
 export interface NextBroker {
@@ -115,6 +124,7 @@ const MEMBERS: readonly string[] = [
   "rules",
   "keys",
   "broker",
+  "rollout",
   ...PARTS,
 ];
 /** The reserved keys in a rule's `for`, which cannot be label names. */
