@@ -21,9 +21,9 @@ import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService } from "../replica/sql-service.ts";
 import { encryptAge } from "./age.ts";
 
-/** This object records the last upload, so that the schedule survives a leader change. Its `to` field names the bucket and the age key. */
+/** This object records the last upload, so that the schedule survives a leader change. Its `to` field is a hash of the bucket and the age key. */
 const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;
-const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, url: text }));
+const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, name: text }));
 const POLL_MS = 10_000;
 /** Retries back off, because each attempt may send the whole database over a metered link. */
 const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
@@ -83,8 +83,10 @@ export class OffsiteBackups implements Service {
     const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
     this.newestMs = last?.atMs ?? 0;
     const attempt = `${backupTo} ${backupRecipient}`;
-    // Remove the credentials from the URL, because any client with the reader role can see the record.
-    const to = attempt.replace(/\/\/.*@/, "//");
+    // The URL is secret, and any client with the reader role can see the record. New credentials alone need no new upload.
+    const to = createHash("sha256")
+      .update(attempt.replace(/\/\/.*@/, "//"))
+      .digest("hex");
     // Use the absolute difference, because a wrong clock may have dated the last upload far in the future.
     const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
     if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
@@ -94,11 +96,11 @@ export class OffsiteBackups implements Service {
     if (this.#failure?.settings === attempt && clock.nowMs() < this.#failure.retryMs) return;
     try {
       const atMs = clock.wallMs();
-      const url = await this.#upload(new URL(backupTo), backupRecipient, atMs);
-      const body = LAST_UPLOAD_BODY.encode({ atMs, to, url });
+      const name = await this.#upload(new URL(backupTo), backupRecipient, atMs);
+      const body = LAST_UPLOAD_BODY.encode({ atMs, to, name });
       await objects.write([{ kind: "put", key: LAST_UPLOAD, body, revision: null }], TIMEOUT);
       [this.newestMs, this.#failure] = [atMs, null];
-      logger.log("info", "Uploaded a backup.", { url });
+      logger.log("info", "Uploaded a backup.", { name });
     } catch (error) {
       if (scope.isClosed || isTrivetError(error, "not-serving", "no-leader")) return;
       this.#failure = {
@@ -110,7 +112,7 @@ export class OffsiteBackups implements Service {
     }
   }
 
-  /** Creates, encrypts and uploads one backup. Resolves with the URL of the new file, without the credentials. */
+  /** Creates, encrypts and uploads one backup. Resolves with the name of the new file. */
   async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
     const { database, scratch, settings, status, scope } = this.#options;
     const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
@@ -123,7 +125,7 @@ export class OffsiteBackups implements Service {
       const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
       await scratch.remove(plain);
       await put(url, bucket, { path: encrypted, bytes }, scope.signal);
-      return url;
+      return name;
     } finally {
       await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
     }

@@ -57,13 +57,15 @@ export function loadSettings(input: SettingsInput): SettingsFound {
 
   const sources = new Map<string, string>();
   const entries = Object.entries(SETTINGS).map(([key, setting]: [string, Setting<unknown>]) => {
-    const { name, kind, defaultOf } = setting;
+    const { name, kind, defaultOf, isSecret } = setting;
     const raw = find(setting);
     sources.set(key, raw?.source ?? "default");
     if (!raw) return [key, defaultOf(input.machine)] as const;
     const value = kind.parse(raw.value);
-    if (value === undefined)
-      problems.push({ setting: name, source: raw.source, found: quote(raw.value), allowed: kind.allowed });
+    if (value === undefined) {
+      const found = isSecret ? `an invalid value for ${name}` : quote(raw.value);
+      problems.push({ setting: name, source: raw.source, found, allowed: kind.allowed });
+    }
     return [key, value] as const;
   });
   if (problems.length > 0) throw new ConfigError(problems);

@@ -48,6 +48,8 @@ export interface Setting<T> {
    * start. Omit this field for any setting that could disconnect the box or block the next fleet document.
    */
   readonly remote?: "live" | "restart";
+  /** True if no output may show the value. A fleet's document can seal only such a setting. */
+  readonly isSecret?: boolean;
 }
 
 /** Keepalive to the fleet's broker. A ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 s. */
@@ -120,6 +122,7 @@ export const SETTINGS = {
   },
   token: {
     name: "token",
+    isSecret: true,
     kind: optionalWord,
     defaultOf: () => null,
     doc: "join token for a new node (see trivet token create). Prefer --token-file, because other users of this machine can see flags",
@@ -183,6 +186,7 @@ export const SETTINGS = {
   },
   updateChannel: {
     name: "update-channel",
+    isSecret: true,
     remote: "live",
     kind: optionalWebUrl,
     defaultOf: (): string | null => null,
@@ -451,6 +455,7 @@ export const SETTINGS = {
   },
   backupTo: {
     name: "backup-to",
+    isSecret: true,
     remote: "live",
     kind: optionalText(
       "URL",

@@ -63,9 +63,9 @@ export class LiveSettings {
   }
 
   describe(): readonly SettingShown[] {
-    return TABLE.map(([key, { name, fileKey = name }]) => {
+    return TABLE.map(([key, { name, fileKey = name, isSecret }]) => {
       const value = key === "peers" ? this.settings.peers.map(({ url }) => url) : this.settings[key];
-      const shown = (key === "token" || key === "backupTo") && value !== null ? "(secret)" : value;
+      const shown = isSecret && value !== null && value !== "off" ? "(secret)" : value;
       return { name: fileKey, value: shown, source: this.sources.get(key) ?? "default" };
     });
   }

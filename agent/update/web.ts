@@ -68,8 +68,8 @@ export function downloadFailed(url: string, cause: unknown): TrivetError {
   return new TrivetError("download-failed", message, { cause });
 }
 
-/** Returns the URL without its password and query, which may be secret. */
+/** Returns the URL's server and, for an artifact, its file name. The rest may be secret: a channel's artifacts share the channel's path. */
 export function showUrl(url: string): string {
   const { origin, pathname } = new URL(url);
-  return origin + pathname;
+  return `${origin}/...${/\/[^/]+\.tvt$/.exec(pathname)?.[0] ?? ""}`;
 }

@@ -1,4 +1,7 @@
+import { once } from "node:events";
 import { readdir, readFile, stat, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import { t } from "tap";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
@@ -12,6 +15,8 @@ import { until } from "./until.ts";
 
 const DEADLINE_MS = 90_000;
 const [PIN, PASSWORD] = ["the-pin-of-the-till", "the-password-of-the-site"];
+const RECIPIENT = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
+const UPLOAD = "/objects/backup/-/offsite";
 const APP = "/objects/fleet-app/-/till";
 const skip = (await needPrograms({ ...MOSQUITTO, openssl: "openssl" })) ?? false;
 
@@ -21,6 +26,7 @@ const PATHS = [
   ...["/db/backup?fmt=sql", "/objects?watch&from=0", "/objects/fleet", "/objects/fleet/-/enrolment"],
   ...["/objects/fleet-app", "/objects/fleet-app?watch&from=0", APP, `${APP}?watch&from=0`],
   "/objects/fleet%2Dapp/-/till",
+  UPLOAD,
 ];
 
 t.test("a site without a cluster key, and with default settings", { skip, timeout: 280_000 }, async (t) => {
@@ -43,12 +49,25 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
   await fleet(
     "enrol 0421 --fleet shop --key shop.key --broker-ca tls.crt --password-file password".split(" "),
   );
-  const publish = async (pin: string): Promise<void> => {
-    const document = `fleet: shop\nsite: "0421"\napps:\n  clock: { hours: 24 }\n  till:\n    pin: ${pin}\n`;
+  const publish = async (pin: string, settings = ""): Promise<void> => {
+    const document = `fleet: shop\nsite: "0421"\napps:\n  clock: { hours: 24 }\n  till:\n    pin: ${pin}\nsettings: { ${settings} }\n`;
     await writeFile(join(desk, "0421.yaml"), document);
     await fleet(["publish", "0421.yaml", "--key", "shop.key", "--replace"]);
   };
-  await publish(await fleet(["seal", "0421"], PIN));
+  // This server accepts backups, and has no channel.
+  const server = createServer((request, response) =>
+    request
+      .resume()
+      .on("end", () => response.writeHead(request.method === "PUT" ? 200 : 404, { etag: '"1"' }).end()),
+  );
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => void server.close());
+  const seal = (text: string) => fleet(["seal", "0421"], text);
+  const pin = await seal(PIN);
+  const url = await seal(
+    `http://a:${PIN}@127.0.0.1:${(server.address() as AddressInfo).port}/${PIN}/a.json?sig=${PIN}`,
+  );
+  await publish(pin, `update-channel: ${url}, backup-to: ${url}, backup-recipient: ${RECIPIENT}`);
 
   const apps = join(desk, "apps");
   const args = ["--site-file", join(desk, "0421.site"), "--app-dir", apps, "--log-level", "error"];
@@ -86,6 +105,11 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
       ? true
       : null;
   });
+
+  const untilStatus = (pattern: RegExp) =>
+    until(`the status has ${pattern}`, DEADLINE_MS, async () => pattern.exec((await get("/status")).text));
+  await untilStatus(/cannot download/);
+  await until("a backup is uploaded", DEADLINE_MS, async () => (await get(UPLOAD)).status === 200 || null);
 
   await t.test("lets every user of the box use SQL and objects, and nothing more", async (t) => {
     t.match(await agent.execute(["CREATE TABLE sale (what)"]), { status: 200 });
@@ -142,6 +166,16 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
     t.match(JSON.parse(report), { status: { fleet: { state: String } }, log: Array });
     t.notMatch(report, new RegExp(`${PIN}|${PASSWORD}`));
   });
+
+  await t.test(
+    "does not quote an invalid sealed setting, and seals no setting that it would show",
+    async (t) => {
+      await publish(pin, `update-channel: ${pin}`).catch(() => "the site may already report its failure");
+      await untilStatus(/must be an http/);
+      t.strictSame(await leaksOf(null), []);
+      await t.rejects(publish(pin, `backup-dir: ${pin}`), /backup-dir cannot be sealed/);
+    },
+  );
 
   await t.test("reports a value that was sealed for its previous key", async (t) => {
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });

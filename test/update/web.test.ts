@@ -31,5 +31,5 @@ t.test("openUrl() downloads from nginx over HTTPS", { skip }, async (t) => {
   await t.rejects(get(`${secure}/file`, 0, null), { code: "download-failed", message: /certificate/ });
   await t.rejects(get(`https://localhost:${port}/file`), { code: "download-failed", message: /certificate/ });
   await t.rejects(get(`${secure}/loop`), { message: /too many redirects$/ });
-  await t.rejects(get(`${secure}/missing?token=secret`), { message: /\/missing: HTTP 404$/ });
+  await t.rejects(get(`${secure}/missing?token=secret`), { message: /:\d+\/\.\.\.: HTTP 404$/ });
 });

@@ -70,9 +70,15 @@ async function writeReport(
     time: new Date().toISOString(),
     versions: { trivet: VERSION, node: process.version, system: `${type()} ${release()} ${machine()}` },
     findings,
-    // Omit the fleet's notes. They quote the output of applications, which may contain decrypted secrets.
+    // Omit the notes of the fleet and of updates. They quote the output of applications and hooks, which may contain decrypted secrets.
     status:
-      status instanceof Error ? status : { ...status, fleet: status.fleet && { state: status.fleet.state } },
+      status instanceof Error
+        ? status
+        : {
+            ...status,
+            fleet: status.fleet && { state: status.fleet.state },
+            update: status.update && { ...status.update, notes: [] },
+          },
     score,
     settings: config instanceof Error ? config : new LiveSettings(config, config.withRemote).describe(),
     runningSettings,
@@ -102,11 +108,12 @@ async function readLog(file: string | undefined): Promise<readonly string[]> {
 
 const REDACTED = "[redacted]";
 
-/** Removes possible secrets from a message: logins in URLs, keys, tokens, and quoted input such as SQL values. */
+/** Removes possible secrets from a message: logins and queries in URLs, keys, tokens, and quoted input such as SQL values. */
 export function redact(text: string): string {
   return (
     text
       .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
+      .replace(/(:\/\/[^\s?]*\?)[^\s"\\]+/g, `$1${REDACTED}`)
       // Keys and tokens have at least 256 bits, in hex, base64url or base64. Node ids are shorter and are kept.
       .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
       // Redact double-quoted text. In a log field such as `reason="..."` the text is a message, so redact only the quotations inside it.

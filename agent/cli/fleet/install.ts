@@ -4,7 +4,6 @@ import { basename, join } from "node:path";
 import { isWebUrl, optionalTimeWindow } from "../../config/setting-kind.ts";
 import { type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { showUrl } from "../../update/web.ts";
 import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../command.ts";
 import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
@@ -40,7 +39,7 @@ export async function add(args: ParsedArguments): Promise<void> {
   printResult(
     args,
     entry,
-    `Added ${manifest.name} ${manifest.version} to ${path}. Upload the artifact to ${showUrl(entry.from)}, then prepare a rollout.`,
+    `Added ${manifest.name} ${manifest.version} to ${path}. Upload the artifact to ${withoutLogin(entry.from)}, then prepare a rollout.`,
   );
 }
 
@@ -59,7 +58,9 @@ export async function install(args: ParsedArguments): Promise<number> {
   const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
   const path = isBuilt ? args.operand : await build(args);
   const listed = await listAt(path, args);
-  log(`The sites will download ${path} from ${showUrl(listed.entry.from)}. They wait until it is there.`);
+  log(
+    `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
+  );
   const file = basename(path).replace(/\.tvt$/, ".rollout");
   const prepare = async (broker: FleetBroker): Promise<void> => {
     const before = (await broker.documents([""])).get("") ?? (await publishEmpty(broker, key));
@@ -101,6 +102,12 @@ function urlOf(path: string, args: ParsedArguments): string {
   return new URL(at).pathname.endsWith(".tvt")
     ? at
     : `${at.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
+}
+
+/** Returns the URL without its password and query, which may be secret. */
+function withoutLogin(url: string): string {
+  const { origin, pathname } = new URL(url);
+  return origin + pathname;
 }
 
 async function listAt(path: string, args: ParsedArguments): Promise<Listed> {

@@ -265,6 +265,8 @@ function checkSettings(settings: JsonObject, faults: string[], notes: string[]):
       faults.push(
         `${name} has a secret, which the broker could read: encrypt the value with trivet fleet seal`,
       );
+    else if (isSealedValue(value) && !setting.isSecret)
+      faults.push(`${name} cannot be sealed, because the site's status and logs may show its value`);
     else if (value !== null && !isSealedValue(value) && setting.kind.parse(value) === undefined)
       faults.push(`invalid value ${JSON.stringify(value)} for ${name}: ${setting.kind.allowed}`);
   }
@@ -348,7 +350,7 @@ interface SiteKey {
 
 const encryptionPurpose = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
 
-/** Encrypts a text so that only the given site can read it. The result can be used as a setting's value, or anywhere in `apps`. */
+/** Encrypts a text so that only the given site can read it. The result can be used as a secret setting's value, or anywhere in `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);
