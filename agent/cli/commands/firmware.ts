@@ -1,7 +1,8 @@
-import { stat } from "node:fs/promises";
+import { readFile, stat } from "node:fs/promises";
 import { hashFile } from "../../fleet/artifact.ts";
 import { ID_BYTES, isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
@@ -17,8 +18,9 @@ import {
   printResult,
   UsageError,
 } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { uploadFile } from "../transfer.ts";
-import { listWorking } from "../working-parts.ts";
+import { findBroken, listWorking, takeBaseline } from "../verify/baseline.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
 /** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
@@ -73,17 +75,69 @@ const status: Command = {
 
 const working: Command = {
   name: "working",
-  summary: "list the parts of this box that work; a hook compares the lists from before and after an update",
-  flags: [API_FLAG],
+  summary: "list the parts of this box that work; a hook runs this before an update",
+  flags: [
+    { name: "save", placeholder: "FILE", doc: "also write a file for trivet firmware verify" },
+    API_FLAG,
+  ],
   async run(args) {
-    printLines(await listWorking(resolveApis(args)));
+    const [baseline, path] = [await takeBaseline(resolveApis(args)), args.text("save")];
+    if (path !== undefined) await replaceFileAt(path, JSON.stringify(baseline));
+    printLines(listWorking(baseline));
+  },
+};
+
+const STEADY = durationFlag({
+  name: "steady",
+  doc: "how long everything must work without interruption",
+  default: "2m",
+  minMs: 0,
+});
+const DEADLINE = durationFlag({
+  name: "deadline",
+  doc: "how long everything may take to start working",
+  default: "10m",
+});
+
+const verify: Command = {
+  name: "verify",
+  summary:
+    "check that the parts in a file from `working --save` still work; a hook runs this after an update",
+  operands: "FILE",
+  flags: [
+    {
+      name: "unit",
+      placeholder: "PATTERN",
+      isList: true,
+      doc: "a systemd unit that must work too; repeatable",
+    },
+    STEADY,
+    DEADLINE,
+    API_FLAG,
+  ],
+  async run(args) {
+    const baseline = await readFile(args.operand, "utf8")
+      .then(JSON.parse)
+      .catch(() => null);
+    if (!baseline?.parts)
+      throw new UsageError(`${args.operand} is not a file from trivet firmware working --save`);
+    const broken = await findBroken({
+      baseline,
+      apis: resolveApis(args),
+      newUnits: args.list("unit"),
+      steadyMs: STEADY.readMs(args),
+      deadlineMs: DEADLINE.readMs(args),
+    });
+    if (broken.length === 0) return EXIT_CODE.done;
+    process.stderr.write(`no longer working: ${broken.join(", ")}\n`);
+    return EXIT_CODE.failed;
   },
 };
 
 export const firmwareCommand: CommandGroup = {
   name: "firmware",
   summary: "install a signed update on this box, or show its progress",
-  subcommands: [install, status, working],
+  subcommands: [install, status, working, verify],
 };
 
 function installerOf(args: ParsedArguments): ApiAddress {

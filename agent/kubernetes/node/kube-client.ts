@@ -17,6 +17,7 @@ export interface KubeObject {
   readonly metadata: {
     readonly name: string;
     readonly namespace?: string;
+    readonly generateName?: string;
     readonly uid: string;
     readonly resourceVersion: string;
     readonly creationTimestamp?: string;

@@ -22,6 +22,7 @@ export interface Pod extends KubeObject {
     readonly containers: readonly Container[];
     readonly initContainers?: readonly Container[];
     readonly nodeName?: string;
+    readonly restartPolicy?: string;
     readonly hostNetwork?: boolean;
     readonly tolerations?: readonly (Partial<Taint> & { readonly tolerationSeconds?: number })[];
   };
@@ -30,7 +31,12 @@ export interface Pod extends KubeObject {
     readonly reason?: string;
     readonly podIP?: string;
     readonly conditions?: readonly { readonly type: string; readonly status: string }[];
-    readonly containerStatuses?: readonly { readonly image: string; readonly imageID: string }[];
+    readonly containerStatuses?: readonly {
+      readonly image: string;
+      readonly imageID: string;
+      readonly restartCount?: number;
+      readonly lastState?: { readonly terminated?: { readonly finishedAt: string } };
+    }[];
   };
 }
 

@@ -1,11 +1,12 @@
-import { getApi } from "./api-client.ts";
-import type { ApiAddress } from "./api-flags.ts";
-import { parseStatus } from "./format-status.ts";
+import { getApi } from "../api-client.ts";
+import type { ApiAddress } from "../api-flags.ts";
+import { parseStatus } from "../format-status.ts";
+import { type Part, toParts } from "./part.ts";
 
 const TIMEOUT_MS = 15_000;
 
-/** Lists the parts of this box that currently work, such as "the agent". The list is empty if the agent does not respond. */
-export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly string[]> {
+/** Returns the parts that the agent reports on. The list is empty if the agent does not respond. */
+export async function observeAgent(apis: readonly ApiAddress[]): Promise<readonly Part[]> {
   const status = await getApi(apis, "/status", TIMEOUT_MS)
     .then(parseStatus)
     .catch(() => null);
@@ -17,7 +18,7 @@ export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly
   );
   const hasReplica =
     raft.role === "spare" || (raft.replicaFault === null && unready.store === null && !raft.isStuck);
-  const parts = {
+  return toParts({
     "the agent": true,
     "access to the cluster": canQuery,
     // Include the member ID, so that the lists from before and after an update differ if the box lost its data and rejoined.
@@ -25,6 +26,5 @@ export async function listWorking(apis: readonly ApiAddress[]): Promise<readonly
     "the Kubernetes node": kubernetes?.boxes.some(({ nodeId, isReady }) => nodeId === node.id && isReady),
     "the site's uplink": fleet?.isLinked,
     "the agent's access to the installer": update?.hasInstaller,
-  };
-  return Object.entries(parts).flatMap(([part, works]) => (works ? [part] : []));
+  });
 }
