@@ -14,8 +14,8 @@ import { parseTrustedKey, verifySigned } from "./signature.ts";
  */
 
 export interface InstalledRelease extends Pick<Manifest, "version" | "number"> {
-  /** The hash of the artifact's file. */
-  readonly sha256: string;
+  /** The hash of the artifact's file. Null if the release has been removed. See `asRemoved`. */
+  readonly sha256: string | null;
   /** The lowest `number` that the agent may downgrade to. It is normally the number of the previously installed release. */
   readonly oldest: number;
 }
@@ -28,9 +28,14 @@ export function releaseAfter(
   before: InstalledRelease | undefined,
   { version, number }: Manifest,
   sha256: string,
-): InstalledRelease {
+): InstalledRelease & { readonly sha256: string } {
   const previous = before?.number === number ? before.oldest : (before?.number ?? number);
   return { version, number, sha256, oldest: Math.min(previous, number) };
+}
+
+/** Returns the record to keep for a removed release. Without it, removing the software would open the way back to any older release. */
+export function asRemoved({ version, number, oldest }: InstalledRelease): InstalledRelease {
+  return { version, number, oldest, sha256: null };
 }
 
 /** Throws `wrong-release` if the artifact is older than `present.oldest`, or if an intermediate release must be installed first. */

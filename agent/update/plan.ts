@@ -68,7 +68,11 @@ type Progress = Omit<FleetNote, "what"> & { readonly staged?: Staged };
 export function planUpdates(situation: Situation): Plan {
   const { state, wanted, site, node, packages, boxes, obstacle } = situation;
   const good = Object.values(state.workloads).flatMap((workload) => workload.good ?? []);
-  const installed = { ...packages, ...Object.fromEntries(good.map((release) => [release.name, release])) };
+  const installed = {
+    ...state.removed,
+    ...packages,
+    ...Object.fromEntries(good.map((release) => [release.name, release])),
+  };
   const lacking = wanted.filter(({ name, sha256 }) => installed[name]?.sha256 !== sha256);
   const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
   const staged = [...progress.values()].flatMap((each) => each.staged ?? []);

@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
-import type { InstalledRelease } from "../fleet/artifact-policy.ts";
+import type { Installed, InstalledRelease } from "../fleet/artifact-policy.ts";
 import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
 import { parseJsonObject } from "../platform/codec.ts";
 import { type ObjectsService, retryConflict } from "../replica/objects-service.ts";
@@ -11,6 +11,8 @@ export interface SiteState {
   /** Oldest first. */
   readonly failures: readonly Failure[];
   readonly workloads: Readonly<Record<string, Workload>>;
+  /** For each workload that was ever removed, its last good release before that. */
+  readonly removed: Installed;
   /** The newest signed file of the site's channel, and the URL that it came from. */
   readonly channel: { readonly url: string; readonly file: string } | null;
 }
@@ -63,7 +65,14 @@ const [FAILURES_MAX, WHY_LENGTH_MAX] = [20, 400];
 
 /** Parses the stored state. Unlike a codec, it keeps unknown fields, because old and new agents both write the state during an update. */
 export function parseState(body: Uint8Array | undefined): SiteState {
-  return { turn: null, failures: [], workloads: {}, channel: null, ...parseJsonObject(body ?? "") };
+  return {
+    turn: null,
+    failures: [],
+    workloads: {},
+    removed: {},
+    channel: null,
+    ...parseJsonObject(body ?? ""),
+  };
 }
 
 /** Reads the current state. This and the next two functions reject as `ObjectsService` does. */

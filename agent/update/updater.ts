@@ -170,7 +170,7 @@ export class Updater {
     );
     const digest = this.#fleet && { digest: this.#fleet.etag };
     this.presence = {
-      installed: Object.entries(plan.installed).map(toAnnounced),
+      installed: Object.entries(plan.installed).flatMap(toAnnounced),
       files: this.#cache.files,
       imported: this.#workloads?.imported ?? [],
       isQueued: plan.isQueued,
@@ -277,6 +277,6 @@ export class Updater {
 }
 
 /** Picks the fields to announce. A workload's record also contains its URL, which may be secret. */
-function toAnnounced([name, { version, number }]: [string, InstalledRelease]) {
-  return { name, version, number };
+function toAnnounced([name, { version, number, sha256 }]: [string, InstalledRelease]) {
+  return sha256 === null ? [] : [{ name, version, number }];
 }

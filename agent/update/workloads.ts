@@ -1,6 +1,6 @@
 import { Readable } from "node:stream";
 import { OBJECTS_FILE } from "../fleet/artifact.ts";
-import { releaseAfter } from "../fleet/artifact-policy.ts";
+import { asRemoved, releaseAfter } from "../fleet/artifact-policy.ts";
 import { openSealedValues } from "../fleet/document/fleet-document.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
 import { callHost } from "../kubernetes/host-client.ts";
@@ -96,9 +96,10 @@ export class Workloads {
       });
       const placed = await this.#apply(client, staged, all, true);
       await this.#within(STEP_MS.apply, staged, () => objects.checkReady(client, placed));
+      const { removed } = (await readState(this.#options.objects)).state;
       await this.#prune(client, release.name, placed, (good) => ({
         ...release,
-        ...releaseAfter(good ?? undefined, manifest, release.sha256),
+        ...releaseAfter(good ?? removed[release.name], manifest, release.sha256),
       }));
       logger.log("info", "Updated a workload.", { name: release.name, version: release.version });
     } catch (reason) {
@@ -155,7 +156,9 @@ export class Workloads {
     return changeState(this.#options.objects, (state) => {
       const { [name]: before = { good: null, isMixed: false, objects: [] }, ...others } = state.workloads;
       const after = change(before);
-      return { ...state, workloads: after ? { ...others, [name]: after } : others };
+      if (after) return { ...state, workloads: { ...others, [name]: after } };
+      const last = before.good && { [name]: asRemoved(before.good) };
+      return { ...state, workloads: others, removed: { ...state.removed, ...last } };
     });
   }
 
