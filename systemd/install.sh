@@ -3,7 +3,7 @@
 # /opt/trivet and do the same again: data, key and settings are elsewhere.
 set -e
 
-mkdir -p /etc/trivet /usr/local/bin
+install -d /etc/trivet/artifact-keys /usr/local/bin
 [ -e /etc/trivet/trivet.yaml ] || cp /opt/trivet/configs/trivet.yaml /etc/trivet/
 ln -sf /opt/trivet/program/trivet.mjs /usr/local/bin/trivet
 for group in trivet-apps trivet-update; do groupadd --system --force $group; done

@@ -47,6 +47,7 @@ function addProgram() {
   cpSync(join(PROJECT, "firmware-hooks"), hooks, { recursive: true, verbatimSymlinks: true });
   run("chmod", "--recursive", "u=rwX,go=rX", hooks);
   add("configs/trivet.yaml", join(make("etc/trivet"), "trivet.yaml"));
+  make("etc/trivet/artifact-keys");
   writeFileSync(join(make("usr/share/bash-completion/completions"), "trivet"), trivet("completion", "bash"));
   writeFileSync(join(make("usr/share/zsh/vendor-completions"), "_trivet"), trivet("completion", "zsh"));
 }

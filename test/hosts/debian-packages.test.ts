@@ -145,3 +145,16 @@ t.test("without a mirror, Recommends are left out and a missing dependency is na
     "till 1 installed",
   ]);
 });
+
+t.test("a dependency is installed although the package lists are missing or stale", { skip }, async (t) => {
+  const said = await onDebian(
+    t,
+    `rm -r /var/lib/apt/lists/*; echo 'deb [trusted=yes] copy:/mirror ./' > /etc/apt/sources.list
+    for version in 1 2; do
+        package lib $version; rm -rf /mirror; mkdir /mirror; file=lib-$version.deb; cp $file /mirror
+        { dpkg-deb --field $file | grep .; echo "Filename: $file"; stat -c 'Size: %s' $file; echo "SHA256: $(sha256sum $file | head -c 64)"; } > /mirror/Packages
+        package till $version '' "Depends: lib (>= $version)"; update till-$version.deb
+    done`,
+  );
+  t.strictSame(said, ["installed", "installed"]);
+});

@@ -19,7 +19,7 @@ const keygen: Command = {
   async run(args) {
     const path = args.operand;
     const keyId = await makeKey(path);
-    const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem to /etc/trivet/artifact-keys on the boxes.`;
+    const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem into /etc/trivet/artifact-keys/ on the boxes.`;
     printResult(args, { keyId }, text);
   },
 };
