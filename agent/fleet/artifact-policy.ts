@@ -18,6 +18,12 @@ export interface InstalledRelease extends Pick<Manifest, "version" | "number"> {
   readonly sha256: string | null;
   /** The lowest `number` that the agent may downgrade to. It is normally the number of the previously installed release. */
   readonly oldest: number;
+  /** True if the agent has installed the release, rather than root. */
+  readonly isUnattended?: boolean;
+  /** The release's main Debian package, if it has one. */
+  readonly package?: { readonly name: string; readonly version: string };
+  /** Present if dpkg no longer has `package` in that version: the version that it has instead, or null for none. It is not stored. */
+  readonly actual?: string | null;
 }
 
 /** The installed releases, by name. */
@@ -36,6 +42,13 @@ export function releaseAfter(
 /** Returns the record to keep for a removed release. Without it, removing the software would open the way back to any older release. */
 export function asRemoved({ version, number, oldest }: InstalledRelease): InstalledRelease {
   return { version, number, oldest, sha256: null };
+}
+
+/** Lists the releases that are on the box, with the versions that they really have. */
+export function listPresent(installed: Installed): readonly Pick<Manifest, "name" | "version" | "number">[] {
+  return Object.entries(installed).flatMap(([name, { version, number, sha256, actual = version }]) =>
+    sha256 === null || actual === null ? [] : [{ name, version: actual, number }],
+  );
 }
 
 /** Throws `wrong-release` if the artifact is older than `present.oldest`, or if an intermediate release must be installed first. */

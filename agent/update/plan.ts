@@ -90,6 +90,13 @@ export function planUpdates(situation: Situation): Plan {
   }));
   for (const { name, goal } of workloads.filter(({ goal }) => goal === "remove" || goal === "roll back"))
     notes.push({ what: `software/${name}`, is: "updating", why: `trying to ${goal} its objects` });
+  // Report a change that root has made with apt, but do not revert it, because it may be a repair.
+  for (const { name } of wanted) {
+    const { version, actual } = packages[name] ?? {};
+    if (actual === undefined) continue;
+    const why = `${version} has been ${actual === null ? "removed" : `replaced by ${actual}`} on the box`;
+    notes.push({ what: `software/${name}`, node: node.name, is: "overridden", why });
+  }
   return {
     installed,
     // A workload's last good release is needed for rolling back, and for correcting drift.

@@ -1,8 +1,8 @@
-import { mkdir, rename, rm } from "node:fs/promises";
+import { mkdir, rename, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import type { Bus } from "../bus/bus.ts";
 import type { Settings } from "../config/settings.ts";
-import type { InstalledRelease } from "../fleet/artifact-policy.ts";
+import { listPresent } from "../fleet/artifact-policy.ts";
 import { installerAt } from "../fleet/firmware/installer-client.ts";
 import type { FleetNote } from "../fleet/site/fleet-note.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
@@ -52,6 +52,9 @@ const VOTE_MS = 300_000;
 const RETRY_MS = 10_000;
 /** Limits on the notes that a box announces, because its presence message has a maximum size. */
 const [NOTES_MAX, NOTE_LENGTH_MAX] = [6, 400];
+/** dpkg rewrites this file whenever a package changes. */
+const DPKG_STATUS = "/var/lib/dpkg/status";
+const DPKG_POLL_MS = 10_000;
 const BACKUP = { format: "database", level: "linearizable", timeoutMs: 30_000 } as const;
 const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
@@ -78,6 +81,8 @@ export class Updater {
   readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
   /** The time since which this box has been able to take the turn without interruption. Infinity while it cannot. */
   #calmSinceMs = Number.POSITIVE_INFINITY;
+  /** The modification time of `DPKG_STATUS` that the installer's last response reflects. Null if an installation was in progress. */
+  #packagesMs: number | null = null;
 
   constructor(options: UpdaterOptions) {
     this.#options = options;
@@ -89,7 +94,7 @@ export class Updater {
     this.#turns = new Turns({
       ...options,
       nodeName: settings.name,
-      installer: installerAt(settings.installerSocket),
+      installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
       candidates: () => this.#plan?.candidates ?? [],
       isNext: () => this.#isNext(),
       obstacle: () => this.#obstacle(status()),
@@ -99,9 +104,13 @@ export class Updater {
         (await new ClusterNodes(objects).get(id)) !== null,
     });
     this.#channelPolls = this.#daily("channel", () => pollChannel(context));
-    // Poll the installer daily, to detect packages that an administrator has installed by hand.
-    this.#installerPolls = this.#daily("installer", () => this.#turns.askInstaller());
+    this.#installerPolls = this.#daily("installer", () => this.#pollInstaller());
     this.#installerPolls.wake();
+    // An administrator may install packages by hand. Watch for that here, because each poll starts the installer's process.
+    scope.every(DPKG_POLL_MS, async () => {
+      if (this.#faults.installer === null && this.#packagesMs !== (await packagesChangedMs()))
+        this.#installerPolls.wake();
+    });
     scope.every(TICK_MS, () => this.#tendTurn());
     scope.every(TICK_MS, () => this.#tendWorkloads());
   }
@@ -170,7 +179,7 @@ export class Updater {
     );
     const digest = this.#fleet && { digest: this.#fleet.etag };
     this.presence = {
-      installed: Object.entries(plan.installed).flatMap(toAnnounced),
+      installed: listPresent(plan.installed),
       files: this.#cache.files,
       imported: this.#workloads?.imported ?? [],
       isQueued: plan.isQueued,
@@ -232,6 +241,12 @@ export class Updater {
     });
   }
 
+  async #pollInstaller(): Promise<void> {
+    const changedMs = await packagesChangedMs();
+    const transaction = await this.#turns.askInstaller();
+    this.#packagesMs = transaction === null || transaction.step === "end" ? changedMs : null;
+  }
+
   /** Advances the turn if this box holds it, may take it, or cannot reach its holder. An idle box queries neither store nor installer. */
   async #tendTurn(): Promise<void> {
     const { nodeId, bus, logger } = this.#options;
@@ -276,7 +291,7 @@ export class Updater {
   }
 }
 
-/** Picks the fields to announce. A workload's record also contains its URL, which may be secret. */
-function toAnnounced([name, { version, number, sha256 }]: [string, InstalledRelease]) {
-  return sha256 === null ? [] : [{ name, version, number }];
+/** Resolves with 0 on a system without dpkg. */
+async function packagesChangedMs(): Promise<number> {
+  return (await stat(DPKG_STATUS).catch(() => null))?.mtimeMs ?? 0;
 }

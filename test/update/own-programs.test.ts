@@ -1,4 +1,5 @@
 import { execFileSync } from "node:child_process";
+import { writeFile } from "node:fs/promises";
 import { t } from "tap";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually } from "../kubernetes/shop.ts";
@@ -83,5 +84,52 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
       await installAsRoot(pack("job", "1", "Type=oneshot\nExecStart=/bin/true", retire)),
       "job 1 is installed.",
     );
+  });
+
+  const untilSoftware = (name: string, version: string | undefined) =>
+    eventually(
+      `the status has ${name} ${version}`,
+      async () => {
+        const { update } = (await site.statusOf(host)) ?? {};
+        return update && update.software[name] === version ? update : null;
+      },
+      90_000,
+    );
+
+  await t.test("the status follows what root installs", async (t) => {
+    await untilSoftware("job", "1");
+    await host.put(office.path(pack("till", "7", RUNS)), "root/till.deb");
+    await sh(host, "apt-get install -y /root/till.deb");
+    t.match(await untilSoftware("till", "7"), {
+      notes: [{ is: "overridden", why: "1 has been replaced by 7" }],
+    });
+    await sh(host, "apt-get remove -y job");
+    await untilSoftware("job", undefined);
+    t.match(await sh(host, "trivet firmware status"), /^Installed: till 7$/m);
+  });
+
+  await t.test("a new system lacks the packages that the document no longer names", async (t) => {
+    // A container has no slots. So the box claims to run the new system already, and a hook removes what a new slot would lack.
+    await sh(
+      host,
+      `printf 'IMAGE_ID=trivet\\nIMAGE_VERSION=5\\n' >> /etc/os-release; mkdir -p /boot/efi/loader/entries
+      printf '#!/bin/sh\\n[ $FW_KIND != system ] || dpkg --purge kept dropped local' |
+          install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/install/70-empty-slot`,
+    );
+    await installAsRoot(pack("local", "1", RUNS));
+    const kept = await office.build("kept", "1", pack("kept", "1", RUNS));
+    const dropped = await office.build("dropped", "1", pack("dropped", "1", RUNS));
+    await office.publish({ software: { kept, dropped } });
+    await site.untilAll("both are there", ({ update }) =>
+      Boolean(update?.software["kept"] && update.software["dropped"]),
+    );
+    await writeFile(office.path("entry_5.conf"), "version 1");
+    const system = await office.build("system", "99+5", "entry_5.conf", "--kind", "system", "--number", "5");
+    await office.publish({ software: { kept, system } });
+    await site.untilAll("the system is there", ({ update }) => Boolean(update?.software["system"]));
+    t.equal(await sh(host, "dpkg-query --show | grep -oE '^(kept|dropped|local)\\b'"), "kept\nlocal");
+    await untilSoftware("dropped", undefined);
+    await office.publish({ software: { kept, system, dropped } });
+    await site.untilAll("the package can come back", ({ update }) => Boolean(update?.software["dropped"]));
   });
 });

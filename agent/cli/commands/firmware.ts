@@ -1,5 +1,6 @@
 import { readFile, stat } from "node:fs/promises";
 import { hashFile } from "../../fleet/artifact.ts";
+import { listPresent } from "../../fleet/artifact-policy.ts";
 import { ID_BYTES, isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -62,9 +63,7 @@ const status: Command = {
   flags: [SOCKET_FLAG, JSON_FLAG],
   async run(args) {
     const transaction = await fetchTransaction(installerOf(args));
-    const installed = Object.entries(transaction.installed).map(
-      ([name, { version }]) => `${name} ${version}`,
-    );
+    const installed = listPresent(transaction.installed).map(({ name, version }) => `${name} ${version}`);
     printResult(
       args,
       transaction,

@@ -9,6 +9,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   dueErrorState,
   isPhase,
+  leftBehind,
   MENDER_ERROR_STATES,
   MENDER_STATES,
   mayFail,
@@ -177,9 +178,10 @@ function toOutcome(phase: Phase, hook: Hook, { exitCode, how, stderr }: HookEnd)
 
 /** Describes the transaction to a hook, both as environment variables and as JSON for standard input. */
 function describe(
-  { id, manifest, installed, isUnattended, step, attempt, failure }: Transaction,
+  transaction: Transaction,
   places: HookPlaces,
 ): { readonly env: Readonly<Record<string, string>>; readonly input: string } {
+  const { id, manifest, installed, isUnattended, step, attempt, failure } = transaction;
   const files = manifest.files.map((file) => ({ ...file, path: `${places.files}/${file.name}` }));
   const [first] = files;
   const { name, version, kind, number } = manifest;
@@ -196,13 +198,14 @@ function describe(
     FW_KIND: kind,
     FW_NUMBER: String(number),
     FW_MAY_DOWNGRADE: mayDowngrade ? "1" : "",
+    FW_LEFT_BEHIND: leftBehind(transaction).join(" "),
     FW_FILE: first?.path ?? "",
     FW_SHA256: first?.sha256 ?? "",
     FW_STATE_DIR: places.state,
     FW_ATTEMPT: String(attempt),
     FW_FAILURE: failure?.result ?? "",
   };
-  const release = { name, version, kind, number, mayDowngrade, files };
+  const release = { name, version, kind, number, mayDowngrade, leftBehind: leftBehind(transaction), files };
   const input = { phase: step, id, ...release, stateDirectory: places.state, attempt, failure };
   return { env, input: `${JSON.stringify(input)}\n` };
 }

@@ -21,14 +21,22 @@ export interface InstallerClient {
   install(path: string, request: Pick<InstallRequest, "id" | "sha256">): Promise<unknown>;
 }
 
-export function installerAt(socketPath: string): InstallerClient {
+/** `wanted` is called for each upload. See `InstallRequest`. */
+export function installerAt(socketPath: string, wanted?: () => InstallRequest["wanted"]): InstallerClient {
   return {
     transaction: () =>
       call(socketPath, "/transaction").catch((error: unknown) => {
         if (isTrivetError(error, "not-found")) return null;
         throw error;
       }),
-    install: (path, { id, sha256 }) => call(socketPath, `/artifact?id=${id}&sha256=${sha256}`, path),
+    install: (path, { id, sha256 }) => {
+      const names = wanted?.();
+      return call(
+        socketPath,
+        `/artifact?id=${id}&sha256=${sha256}${names ? `&wanted=${names.join()}` : ""}`,
+        path,
+      );
+    },
   };
 }
 

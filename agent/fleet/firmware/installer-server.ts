@@ -6,9 +6,11 @@ import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type OpenArtifact, openArtifact } from "../artifact.ts";
 import { checkArtifact, readTrustedKeys } from "../artifact-policy.ts";
+import { withActualVersions } from "./debian-package.ts";
 import type { Installer } from "./installer.ts";
+import type { InstallRequest, Transaction } from "./transaction.ts";
 
-const UPLOAD = /^POST \/artifact\?id=([0-9a-f]{16})&sha256=([0-9a-f]{64})$/;
+const UPLOAD = /^POST \/artifact\?id=([0-9a-f]{16})&sha256=([0-9a-f]{64})(?:&wanted=([\w.,-]*))?$/;
 const CONNECTIONS_MAX = 16;
 /** The idle timeout of a connection, so that a stalled upload cannot block the installer. */
 const QUIET_MS_MAX = 60_000;
@@ -24,7 +26,7 @@ interface InstallerServerOptions {
 
 /**
  * Creates the HTTP server for one of the installer's Unix sockets. Errors have the agent's format, `{"code", "error"}`.
- * - `POST /artifact?id=ID&sha256=HASH` uploads an artifact, and responds once its files are stored. See `InstallRequest`.
+ * - `POST /artifact?id=ID&sha256=HASH[&wanted=NAME,...]` uploads an artifact, and responds once its files are stored. See `InstallRequest`.
  * - `GET /transaction` returns the current installation, or else the last one.
  */
 export function createInstallerServer(options: InstallerServerOptions): Server {
@@ -33,7 +35,7 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
   // `GET /transaction` must see its result.
   const order = new Semaphore(who === "agent" ? 1 : CONNECTIONS_MAX);
 
-  const install = async (request: IncomingMessage, id: string, sha256: string): Promise<unknown> => {
+  const install = async (request: IncomingMessage, asked: InstallRequest): Promise<unknown> => {
     const artifact = await openArtifact(detachBody(request));
     const { name, version, kind } = artifact.manifest;
     const keyId = await checkArtifact(artifact, await readTrustedKeys(trustedKeys, logger));
@@ -50,16 +52,15 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
       request.setTimeout(QUIET_MS_MAX);
       return artifact.files();
     };
-    return installer.install({ ...artifact, files }, { id, sha256, isUnattended: who === "agent" });
+    return installer.install({ ...artifact, files }, asked);
   };
 
   const handle = async (request: IncomingMessage): Promise<unknown> => {
     const what = `${request.method} ${request.url}`;
-    if (what === "GET /transaction" && installer.transaction !== null) return installer.transaction;
-    if (what === "GET /transaction")
-      throw new TrivetError("not-found", "No installation is recorded on this box.");
-    const [, id, sha256] = UPLOAD.exec(what) ?? [];
-    if (id && sha256) return install(request, id, sha256);
+    if (what === "GET /transaction") return report(installer.transaction);
+    const [, id, sha256, wanted] = UPLOAD.exec(what) ?? [];
+    if (id && sha256)
+      return install(request, { id, sha256, isUnattended: who === "agent", wanted: wanted?.split(",") });
     throw new TrivetError("not-found", `Unknown request ${what}. Use POST /artifact or GET /transaction.`);
   };
 
@@ -92,6 +93,13 @@ function detachBody(request: IncomingMessage): Readable {
   // `finished` also fires for a request that was already closed while it waited in the queue.
   finished(request, (error) => error && body.destroy(new Error("the connection closed during the upload")));
   return body;
+}
+
+async function report(transaction: Transaction | null): Promise<Transaction> {
+  if (transaction === null) throw new TrivetError("not-found", "No installation is recorded on this box.");
+  // During an installation, dpkg has versions that may still be rolled back.
+  if (transaction.step !== "end") return transaction;
+  return { ...transaction, installed: await withActualVersions(transaction.installed) };
 }
 
 function send(response: ServerResponse, status: number, body: unknown): void {

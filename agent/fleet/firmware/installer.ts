@@ -9,6 +9,7 @@ import { invariant } from "../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest, OpenArtifact } from "../artifact.ts";
 import { checkOrder } from "../artifact-policy.ts";
+import { findMainPackage } from "./debian-package.ts";
 import { checkHooks, findHooks, type HookOptions, runPhase } from "./hooks.ts";
 import {
   advance,
@@ -173,7 +174,8 @@ export class Installer {
     while (!signal.aborted) {
       const { step, manifest } = this.#current();
       if (step === "end" || step === end) break;
-      await this.#save(begin(this.#current()));
+      const main = step === "commit" && (await findMainPackage(manifest, places.files));
+      await this.#save({ ...begin(this.#current()), ...(main && { package: main }) });
       const outcome = await this.#run(this.#current());
       // A hook that was interrupted by a shutdown has not failed.
       if (signal.aborted && outcome.kind !== "done") break;

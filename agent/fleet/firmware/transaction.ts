@@ -1,5 +1,5 @@
 import type { Manifest } from "../artifact.ts";
-import { type Installed, releaseAfter } from "../artifact-policy.ts";
+import { asRemoved, type Installed, type InstalledRelease, releaseAfter } from "../artifact-policy.ts";
 
 /**
  * The state of one installation. Only the functions in this file change it, and it is stored durably before each step. After a power cut
@@ -13,6 +13,8 @@ export interface Transaction extends InstallRequest {
   readonly manifest: Manifest;
   /** The releases installed on the box. A transaction copies them from the previous one, and adds its own release in the `commit` step. */
   readonly installed: Installed;
+  /** See `InstalledRelease`. It is known from the `commit` step on. */
+  readonly package?: InstalledRelease["package"];
   readonly step: Step;
   /** How many times this step has been started. */
   readonly attempt: number;
@@ -35,6 +37,8 @@ export interface InstallRequest {
   readonly sha256: string;
   /** True if the agent has asked for the installation, and false if root has. */
   readonly isUnattended: boolean;
+  /** The names of all software that the site's documents want on this box. Only the agent knows them. */
+  readonly wanted?: readonly string[] | undefined;
 }
 
 interface Failure {
@@ -127,7 +131,7 @@ export function begin(transaction: Transaction): Transaction {
 
 /** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
-  const { step, attempt, isUnattended, manifest, sha256, installed } = transaction;
+  const { step, attempt, isUnattended } = transaction;
   // Postpone an unattended installation rather than retry the step, because the agent must not hold the site's turn while it waits. Also
   // postpone it if the download fails: the agent has already verified the artifact, so the artifact is not at fault.
   const mayWait = outcome.kind === "later" || (outcome.kind === "failed" && step === "download");
@@ -138,18 +142,8 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
   if (outcome.kind !== "done")
     return fail(transaction, outcome.reason, outcome.kind === "rejected" ? "rejected" : "aborted");
-  if (step === "commit") {
-    const release = releaseAfter(installed[manifest.name], manifest, sha256);
-    // A `system` artifact includes its own agent, so drop the record of the `trivet` package, which would be out of date.
-    const { trivet: _, ...withoutAgent } = installed;
-    return goTo(
-      {
-        ...transaction,
-        installed: { ...(manifest.kind === "system" ? withoutAgent : installed), [manifest.name]: release },
-      },
-      STEPS[step].next,
-    );
-  }
+  if (step === "commit")
+    return goTo({ ...transaction, installed: installedAfter(transaction) }, STEPS[step].next);
   const needsReboot = transaction.needsReboot || outcome.needsReboot;
   const hasNoRollback = step === "rollback" && outcome.isIdle === true;
   const failure = transaction.failure && {
@@ -157,6 +151,27 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
     ...(hasNoRollback && { result: "not rolled back" as const }),
   };
   return goTo({ ...transaction, needsReboot, failure }, stepAfter(step, needsReboot));
+}
+
+/** Returns the names of the releases that a new system leaves behind: the agent has installed them, and no longer wants them. */
+export function leftBehind({ manifest, installed, wanted }: Transaction): readonly string[] {
+  if (manifest.kind !== "system" || wanted === undefined) return [];
+  return Object.keys(installed).filter((name) => installed[name]?.isUnattended && !wanted.includes(name));
+}
+
+function installedAfter(transaction: Transaction): Installed {
+  const { manifest, sha256, installed, isUnattended, package: main } = transaction;
+  const gone = leftBehind(transaction);
+  const others = Object.entries(installed)
+    // A `system` artifact includes its own agent, so drop the record of the `trivet` package, which would be out of date.
+    .filter(([name]) => manifest.kind !== "system" || name !== "trivet")
+    .map(([name, release]) => [name, gone.includes(name) ? asRemoved(release) : release]);
+  const own = {
+    ...releaseAfter(installed[manifest.name], manifest, sha256),
+    isUnattended,
+    ...(main && { package: main }),
+  };
+  return { ...Object.fromEntries(others), [manifest.name]: own };
 }
 
 /** Returns the state from which to continue after the installer has restarted or the box has rebooted. */
