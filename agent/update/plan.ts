@@ -68,7 +68,11 @@ type Progress = Omit<FleetNote, "what"> & { readonly staged?: Staged };
 export function planUpdates(situation: Situation): Plan {
   const { state, wanted, site, node, packages, boxes, obstacle } = situation;
   const good = Object.values(state.workloads).flatMap((workload) => workload.good ?? []);
-  const installed = { ...packages, ...Object.fromEntries(good.map((release) => [release.name, release])) };
+  const installed = {
+    ...state.removed,
+    ...packages,
+    ...Object.fromEntries(good.map((release) => [release.name, release])),
+  };
   const lacking = wanted.filter(({ name, sha256 }) => installed[name]?.sha256 !== sha256);
   const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
   const staged = [...progress.values()].flatMap((each) => each.staged ?? []);
@@ -86,6 +90,13 @@ export function planUpdates(situation: Situation): Plan {
   }));
   for (const { name, goal } of workloads.filter(({ goal }) => goal === "remove" || goal === "roll back"))
     notes.push({ what: `software/${name}`, is: "updating", why: `trying to ${goal} its objects` });
+  // Report a change that root has made with apt, but do not revert it, because it may be a repair.
+  for (const { name } of wanted) {
+    const { version, actual } = packages[name] ?? {};
+    if (actual === undefined) continue;
+    const why = `${version} has been ${actual === null ? "removed" : `replaced by ${actual}`} on the box`;
+    notes.push({ what: `software/${name}`, node: node.name, is: "overridden", why });
+  }
   return {
     installed,
     // A workload's last good release is needed for rolling back, and for correcting drift.
