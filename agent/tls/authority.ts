@@ -95,7 +95,8 @@ export class Authority {
 }
 
 /** Returns the node id in another cluster's certificate, or null. The id is unverified, so use it only in messages. */
-export function claimedNodeId({ issuer, subject }: X509Certificate): string | null {
+export function claimedNodeId({ issuer = "", subject = "" }: X509Certificate): string | null {
+  // The defaults are needed: despite its types, Node reports an empty name as undefined.
   if (!issuer.includes("CN=Trivet authority")) return null;
   return /^CN=([0-9a-f]{32})$/m.exec(subject)?.[1] ?? null;
 }

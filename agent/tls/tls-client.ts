@@ -54,19 +54,25 @@ export class TlsClient {
     });
     // Hold back writes until the server is verified. Node happens to buffer them too, but does not guarantee it.
     socket.cork();
-    socket.once("secureConnect", () => {
-      // Avoid `getPeerX509Certificate`: it removes the certificate from the socket's chain, and `whyUntrusted` needs the whole chain.
-      const raw: Buffer | undefined = socket.getPeerCertificate().raw;
-      const peer = raw && new X509Certificate(raw);
-      const nodeId = peer === undefined ? null : (this.certificate?.authenticate(peer) ?? null);
-      if (nodeId !== null) this.#nodes.set(socket, nodeId);
-      if (accepted === "anyone" || socket.authorized || nodeId !== null) socket.uncork();
-      else
-        void whyUntrusted(socket, host, this.#siteAuthorities).then((why) =>
-          why === null ? socket.uncork() : socket.destroy(notTrusted(peer, why)),
-        );
-    });
+    socket.once("secureConnect", () =>
+      this.#verify(socket, host, accepted).then(
+        () => socket.uncork(),
+        (error: Error) => socket.destroy(error),
+      ),
+    );
     return socket;
+  }
+
+  /** Rejects if the server is not accepted, or if its certificate cannot be read. */
+  async #verify(socket: TLSSocket, host: string, accepted: "trusted" | "anyone"): Promise<void> {
+    // Avoid `getPeerX509Certificate`: it removes the certificate from the socket's chain, and `whyUntrusted` needs the whole chain.
+    const raw: Buffer | undefined = socket.getPeerCertificate().raw;
+    const peer = raw && new X509Certificate(raw);
+    const nodeId = peer === undefined ? null : (this.certificate?.authenticate(peer) ?? null);
+    if (nodeId !== null) this.#nodes.set(socket, nodeId);
+    if (accepted === "anyone" || nodeId !== null) return;
+    const why = await whyUntrusted(socket, host, this.#siteAuthorities);
+    if (why !== null) throw notTrusted(peer, why);
   }
 
   /** Returns the id of the authenticated node at the other end, or null for other servers, such as a site broker. */
