@@ -3,6 +3,7 @@ import type { Context } from "../platform/async/context.ts";
 import type { Timeout } from "../platform/async/scope.ts";
 import { pauseAtMost } from "../platform/clock.ts";
 import { dropOldest } from "../platform/lru-cache.ts";
+import { RateLimiter } from "../platform/rate-limiter.ts";
 import { type Announcement, decodeMessage, encodeAnnouncement, QUERY } from "./announcement.ts";
 import { LinkSockets } from "./link-sockets.ts";
 import { type ServedNetwork, servedNetworks } from "./served-networks.ts";
@@ -21,6 +22,8 @@ const GOODBYE_MS_MAX = 500;
 /** A discovered broker expires after this long without a new announcement. This matches the TTL of the PTR record. */
 const EXPIRY_MS = 4_500_000;
 const BROKERS_MAX = 16;
+/** Each reported change may open a connection, and anyone can send thousands of announcements a second. */
+const CHANGE_RATE = { burst: BROKERS_MAX, intervalMs: 1_000 };
 
 interface FoundBroker {
   readonly nodeId: string;
@@ -37,6 +40,7 @@ export interface MdnsOptions extends Context {
   readonly host: string;
   readonly port: number;
   readonly interfaces: typeof networkInterfaces;
+  /** Called when `brokers` has changed. Calls above `CHANGE_RATE` are dropped, so the owner must also poll. */
   readonly onChange: () => void;
 }
 
@@ -48,6 +52,7 @@ export class Mdns {
   readonly #options: MdnsOptions;
   readonly #brokers = new Map<string, FoundBroker>();
   readonly #sockets: LinkSockets;
+  readonly #changes: RateLimiter;
   readonly #nextQuery: Timeout;
   readonly #nextAnswer: Timeout;
   #queryIntervalMs = QUERY_INTERVAL_MS_MIN;
@@ -60,6 +65,7 @@ export class Mdns {
   constructor(options: MdnsOptions) {
     this.#options = options;
     this.#sockets = new LinkSockets(options.logger, (bytes, link) => this.#receive(bytes, link));
+    this.#changes = new RateLimiter(options.clock, CHANGE_RATE);
     this.#nextQuery = options.scope.timeout();
     this.#nextAnswer = options.scope.timeout();
     options.scope.defer(() => this.#sayGoodbye());
@@ -124,12 +130,14 @@ export class Mdns {
   }
 
   #receive(bytes: Buffer, link: ServedNetwork): void {
-    const { nodeId, cluster, scope, clock, onChange } = this.#options;
+    const { nodeId, cluster, scheme, scope, clock, onChange } = this.#options;
     if (scope.isClosed) return;
     const message = decodeMessage(bytes, this.#hostName);
     if (message?.kind === "query") this.#answerSoon();
     if (message?.kind !== "answer" || message.cluster !== cluster || message.nodeId === nodeId) return;
-    if (recordBroker(this.#brokers, message, link, clock.nowMs())) onChange();
+    // Anyone can announce a broker, so an announcement must not make this node give up TLS.
+    if (scheme === "mqtts" && message.scheme !== "mqtts") return;
+    if (recordBroker(this.#brokers, message, link, clock.nowMs()) && this.#changes.allows("")) onChange();
   }
 
   /** Schedules one answer for all pending queries. */
