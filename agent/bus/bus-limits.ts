@@ -61,8 +61,8 @@ export const DEFAULT_BUS_LIMITS = {
   /** Replaces `presenceIntervalMs` for events that an attacker could cause repeatedly. */
   presenceSlowIntervalMs: 5_000,
   presenceBytesMax: 16 * KIB,
-  /** A link is closed when this many presence messages are unacknowledged. */
-  presenceUnackedMax: 16,
+  /** A link is closed when more presence messages and subscriptions than this are unacknowledged. */
+  linkUnackedMax: 16,
   /** The maximum number of outgoing requests that are waiting for a response. */
   requestsMax: 4096,
   /** The maximum number of incoming requests that are handled at once, in total and per peer. */
@@ -89,8 +89,6 @@ export const DEFAULT_BUS_LIMITS = {
   brokerClientQueueBytesMax: 2 * MIB,
   brokerQueueBytesMax: 32 * MIB,
   brokerDrainTimeoutMs: 30_000,
-  /** The longest time that `close()` waits for an orderly disconnect. */
-  closeTimeoutMs: 1_000,
 };
 
 export type BusLimits = Readonly<typeof DEFAULT_BUS_LIMITS>;

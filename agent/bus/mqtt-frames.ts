@@ -1,4 +1,4 @@
-import type { Readable } from "node:stream";
+import { TrivetError } from "../platform/trivet-error.ts";
 
 /** MQTT framing that the agent does itself, outside `mqtt` and `aedes`. */
 
@@ -38,8 +38,13 @@ export function decodePublish(
 const EMPTY = Buffer.alloc(0);
 /** The maximum size of the remaining length field in a fixed header (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;
-/** The first byte of a PUBLISH with QoS 2, and the mask that hides its duplicate and retain flags. */
-const [QOS_2_PUBLISH, WITHOUT_FLAGS] = [0x34, 0xf6];
+/** The first bytes of the other packets that a broker may send (MQTT 3.1.1, 2.2). */
+const [CONNACK, PUBACK, SUBACK, PINGRESP] = [0x20, 0x40, 0x90, 0xd0];
+/** The QoS flags in the first byte of a PUBLISH. */
+const [QOS_1, QOS_2] = [0x02, 0x04];
+const PACKET_ID_BYTES = 2;
+/** The advice for a server that speaks another protocol. */
+export const PORTAL = "check the port, and check for a captive portal";
 
 /**
  * True if `bytes` should wait for more of their packet, of which `bytesLeft` are due. The MQTT parser searches a packet's pieces for every
@@ -50,69 +55,97 @@ function isTooSmall(bytes: Buffer, bytesLeft: number): boolean {
 }
 
 /**
- * Removes oversized packets from an MQTT stream. Closing the connection instead would not work: anyone can leave an oversized retained
- * message on a site's broker, and the broker would deliver it again after every reconnect.
+ * Splits a broker's output into whole packets. It accepts only what a client can expect that uses QoS 0 and 1, and never unsubscribes.
  *
- * The filter also removes messages with QoS 2. No client subscribes to those, and `mqtt` would keep each until the broker releases it.
+ * An oversized message is skipped. Closing the connection instead would not work: anyone can leave an oversized retained message on a
+ * site's broker, and the broker would deliver it again after every reconnect. The same goes for a message with QoS 2, which some brokers
+ * fail to downgrade.
  */
-export class FrameFilter {
+export class PacketReader {
   readonly #remainingLengthMax: number;
-  /** An incomplete fixed header, or a small piece of a packet, that is waiting for more bytes. */
-  #head: Buffer = EMPTY;
-  /** The bytes remaining in the current packet. */
+  #isFirst = true;
+  /** The start of a fixed header that was split across chunks. */
+  #head = EMPTY;
+  /** The buffer for a packet that spans chunks. Null if that packet is skipped. */
+  #partial: Buffer | null = null;
+  /** The bytes remaining in that packet. */
   #bytesLeft = 0;
-  #isKept = true;
-  readonly #onDropped: () => void;
 
-  /** `onDropped` is called for each oversized packet. */
-  constructor(remainingLengthMax: number, onDropped: () => void = () => undefined) {
+  constructor(remainingLengthMax: number) {
     this.#remainingLengthMax = remainingLengthMax;
-    this.#onDropped = onDropped;
   }
 
-  /** Filters the next chunk of the stream. The result shares memory with `chunk` unless bytes were removed or carried over. */
-  pass(chunk: Buffer): Buffer {
+  /**
+   * Yields each packet that `chunk` completes, or the reason why it is skipped. A packet may share memory with `chunk`. Throws
+   * `broker-unreachable` at an invalid packet.
+   */
+  *read(chunk: Buffer): Generator<Buffer | "too large" | "QoS 2"> {
     const bytes = this.#head.length === 0 ? chunk : Buffer.concat([this.#head, chunk]);
-    this.#head = isTooSmall(bytes, this.#bytesLeft) ? bytes : EMPTY;
-    if (this.#head.length > 0) return EMPTY;
-    const kept: Buffer[] = [];
-    let [keptFrom, at] = [0, 0];
-    while (at < bytes.length) {
-      if (this.#bytesLeft === 0) {
-        const frame = frameAt(bytes, at);
-        if (frame === null) {
-          this.#head = Buffer.from(bytes.subarray(at));
-          break;
-        }
-        const fits = frame.remainingLength <= this.#remainingLengthMax;
-        if (!fits) this.#onDropped();
-        const isKept = fits && (bytes.readUInt8(at) & WITHOUT_FLAGS) !== QOS_2_PUBLISH;
-        if (isKept !== this.#isKept) {
-          if (this.#isKept) kept.push(bytes.subarray(keptFrom, at));
-          keptFrom = at;
-          this.#isKept = isKept;
-        }
-        this.#bytesLeft = frame.headBytes + frame.remainingLength;
+    this.#head = EMPTY;
+    for (let at = 0; at < bytes.length; ) {
+      if (this.#bytesLeft > 0) {
+        const piece = bytes.subarray(at, at + this.#bytesLeft);
+        this.#partial?.set(piece, this.#partial.length - this.#bytesLeft);
+        this.#bytesLeft -= piece.length;
+        at += piece.length;
+        if (this.#bytesLeft === 0 && this.#partial !== null) yield checkTopic(this.#partial);
+        continue;
       }
-      const taken = Math.min(this.#bytesLeft, bytes.length - at);
-      at += taken;
-      this.#bytesLeft -= taken;
+      const [type, frame] = [bytes.readUInt8(at), frameAt(bytes, at)];
+      if (this.#isFirst && type !== CONNACK)
+        throw new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`);
+      if (frame === null) {
+        this.#head = Buffer.from(bytes.subarray(at));
+        return;
+      }
+      if (frame.isMalformed || !this.#isExpected(type, frame.remainingLength)) throw invalidPacket(type);
+      this.#isFirst = false;
+      const packetBytes = frame.headBytes + frame.remainingLength;
+      const fits = frame.remainingLength <= this.#remainingLengthMax;
+      const isKept = fits && (type & QOS_2) === 0;
+      if (isKept && at + packetBytes <= bytes.length) {
+        yield checkTopic(bytes.subarray(at, at + packetBytes));
+        at += packetBytes;
+      } else {
+        this.#bytesLeft = packetBytes;
+        this.#partial = isKept ? Buffer.allocUnsafe(packetBytes) : null;
+        if (!isKept) yield fits ? "QoS 2" : "too large";
+      }
     }
-    if (this.#isKept) kept.push(bytes.subarray(keptFrom, at));
-    const [only = EMPTY, ...more] = kept;
-    return more.length === 0 ? only : Buffer.concat(kept);
+  }
+
+  #isExpected(type: number, remainingLength: number): boolean {
+    switch (type) {
+      case CONNACK:
+        return this.#isFirst && remainingLength === 2;
+      case PUBACK:
+        return remainingLength === PACKET_ID_BYTES;
+      case SUBACK:
+        return remainingLength > PACKET_ID_BYTES && remainingLength <= this.#remainingLengthMax;
+      case PINGRESP:
+        return remainingLength === 0;
+      default:
+        return isPublish(type) && remainingLength >= TOPIC_LENGTH_BYTES;
+    }
   }
 }
 
-/** Hides oversized packets from the reader of `socket`, and calls `onDropped` for each one. Call this before reading starts. */
-export function dropLargePackets(socket: Readable, remainingLengthMax: number, onDropped?: () => void): void {
-  const filter = new FrameFilter(remainingLengthMax, onDropped);
-  const push = socket.push.bind(socket);
-  // Wrap `push`, which sees all incoming data, with or without TLS. A separate transform stream would add overhead to every message.
-  socket.push = (chunk: Buffer | null, encoding) => {
-    const rest = chunk && filter.pass(chunk);
-    return rest?.length === 0 ? true : push(rest, encoding);
-  };
+function isPublish(type: number): boolean {
+  return (type & 0xf0) === PLAIN_PUBLISH;
+}
+
+/** Returns `packet`. Throws if it is a PUBLISH that is too short for its topic and its packet ID. */
+function checkTopic(packet: Buffer): Buffer {
+  const [type, frame] = [packet.readUInt8(0), frameAt(packet, 0)];
+  if (frame === null || !isPublish(type)) return packet;
+  const idBytes = type & QOS_1 ? PACKET_ID_BYTES : 0;
+  if (TOPIC_LENGTH_BYTES + packet.readUInt16BE(frame.headBytes) + idBytes > frame.remainingLength)
+    throw invalidPacket(type);
+  return packet;
+}
+
+function invalidPacket(type: number): TrivetError {
+  return new TrivetError("broker-unreachable", `the broker sent an invalid MQTT packet of type ${type >> 4}`);
 }
 
 /**

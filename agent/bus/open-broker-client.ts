@@ -1,18 +1,17 @@
 import { createHash } from "node:crypto";
 import { connect, type Socket } from "node:net";
-import { type IClientOptions, MqttClient } from "mqtt";
+import type { IClientOptions } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import { systemErrorCode } from "../platform/files/directory.ts";
 import { withoutBrackets } from "../platform/text.ts";
+import { isTrivetError } from "../platform/trivet-error.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
+import { BrokerClient } from "./broker-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
-import { dropLargePackets } from "./mqtt-frames.ts";
 import type { CurrentEpoch } from "./presence.ts";
 
 /** The number of secret hex digits in a client ID. Their 64 bits are too many to guess over a network. */
 const CLIENT_DIGITS = 16;
-/** The number of messages that a link may process before it yields to other work. */
-const MESSAGES_AT_ONCE = 64;
 
 export interface BrokerLogin {
   /** The user name. If it is empty, the node ID is used, so that a broker's ACL can match the user name against this node's topics. */
@@ -38,41 +37,28 @@ export function openBrokerClient(
   options: BrokerClientOptions,
   address: BrokerAddress,
   will: NonNullable<IClientOptions["will"]>,
-): { readonly socket: Socket; readonly client: MqttClient } {
+): { readonly socket: Socket; readonly client: BrokerClient } {
   const { login, nodeId, tls, limits, clock } = options;
   const socket = address.isSecure ? tls.connect(address) : connect({ ...address, noDelay: true });
   socket.once("connect", () => socket.setKeepAlive(true, tcpKeepaliveMs(limits)));
-  dropLargePackets(socket, limits.packetBytesMax);
-  const client = new MqttClient(() => socket, {
-    ...singleUseOptions(login, nodeId),
-    clientId: linkClientId(options),
-    keepalive: limits.keepaliveS,
-    // Ping on schedule even if there is other traffic; `BrokerLink` checks delivery at each ping.
-    reschedulePings: false,
-    connectTimeout: limits.connectTimeoutMs,
-    queueQoSZero: false,
-    will,
-  });
-  let messages = 0;
-  client.handleMessage = (_packet, done) => {
-    messages += 1;
-    // Deferring the callback applies backpressure: unhandled messages queue up here first, and then at the broker.
-    if (messages % MESSAGES_AT_ONCE === 0) clock.defer(done);
-    else done();
-  };
+  const client = new BrokerClient(
+    socket,
+    {
+      ...credentials(login, nodeId),
+      clientId: linkClientId(options),
+      keepalive: limits.keepaliveS,
+      // Ping on schedule even if there is other traffic; `BrokerLink` checks delivery at each ping.
+      reschedulePings: false,
+      connectTimeout: limits.connectTimeoutMs,
+      will,
+    },
+    { clock, packetBytesMax: limits.packetBytesMax, unackedMax: limits.linkUnackedMax },
+  );
   return { socket, client };
 }
 
-/** The options of an MQTT 3.1.1 client that lives for one connection. */
-export function singleUseOptions(login: BrokerLogin | null, nodeId: string): IClientOptions {
-  return {
-    protocolVersion: 4,
-    clean: true,
-    reconnectPeriod: 0,
-    resubscribe: false,
-    timerVariant: "native",
-    ...(login && { username: login.user || nodeId, password: login.password }),
-  };
+export function credentials(login: BrokerLogin | null, nodeId: string): IClientOptions {
+  return login === null ? {} : { username: login.user || nodeId, password: login.password };
 }
 
 /**
@@ -133,6 +119,9 @@ export function toLinkFault(error: Error): LinkFault {
   const reason = error.message || String(error);
   // The two timeout errors of the `mqtt` package have no code, so match their messages.
   const isTimeout =
-    reason === "connack timeout" || reason === "Keepalive timeout" || systemErrorCode(error) === "ETIMEDOUT";
+    reason === "connack timeout" ||
+    reason === "Keepalive timeout" ||
+    systemErrorCode(error) === "ETIMEDOUT" ||
+    isTrivetError(error, "timeout");
   return { code: isTimeout ? "unresponsive" : "disconnected", reason };
 }

@@ -1,8 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { connect } from "node:net";
-import { MqttClient } from "mqtt";
-import { dropLargePackets } from "./mqtt-frames.ts";
-import { type BrokerClientOptions, parseBrokerUrl, singleUseOptions } from "./open-broker-client.ts";
+import { BrokerClient } from "./broker-client.ts";
+import { type BrokerClientOptions, credentials, parseBrokerUrl } from "./open-broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**
@@ -49,17 +48,20 @@ export function requestUnauthenticated<Result>(
     const socket = address.isSecure
       ? tls.connect(address, login === null ? "anyone" : "trusted")
       : connect({ ...address, noDelay: true });
-    dropLargePackets(socket, PACKET_BYTES_MAX);
-    const client = new MqttClient(() => socket, {
-      ...singleUseOptions(login, nodeId),
-      clientId: newRequesterId(nodeId),
-      keepalive: KEEPALIVE_S,
-      connectTimeout: timeoutMs,
-    });
+    const client = new BrokerClient(
+      socket,
+      {
+        ...credentials(login, nodeId),
+        clientId: newRequesterId(nodeId),
+        keepalive: KEEPALIVE_S,
+        connectTimeout: timeoutMs,
+      },
+      { clock, packetBytesMax: PACKET_BYTES_MAX, unackedMax: 1 },
+    );
     const end = (response: Result | null): void => {
       timer.cancel();
       signal.removeEventListener("abort", giveUp);
-      client.end(true);
+      void client.close(false);
       resolve(response);
     };
     const giveUp = (): void => end(null);
@@ -85,8 +87,6 @@ export function requestUnauthenticated<Result>(
         Buffer.concat([Buffer.from([UNAUTHENTICATED_REQUEST]), request]),
       );
     });
-    // An error also closes the connection, which is handled below.
-    client.on("error", () => undefined);
     client.on("close", giveUp);
   });
 }

@@ -1,22 +1,20 @@
-import { once } from "node:events";
+import { type EventEmitter, once } from "node:events";
 import { request } from "node:http";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls, type TLSSocket } from "node:tls";
-import { dropLargePackets } from "../bus/mqtt-frames.ts";
+import { PORTAL } from "../bus/mqtt-frames.ts";
 import { withoutBrackets } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { whyUntrusted } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 
 /** The allowance for the topic and the MQTT header in a packet. */
-const HEADER_BYTES = 1_024;
+export const HEADER_BYTES = 1_024;
 /** The timeout for each connection step: proxy, TCP and TLS. */
 const TIMEOUT_MS = 30_000;
 /** Raises Node's default of 250 ms per address of a host, because one round trip over a satellite link takes longer than that. */
 const EACH_ADDRESS = { autoSelectFamilyAttemptTimeout: 5_000 } as const;
-const CONNACK = 0x20;
-const PORTAL = "check the port, and check for a captive portal";
 
 /** How a site or an operator connects to the fleet's broker. */
 export interface BrokerAccess {
@@ -33,29 +31,12 @@ export interface BrokerAccess {
 /**
  * Connects to the broker and resolves with a function that opens the MQTT stream. Call that function immediately, and attach an error
  * listener in the same tick, since the stream may fail right away. Rejects as `connectToBroker` does.
- *
- * The stream drops packets whose payload exceeds `bytesMax`, and calls `onDropped` for each.
  */
-export async function prepareBrokerStream(
-  access: BrokerAccess,
-  {
-    bytesMax,
-    onDropped,
-    signal,
-  }: { readonly bytesMax: number; readonly onDropped?: () => void; readonly signal?: AbortSignal },
-): Promise<() => Duplex> {
+export async function prepareBrokerStream(access: BrokerAccess, signal?: AbortSignal): Promise<() => Duplex> {
   const url = new URL(access.broker);
   const webSocket = url.protocol.startsWith("ws") ? await import("./web-socket.ts") : null;
   const socket = await connectToBroker(access, signal);
-  return () => {
-    const stream = webSocket?.openWebSocketStream(socket, url) ?? socket;
-    dropLargePackets(stream, bytesMax + HEADER_BYTES, onDropped);
-    stream.once("data", ([type]: Buffer) => {
-      if (type !== CONNACK)
-        stream.destroy(new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`));
-    });
-    return stream;
-  };
+  return () => webSocket?.openWebSocketStream(socket, url) ?? socket;
 }
 
 /** Connects to a broker or a web server, and verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
@@ -66,26 +47,18 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
     port: Number(port || BROKER_PORTS[protocol.replace("http", "ws")]),
   };
   let socket: Socket | undefined;
-  const until = async (pending: Socket, event: string): Promise<void> => {
-    socket = pending;
-    const late = new Error(
-      `timed out after ${TIMEOUT_MS / 1_000} s connecting to ${target.host}:${target.port}`,
-    );
-    const timer = setTimeout(() => pending.destroy(late), TIMEOUT_MS);
-    await once(pending, event, signal && { signal }).finally(() => clearTimeout(timer));
-  };
   try {
-    const plain =
+    socket =
       access.proxy === null
         ? connect({ ...target, ...EACH_ADDRESS, noDelay: true })
-        : await tunnel(access.proxy, target);
-    if (plain.connecting) await until(plain, "connect");
-    if (!["mqtts:", "wss:", "https:"].includes(protocol)) return plain;
-    socket = plain;
-    const secured = secure(plain, target, access);
-    await until(secured, "secureConnect");
-    // Verification is asynchronous. Without a listener, a socket error in the meantime would crash the agent.
-    secured.on("error", () => undefined);
+        : await tunnel(access.proxy, target, signal);
+    // A server can reset the connection at any time. An error without a listener would crash the agent.
+    socket.on("error", () => undefined);
+    if (socket.connecting) await until(socket, "connect", target, signal);
+    if (!["mqtts:", "wss:", "https:"].includes(protocol)) return socket;
+    const secured = secure(socket, target, access).on("error", () => undefined);
+    socket = secured;
+    await until(secured, "secureConnect", target, signal);
     const distrust = await whyUntrusted(secured, target.host, access.authorities);
     if (distrust !== null || secured.destroyed)
       throw new Error(distrust ?? "the server closed the connection");
@@ -114,6 +87,13 @@ interface Target {
   readonly port: number;
 }
 
+/** Waits for one connection step. The deadline is absolute, because a server could defeat an idle timeout by sending a byte now and then. */
+function until(pending: EventEmitter, event: string, { host, port }: Target, signal?: AbortSignal) {
+  const late = new Error(`timed out after ${TIMEOUT_MS / 1_000} s connecting to ${host}:${port}`);
+  const timer = setTimeout(() => pending.emit("error", late), TIMEOUT_MS);
+  return once(pending, event, signal && { signal }).finally(() => clearTimeout(timer));
+}
+
 function secure(
   socket: Socket,
   { host }: Target,
@@ -134,37 +114,35 @@ function secure(
   });
 }
 
-function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
+async function tunnel(proxy: string, target: Target, signal?: AbortSignal): Promise<Socket> {
+  const { host, port } = target;
   const { hostname, port: proxyPort, username, password } = new URL(proxy);
   const login = `${decodeURIComponent(username)}:${decodeURIComponent(password)}`;
   const path = `${isIP(host) === 6 ? `[${host}]` : host}:${port}`;
-  return new Promise((resolve, reject) => {
-    const fail = (why: string): void =>
-      reject(new TrivetError("broker-unreachable", `the proxy ${hostname}:${proxyPort || 80} ${why}`));
-    const sent = request({
-      method: "CONNECT",
-      host: withoutBrackets(hostname),
-      port: proxyPort || 80,
-      path,
-      ...EACH_ADDRESS,
-      timeout: TIMEOUT_MS,
-      headers: {
-        host: path,
-        ...(username && { "proxy-authorization": `Basic ${Buffer.from(login).toString("base64")}` }),
-      },
-    });
-    sent.once("connect", ({ statusCode }, socket, head) => {
-      if (statusCode === 200) {
-        socket.setTimeout(0);
-        if (head.length > 0) socket.unshift(head);
-        resolve(socket);
-        return;
-      }
-      socket.destroy();
-      fail(`refused to connect to ${path} (HTTP ${statusCode})`);
-    });
-    sent.once("timeout", () => sent.destroy(new Error(`timed out after ${TIMEOUT_MS / 1_000} s`)));
-    sent.once("error", (error) => fail(`is unreachable: ${describeLinkFault(error)}`));
-    sent.end();
+  const failure = (why: string): Error => new Error(`the proxy ${hostname}:${proxyPort || 80} ${why}`);
+  const sent = request({
+    method: "CONNECT",
+    host: withoutBrackets(hostname),
+    port: proxyPort || 80,
+    path,
+    ...EACH_ADDRESS,
+    headers: {
+      host: path,
+      ...(username && { "proxy-authorization": `Basic ${Buffer.from(login).toString("base64")}` }),
+    },
   });
+  sent.on("error", () => undefined).end();
+  const [{ statusCode }, socket, head] = await until(sent, "connect", target, signal).catch(
+    (error: unknown) => {
+      sent.destroy();
+      throw failure(`is unreachable: ${describeLinkFault(error)}`);
+    },
+  );
+  if (statusCode !== 200) {
+    socket.destroy();
+    throw failure(`refused to connect to ${path} (HTTP ${statusCode})`);
+  }
+  socket.setTimeout(0);
+  if (head.length > 0) socket.unshift(head);
+  return socket;
 }

@@ -1,9 +1,10 @@
+import { isDeepStrictEqual } from "node:util";
 import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { ENVELOPE, type Envelope } from "../../agent/bus/envelope.ts";
-import { decodePublish, encodePublish, FrameFilter, FrameGuard } from "../../agent/bus/mqtt-frames.ts";
+import { decodePublish, encodePublish, FrameGuard, PacketReader } from "../../agent/bus/mqtt-frames.ts";
 import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
 import { EPOCHS, PRESENCE, withSeenAddress } from "../../agent/bus/presence.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
@@ -133,46 +134,45 @@ t.test("FrameGuard take() starts no more packets than allowed, and drops nothing
   );
 });
 
-t.test("FrameFilter pass() drops only packets above the limit", async () => {
-  const packet = (length: number, nth: number): Buffer =>
-    Buffer.from([0x30, (length & 127) | 128, length >> 7, ...new Array<number>(length).fill(nth)]);
+const CONNACK = Buffer.of(0x20, 2, 0, 0);
+
+t.test("PacketReader read() skips only messages above the limit", async () => {
+  const packet = (length: number, nth: number): Buffer => encodePublish("a", Buffer.alloc(length - 3, nth));
   const lengths = fc.array(fc.integer({ min: 128, max: 900 }), { maxLength: 8 });
   fc.assert(
     fc.property(lengths, fc.array(fc.integer({ min: 1, max: 500 }), { minLength: 1 }), (sizes, cuts) => {
-      const filter = new FrameFilter(400);
+      const reader = new PacketReader(400);
       const packets = sizes.map(packet);
-      const stream = Buffer.concat(packets);
-      const passed: Buffer[] = [];
+      const stream = Buffer.concat([CONNACK, ...packets]);
+      const passed: unknown[] = [];
       for (let at = 0, cut = 0; at < stream.length; cut++) {
         const end = at + (cuts[cut % cuts.length] ?? 1);
-        passed.push(filter.pass(stream.subarray(at, end)));
+        passed.push(...reader.read(stream.subarray(at, end)));
         at = end;
       }
-      const small = packets.filter((_, nth) => (sizes[nth] ?? 0) <= 400);
-      return Buffer.concat(passed).equals(Buffer.concat(small));
+      const expected = packets.map((each, nth) => ((sizes[nth] ?? 0) <= 400 ? each : "too large"));
+      return isDeepStrictEqual(passed, [CONNACK, ...expected]);
     }),
   );
 });
 
-t.test("FrameFilter pass() drops messages with QoS 2", async (t) => {
+t.test("PacketReader read() skips messages with QoS 2", async (t) => {
   const publish = (qos: 1 | 2, flag: boolean) =>
     generate({ cmd: "publish", topic: "a", payload: "b", messageId: 1, qos, dup: flag, retain: flag });
-  const stream = Buffer.concat([publish(2, false), publish(1, true), publish(2, true)]);
-  t.strictSame(new FrameFilter(400).pass(stream), publish(1, true));
+  const stream = Buffer.concat([CONNACK, publish(2, false), publish(1, true), publish(2, true)]);
+  t.strictSame([...new PacketReader(400).read(stream)], [CONNACK, "QoS 2", publish(1, true), "QoS 2"]);
 });
 
 t.test("a packet that arrives byte by byte reaches the parser in a few pieces", async (t) => {
   const packet = encodePublish("a", Buffer.alloc(40_000, "payload"));
-  const [filter, guard] = [new FrameFilter(packet.length), new FrameGuard(packet.length)];
+  const guard = new FrameGuard(packet.length);
   const throughGuard = (chunk: Buffer): Buffer => {
     const joined = guard.join(chunk);
     return joined.subarray(0, guard.take(joined, 1) ?? 0);
   };
-  for (const pass of [throughGuard, (chunk: Buffer) => filter.pass(chunk)]) {
-    const pieces = [...packet].map((byte) => pass(Buffer.of(byte))).filter(({ length }) => length > 0);
-    t.ok(pieces.length < 10, `${pieces.length} pieces`);
-    t.ok(Buffer.concat(pieces).equals(packet));
-  }
+  const pieces = [...packet].map((byte) => throughGuard(Buffer.of(byte))).filter(({ length }) => length > 0);
+  t.ok(pieces.length < 10, `${pieces.length} pieces`);
+  t.ok(Buffer.concat(pieces).equals(packet));
 });
 
 t.test("FrameGuard take() detects a packet above the limit however the stream is split", async () => {

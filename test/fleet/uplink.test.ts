@@ -208,10 +208,10 @@ t.test("a site is served as soon as its broker's access list is fixed", async (t
   const operator = await connectAsync(url);
   t.teardown(() => operator.endAsync());
   await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
-  // This clock skips delays of minutes.
+  // This clock skips the ten minutes before the next attempt.
   const hasty: typeof systemClock = {
     ...systemClock,
-    setTimer: (delayMs, fire) => systemClock.setTimer(delayMs > 60_000 ? 100 : delayMs, fire),
+    setTimer: (delayMs, fire) => systemClock.setTimer(delayMs >= 600_000 ? 100 : delayMs, fire),
   };
   const { uplink, documents } = start(t, { broker: url }, "pw", hasty);
   await until("it is not served", WAIT_MS, async () => (uplink.fault === null ? null : true));

@@ -88,9 +88,9 @@ const FOLDERS = {
     layers: [".", "firmware", "document", "broker-stream.ts", "site"],
     folders: [
       ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
-      ...["bus/bus.ts", "membership", "platform"],
+      ...["bus/bus.ts", "bus/broker-client.ts", "membership", "platform"],
     ],
-    packages: ["node:*", "modern-tar", "mqtt", "ws"],
+    packages: ["node:*", "modern-tar", "ws"],
   },
   update: {
     folders: [

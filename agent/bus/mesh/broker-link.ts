@@ -1,9 +1,10 @@
 import type { Socket } from "node:net";
-import type { ISubscriptionMap, MqttClient } from "mqtt";
+import type { ISubscriptionMap } from "mqtt";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { ForeignNodeError } from "../../tls/tls-client.ts";
+import type { BrokerClient } from "../broker-client.ts";
 import { type BusLimits, limitsAfterFailure, withLinkTimeout } from "../bus-limits.ts";
 import type { Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
@@ -57,7 +58,7 @@ const NO_FAULT: LinkFault = { code: null, reason: "" };
 const NOT_TRIED = disconnected("not connected yet");
 
 /**
- * A connection to one broker. The link reconnects whenever the connection ends. Each attempt has its own `MqttClient`, so messages queued
+ * A connection to one broker. The link reconnects whenever the connection ends. Each attempt has its own `BrokerClient`, so messages queued
  * on one connection are never sent on the next.
  *
  * The state cycles through `waiting`, `connecting` and `up`. A link that leads to this node's own broker, or to a broker that is already
@@ -75,7 +76,7 @@ export class BrokerLink implements Route {
   /** The configured limits, or a copy with raised timeouts. */
   #limits: BusLimits;
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
-  #client: MqttClient | null = null;
+  #client: BrokerClient | null = null;
   #socket: Socket | null = null;
   /** The number of ping responses since the broker last delivered a message. */
   #pings = 0;
@@ -83,7 +84,6 @@ export class BrokerLink implements Route {
   #nodeId: string | null = null;
   #foreignNode: string | null = null;
   #upSinceMs = 0;
-  #unacked = 0;
   #connection = 0;
 
   constructor(options: BrokerLinkOptions) {
@@ -136,9 +136,9 @@ export class BrokerLink implements Route {
     return this.#socket === null ? "" : formatEndpoint(this.#socket.localAddress, this.#socket.localPort);
   }
 
-  /** Returns the number of bytes queued in the socket. */
+  /** Returns the number of bytes queued for the broker. */
   backlogBytes(): number {
-    return this.#socket?.writableLength ?? 0;
+    return (this.#socket?.writableLength ?? 0) + (this.#client?.stream.writableLength ?? 0);
   }
 
   /** Connects immediately if the link is waiting to reconnect. */
@@ -153,8 +153,9 @@ export class BrokerLink implements Route {
     if (this.#state !== "up" || this.#client?.disconnecting !== false || !this.#socket?.writable)
       return false;
     if (this.backlogBytes() > this.#options.limits.linkQueueBytesMax) return false;
-    // Bypassing `mqtt` is safe, because it also writes only whole packets.
-    this.#socket.write(encodePublish(topic, payload));
+    // Bypassing `mqtt` is safe, because it also writes only whole packets. But do not overtake the packets that it is still collecting.
+    const { stream } = this.#client;
+    (stream.writableCorked > 0 ? stream : this.#socket).write(encodePublish(topic, payload));
     return true;
   }
 
@@ -162,16 +163,9 @@ export class BrokerLink implements Route {
   publishPresence(state: "up" | "down"): void {
     const client = this.#client;
     if (client === null || this.#state !== "up") return;
-    const { cluster, nodeId, owner, limits } = this.#options;
-    if (this.#unacked >= limits.presenceUnackedMax) {
-      this.#abort(client, { code: "unresponsive", reason: "the broker is not acknowledging messages" });
-      return;
-    }
-    this.#unacked += 1;
+    const { cluster, nodeId, owner } = this.#options;
     const payload = owner.presence(state, this.#connection, this.#socket?.localAddress ?? null);
-    client.publish(presenceTopic(cluster, nodeId), payload, { qos: 1, retain: true }, () => {
-      if (this.#client === client) this.#unacked -= 1;
-    });
+    client.publish(presenceTopic(cluster, nodeId), payload, { qos: 1, retain: true }, () => undefined);
   }
 
   /** Disconnects without triggering the last will, and does not reconnect for `retryAfterMs`. */
@@ -181,7 +175,7 @@ export class BrokerLink implements Route {
     this.#state = "parked";
     this.#fault = disconnected(reason);
     this.#schedule(retryAfterMs);
-    void this.#end(true);
+    void this.#client?.close(true);
     this.#options.owner.linkDown(this, wasUp);
   }
 
@@ -190,7 +184,7 @@ export class BrokerLink implements Route {
     if (this.#state !== "up" && this.#state !== "connecting") return;
     this.#state = "waiting";
     this.#fault = disconnected("reconnecting");
-    void this.#end(true);
+    void this.#client?.close(true);
     this.#options.owner.linkDown(this, false);
     this.start();
   }
@@ -212,26 +206,13 @@ export class BrokerLink implements Route {
     return this.#state === "parked";
   }
 
-  /** Closes the link permanently. With `announceDown`, it first announces that this node is down. Resolves within `closeTimeoutMs`. */
+  /** Closes the link permanently. With `announceDown`, it first announces that this node is down. Resolves within a second. */
   async close(announceDown: boolean): Promise<void> {
     if (announceDown) this.publishPresence("down");
     this.#stateTimeout.cancel();
     this.#state = "closed";
     this.#fault = disconnected("closed");
-    await this.#end(announceDown);
-  }
-
-  /** Disconnects. If `orderly`, waits for acknowledgements and sends DISCONNECT. Otherwise closes at once, triggering the last will. */
-  async #end(orderly: boolean): Promise<void> {
-    const client = this.#client;
-    const socket = this.#socket;
-    if (client === null || socket === null || socket.destroyed) return;
-    const closed = new Promise<void>((resolve) => socket.once("close", () => resolve()));
-    const { clock, limits } = this.#options;
-    const deadline = clock.setTimer(limits.closeTimeoutMs, () => socket.destroy());
-    client.end(!orderly || !client.connected);
-    await closed;
-    deadline.cancel();
+    await this.#client?.close(announceDown);
   }
 
   #connect(address: BrokerAddress): void {
@@ -246,7 +227,6 @@ export class BrokerLink implements Route {
     const { socket, client } = openBrokerClient({ ...this.#options, limits: this.#limits }, address, will);
     this.#socket = socket;
     this.#client = client;
-    this.#unacked = 0;
     this.#foreignNode = null;
     socket.once("connect", () => {
       wasAccepted = true;
@@ -267,7 +247,7 @@ export class BrokerLink implements Route {
    * Finds out which node runs the broker, and sends a test message. The link reads and publishes presence only after this handshake, so
    * that a link that turns out to be redundant leaves no presence on the broker.
    */
-  #handshake(client: MqttClient): void {
+  #handshake(client: BrokerClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
     this.#stateTimeout.set(this.#limits.connectTimeoutMs, () => this.#giveUp(client));
@@ -276,7 +256,7 @@ export class BrokerLink implements Route {
     );
   }
 
-  #becomeUp(client: MqttClient): void {
+  #becomeUp(client: BrokerClient): void {
     const { clock, owner, cluster, limits } = this.#options;
     this.#stateTimeout.cancel();
     this.#state = "up";
@@ -296,7 +276,7 @@ export class BrokerLink implements Route {
   }
 
   /** Subscribes to `filters` and then calls `granted`. Ends the connection if the broker refuses the subscription. */
-  #subscribe(client: MqttClient, filters: ISubscriptionMap, granted?: () => void): void {
+  #subscribe(client: BrokerClient, filters: ISubscriptionMap, granted?: () => void): void {
     client.subscribe(filters, (error, grants) => {
       // If this node is closing the connection, the real reason is already recorded.
       if (this.#client !== client || client.disconnecting) return;
@@ -311,26 +291,26 @@ export class BrokerLink implements Route {
    * Checks that the broker still delivers messages. Call this for each ping response. A broker can answer every ping and still forward
    * nothing, because of its ACL, a full queue or a partial hang. So if nothing arrived between two pings, the link sends a test message.
    */
-  #checkDelivery(client: MqttClient): void {
+  #checkDelivery(client: BrokerClient): void {
     const silentPings = this.#pings++;
     if (silentPings >= SILENT_PINGS_MAX) this.#giveUp(client);
     else if (silentPings > 0) client.publish(this.#inbox, ECHO);
   }
 
   /** Ends a connection on which the broker delivers nothing. */
-  #giveUp(client: MqttClient): void {
+  #giveUp(client: BrokerClient): void {
     const { login, nodeId } = this.#options;
     const acl = login === null ? "" : `, and whether its ACL allows the user ${login.user || nodeId}`;
     const reason = `the broker accepts messages but delivers none: check whether it is overloaded${acl}`;
     this.#abort(client, disconnected(reason));
   }
 
-  #abort(client: MqttClient, fault: LinkFault): void {
+  #abort(client: BrokerClient, fault: LinkFault): void {
     this.#noteFault(client, fault);
-    void this.#end(false);
+    void client.close(false);
   }
 
-  #receive(client: MqttClient, topic: string, payload: Buffer, isLive: boolean): void {
+  #receive(client: BrokerClient, topic: string, payload: Buffer, isLive: boolean): void {
     if (this.#client !== client || this.#state === "closed" || this.#state === "parked") return;
     const { owner, tls } = this.#options;
     this.#pings = 0;
@@ -347,13 +327,13 @@ export class BrokerLink implements Route {
     }
   }
 
-  #noteFault(client: MqttClient, fault: LinkFault): void {
+  #noteFault(client: BrokerClient, fault: LinkFault): void {
     if (this.#client !== client) return;
     // Once this node has ended the connection, further errors from `mqtt` are side effects and must not replace the real reason.
     if (this.#state === "connecting" || this.#state === "up") this.#fault = fault;
   }
 
-  #ended(client: MqttClient, wasAccepted: boolean, lastedMs: number): void {
+  #ended(client: BrokerClient, wasAccepted: boolean, lastedMs: number): void {
     if (this.#client !== client) return;
     const wasUp = this.up;
     this.#client = null;

@@ -1,12 +1,19 @@
 import { type KeyObject, randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import { MqttClient, type OnMessageCallback } from "mqtt";
-import { type BrokerAccess, describeLinkFault, prepareBrokerStream } from "../../fleet/broker-stream.ts";
+import type { OnMessageCallback } from "mqtt";
+import { BrokerClient } from "../../bus/broker-client.ts";
+import {
+  type BrokerAccess,
+  describeLinkFault,
+  HEADER_BYTES,
+  prepareBrokerStream,
+} from "../../fleet/broker-stream.ts";
 import { type FleetDocument, openDocument } from "../../fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../fleet/private-message.ts";
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../fleet/site/uplink.ts";
+import { systemClock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Fleet } from "./fleet-file.ts";
 
@@ -22,6 +29,7 @@ const RETAINED_MS = 200;
 /** Sites stagger their responses to a poll at this rate. Slow sites then get at least `RESPONSE_MS` more to respond. */
 const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
 const POLL_MS = 100;
+const LIMITS = { packetBytesMax: PRIVATE_BYTES_MAX + HEADER_BYTES, unackedMax: 1_000 };
 
 export interface PolledSite {
   readonly isOnline: boolean;
@@ -45,14 +53,21 @@ export class FleetBroker {
   readonly fleet: Fleet;
   /** Resolves when the connection has ended. */
   readonly closed: Promise<void>;
-  readonly #client: MqttClient;
+  readonly #client: BrokerClient;
   readonly #url: string;
+  /** The error that ended the connection, if any. */
+  #fault: Error | null = null;
 
-  private constructor(fleet: Fleet, client: MqttClient, url: string) {
+  private constructor(fleet: Fleet, client: BrokerClient, url: string) {
     this.fleet = fleet;
     this.#client = client;
     this.#url = url;
-    this.closed = new Promise((resolve) => client.once("close", resolve));
+    this.closed = client.closed;
+    client.once("error", (error) => {
+      this.#fault = error;
+    });
+    // End the client, or pending operations would wait forever.
+    client.once("close", () => client.end(true));
   }
 
   /** Connects, or rejects with `broker-unreachable`. `login` is null for anonymous access or certificate authentication. */
@@ -67,31 +82,22 @@ export class FleetBroker {
         "broker-unreachable",
         `Cannot connect to the broker ${url}: ${describeLinkFault(reason)}.`,
       );
-    const open = await prepareBrokerStream(access, { bytesMax: PRIVATE_BYTES_MAX }).catch(
-      (error: unknown) => {
-        throw unreachable(error);
+    const open = await prepareBrokerStream(access).catch((error: unknown) => {
+      throw unreachable(error);
+    });
+    const client = new BrokerClient(
+      open(),
+      {
+        connectTimeout: CONNECT_TIMEOUT_MS,
+        ...(login && { username: login.user, password: login.password }),
       },
+      { ...LIMITS, clock: systemClock },
     );
-    const client = new MqttClient(open, {
-      protocolVersion: 4,
-      reconnectPeriod: 0,
-      connectTimeout: CONNECT_TIMEOUT_MS,
-      timerVariant: "native",
-      ...(login && { username: login.user, password: login.password }),
-    });
     await new Promise<void>((resolve, reject) => {
-      const fail = (reason: unknown): void => {
-        client.end(true);
-        reject(unreachable(reason));
-      };
       client.once("connect", () => resolve());
-      client.stream.once("error", fail);
-      client.once("error", fail);
-      client.once("close", () => fail("the broker closed the connection"));
+      client.once("error", (error) => reject(unreachable(error)));
+      client.once("close", () => reject(unreachable("the broker closed the connection")));
     });
-    client.on("error", () => undefined);
-    // End the client, or pending operations would wait forever.
-    client.once("close", () => client.end(true));
     return new FleetBroker(fleet, client, url);
   }
 
@@ -152,8 +158,8 @@ export class FleetBroker {
       if (payload.length > 0) polled.set(topic, payload);
       if (!retain) responded.add(topic);
     };
-    await this.#listening(take, async () => {
-      await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
+    const wanted = [...topics.values()].flatMap(({ status, online }) => [status, online]);
+    await this.#listening(wanted, take, async () => {
       const withinS = topics.size / RESPONSES_PER_SECOND;
       const { poll, pollSite } = fleetTopics({ fleet, site: only ?? "" });
       await this.#send(only === undefined ? poll : pollSite, String(withinS), false);
@@ -178,7 +184,7 @@ export class FleetBroker {
 
   /** Calls `onMessage` for these topics until the connection ends. Resolves once their retained messages have arrived. */
   follow(topics: readonly string[], onMessage: OnMessageCallback): Promise<void> {
-    this.#client.on("message", onMessage);
+    this.#client.on("message", onlyFor(topics, onMessage));
     return this.#subscribe(topics);
   }
 
@@ -187,8 +193,8 @@ export class FleetBroker {
     if (this.#client.connected) this.#client.publish(topic, packet, () => undefined);
   }
 
-  async close(): Promise<void> {
-    if (this.#client.connected) await this.#client.endAsync();
+  close(): Promise<void> {
+    return this.#client.close(true);
   }
 
   #topicOf(site: string): string {
@@ -203,13 +209,21 @@ export class FleetBroker {
       // Accept only retained messages. A broker may forward a message without keeping it for sites that connect later.
       if (retain && payload.length > 0) found.set(topic, payload);
     };
-    await this.#listening(take, () => this.#subscribe(topics));
+    await this.#listening(topics, take);
     return found;
   }
 
-  async #listening(onMessage: OnMessageCallback, work: () => Promise<void>): Promise<void> {
-    this.#client.on("message", onMessage);
-    await work().finally(() => this.#client.off("message", onMessage));
+  /** Subscribes to `topics`, and calls `onMessage` until their retained messages have arrived and `work` is done. */
+  async #listening(
+    topics: readonly string[],
+    onMessage: OnMessageCallback,
+    work?: () => Promise<void>,
+  ): Promise<void> {
+    const listener = onlyFor(topics, onMessage);
+    this.#client.on("message", listener);
+    await this.#subscribe(topics)
+      .then(work)
+      .finally(() => this.#client.off("message", listener));
   }
 
   /** Subscribes, and resolves once the retained messages have arrived. */
@@ -250,7 +264,7 @@ export class FleetBroker {
   }
 
   /** Runs `request` on the MQTT client. Any failure rejects with `broker-unreachable`. */
-  async #call(request: (client: MqttClient) => Promise<unknown>): Promise<void> {
+  async #call(request: (client: BrokerClient) => Promise<unknown>): Promise<void> {
     this.#assertConnected();
     try {
       await request(this.#client);
@@ -265,9 +279,17 @@ export class FleetBroker {
   }
 
   #lost(cause: unknown): TrivetError {
-    const message = `The broker ${this.#url} is unreachable or denied access. ${messageOf(cause)}`;
+    const message = this.#fault
+      ? `Lost the connection to ${this.#url}: ${describeLinkFault(this.#fault)}.`
+      : `The broker ${this.#url} is unreachable or denied access. ${messageOf(cause)}`;
     return new TrivetError("broker-unreachable", message, { cause });
   }
+}
+
+/** Ignores all other topics. A broker could invent any number of them, and so fill a map that is keyed by topic. */
+function onlyFor(topics: readonly string[], onMessage: OnMessageCallback): OnMessageCallback {
+  const wanted = new Set(topics);
+  return (topic, payload, packet) => wanted.has(topic) && onMessage(topic, payload, packet);
 }
 
 function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] {

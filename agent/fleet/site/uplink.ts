@@ -1,10 +1,10 @@
 import type { Duplex } from "node:stream";
-import { MqttClient } from "mqtt";
+import { BrokerClient } from "../../bus/broker-client.ts";
 import { FLEET_KEEPALIVE_S } from "../../config/settings.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { describeLinkFault, prepareBrokerStream } from "../broker-stream.ts";
+import { describeLinkFault, HEADER_BYTES, prepareBrokerStream } from "../broker-stream.ts";
 import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
 import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
@@ -15,7 +15,14 @@ const SETTLE_MS = 5_000;
 /** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
 const RECONNECT_MS = 60_000;
 const RECONNECT_MS_MAX = 300_000;
-const CLOSE_MS = 1_000;
+/** A site receives few messages, and each may cost a signature check, a log line or a response. The low rate makes a flood harmless. */
+const LIMITS = {
+  packetBytesMax: DOCUMENT_BYTES_MAX + HEADER_BYTES,
+  packetsPerSecondMax: 100,
+  unackedMax: 64,
+};
+/** The longest time for which a poll may delay a report. */
+const POLL_MS_MAX = 3_600_000;
 /** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
 const SHORT_MAX = 3;
 const SHORT_MS = 60_000;
@@ -74,7 +81,7 @@ export class Uplink {
   readonly #retry: Timeout;
   readonly #settling: Timeout;
   readonly keepalive: Keepalive;
-  #client: MqttClient | null = null;
+  #client: BrokerClient | null = null;
   #losses = 0;
   #connectedMs: number | null = null;
   #shortCount = 0;
@@ -136,28 +143,12 @@ export class Uplink {
     const client = this.#client;
     if (client === null) return;
     if (markOffline && client.connected) this.#publishRetained("online", "offline");
-    await new Promise<void>((resolve) => {
-      // If the graceful close takes too long, destroy the stream. Calling `client.end` a second time would do nothing.
-      const timer = this.#options.clock.setTimer(CLOSE_MS, () => {
-        client.stream.destroy();
-        resolve();
-      });
-      // Close by force if the login is still pending, because a graceful close would then leave the connection open.
-      client.end(!client.connected, () => {
-        timer.cancel();
-        resolve();
-      });
-    });
+    await client.close(true);
   }
 
   #connect(): void {
     this.#isReaching = false;
-    const { enrolment, onTooLarge: onDropped } = this.#options;
-    prepareBrokerStream(enrolment, {
-      bytesMax: DOCUMENT_BYTES_MAX,
-      onDropped,
-      signal: this.#scope.signal,
-    }).then(
+    prepareBrokerStream(this.enrolment, this.#scope.signal).then(
       (open) => {
         if (this.#scope.isClosed)
           open()
@@ -170,28 +161,23 @@ export class Uplink {
   }
 
   #startClient(open: () => Duplex): void {
-    const { enrolment, clock, logger } = this.#options;
+    const { enrolment, clock, logger, onTooLarge } = this.#options;
     const { site, broker, password } = enrolment;
-    const client = new MqttClient(open, {
-      protocolVersion: 4,
-      clean: true,
-      // All nodes share this client id, so the broker disconnects the previous holder of the uplink.
-      clientId: site,
-      username: site,
-      ...(password !== null && { password }),
-      keepalive: this.keepalive.seconds,
-      reconnectPeriod: 0,
-      connectTimeout: CONNECT_TIMEOUT_MS,
-      resubscribe: false,
-      timerVariant: "native",
-      will: { topic: this.#topics.online, payload: Buffer.from("offline"), qos: 1, retain: true },
-    });
+    const client = new BrokerClient(
+      open(),
+      {
+        // All nodes share this client id, so the broker disconnects the previous holder of the uplink.
+        clientId: site,
+        username: site,
+        ...(password !== null && { password }),
+        keepalive: this.keepalive.seconds,
+        connectTimeout: CONNECT_TIMEOUT_MS,
+        will: { topic: this.#topics.online, payload: Buffer.from("offline"), qos: 1, retain: true },
+      },
+      { ...LIMITS, clock, onTooLarge },
+    );
     this.#client = client;
     let fault: Error | null = null;
-    // Listen on the stream too. The MQTT client passes on only errors that have a code, and an unexpected HTTP response has none.
-    client.stream.on("error", (error) => {
-      fault = error;
-    });
     client.on("error", (error) => {
       fault ??= error;
       // A numeric code means that the broker refused the login. Other errors have string codes.
@@ -239,7 +225,7 @@ export class Uplink {
     this.#retry.set(waitMs, () => this.#connect());
   }
 
-  #subscribe(client: MqttClient): void {
+  #subscribe(client: BrokerClient): void {
     const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
     let isRefused = false;
     client.subscribe(
@@ -264,7 +250,7 @@ export class Uplink {
   }
 
   /** Records an ACL denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
-  #onDenied(client: MqttClient, reason: string): void {
+  #onDenied(client: BrokerClient, reason: string): void {
     if (this.#client !== client || this.#scope.isClosed) return;
     this.#fault = reason;
     this.#retry.set(DENIED_MS, () => this.#subscribe(client));
@@ -283,7 +269,9 @@ export class Uplink {
       // The last will of the previous connection arrived late, so overwrite it.
       if (payload.toString() === "offline") this.#publishRetained("online", "online");
     } else if (topic === poll || topic === pollSite)
-      this.#options.onReportRequested(1_000 * (Number(payload.toString()) || 0));
+      this.#options.onReportRequested(
+        Math.min(POLL_MS_MAX, 1_000 * Math.max(0, Number(payload.toString()) || 0)),
+      );
     else if (topic === receipt) this.#options.onReceipt?.(payload);
     else if (topic === request) this.#options.onRequest?.(payload);
   }
