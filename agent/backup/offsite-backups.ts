@@ -1,9 +1,10 @@
 import { createHash } from "node:crypto";
 import { once } from "node:events";
 import { createReadStream } from "node:fs";
-import { type IncomingMessage, request as requestPlainly } from "node:http";
+import { request as requestPlainly } from "node:http";
 import { request as requestOverTls } from "node:https";
 import { pipeline } from "node:stream";
+import { text as readText } from "node:stream/consumers";
 import { createGzip } from "node:zlib";
 import { AwsV4Signer } from "aws4fetch";
 import type { Settings } from "../config/settings.ts";
@@ -11,6 +12,7 @@ import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Condition } from "../membership/view/conditions.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Context } from "../platform/async/context.ts";
+import { responseTo } from "../platform/async/http-response.ts";
 import { Backoff } from "../platform/async/retry.ts";
 import { formatTimeStamp } from "../platform/clock.ts";
 import { json, object, text, uint } from "../platform/codec.ts";
@@ -28,11 +30,11 @@ const POLL_MS = 10_000;
 /** Retries back off, because each attempt may send the whole database over a metered link. */
 const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
 const TIMEOUT = { timeoutMs: 60_000 };
-/** An upload fails if no byte has moved for this long. */
+/** An upload fails if the server neither reads more of it nor completes its response for this long. */
 const STALL_MS = 120_000;
 /** How long to wait for "100 Continue" before sending the body anyway. A proxy may ignore `Expect` (RFC 9110, section 10.1.1). */
 const CONTINUE_MS = 10_000;
-const ERROR_LENGTH_MAX = 4_096;
+const RESPONSE_BYTES_MAX = 64 * 1024;
 
 interface OffsiteBackupsOptions extends Context {
   /** These settings are read on each use, because they may change. */
@@ -122,7 +124,7 @@ export class OffsiteBackups implements Service {
       // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
       const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
       await scratch.remove(plain);
-      await put(url, bucket, { path: encrypted, bytes }, scope.signal);
+      await putObject(url, bucket, { path: encrypted, bytes }, scope.signal);
       return url;
     } finally {
       await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
@@ -136,7 +138,7 @@ async function* readGzipped(path: string): AsyncGenerator<Buffer> {
 }
 
 /** Uploads a file with AWS Signature Version 4. The server checks the signed hash, so a success means that it has the whole file. */
-async function put(
+export async function putObject(
   url: string,
   login: URL,
   file: { readonly path: string; readonly bytes: number },
@@ -161,15 +163,13 @@ async function put(
     method: "PUT",
     headers,
     signal,
-    timeout: STALL_MS,
     agent: false,
   });
-  request.on("timeout", () =>
-    request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
+  const stall = setTimeout(
+    () => request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
+    STALL_MS,
   );
-  // An error also makes `responded` or the response fail.
-  request.on("error", () => undefined);
-  const responded = once(request, "response") as Promise<[IncomingMessage]>;
+  const responded = responseTo(request, RESPONSE_BYTES_MAX);
   const continued = once(request, "continue", { signal: AbortSignal.timeout(CONTINUE_MS) });
   const content = createReadStream(file.path).on("error", (error) => request.destroy(error));
   try {
@@ -180,22 +180,20 @@ async function put(
         () => false,
       ),
     ]);
-    if (!isRefused) content.pipe(request);
-    const [response] = await responded;
+    if (!isRefused) content.on("data", () => stall.refresh()).pipe(request);
+    const response = await responded;
     // A captive portal or a web application may also respond with 200. S3 reads the whole body, and responds with a strong ETag.
     const isS3 = content.bytesRead === file.bytes && /^(?!W\/)./.test(response.headers.etag ?? "");
     if (response.statusCode === 200 && isS3) return;
-    let body = "";
-    for await (const piece of response) {
-      body += piece;
-      if (body.length > ERROR_LENGTH_MAX) break;
-    }
+    // The status is worth reporting even if the body is unreadable.
+    const body = await readText(response).catch(() => "");
     const [, code = "no S3 error"] = /<Code>(\w+)</.exec(body) ?? [];
     throw new TrivetError(
       "backup-failed",
       `${login.host} responded with HTTP ${response.statusCode} (${code}). Check \`backup-to\`.`,
     );
   } finally {
+    clearTimeout(stall);
     content.destroy();
     request.destroy();
   }

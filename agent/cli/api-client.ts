@@ -3,6 +3,7 @@ import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { CLUSTER_HEADER } from "../api/http/api-request.ts";
+import { responseTo } from "../platform/async/http-response.ts";
 import { parseJsonObject } from "../platform/codec.ts";
 import { parseErrorCode } from "../platform/errors.ts";
 import { USER_HEADER } from "../platform/logger.ts";
@@ -16,7 +17,7 @@ export interface ApiResponse {
   readonly text: string;
 }
 
-interface ApiRequest {
+interface ApiRequest extends Pick<SentRequest, "responseBytesMax"> {
   /** Path and query. */
   readonly path: string;
   /** With a body, the method defaults to POST. Without one, it defaults to GET. */
@@ -50,13 +51,20 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
   const isIdempotent = request.retry === "idempotent";
   let unavailable: ApiResponse | undefined;
   let lost: TrivetError | undefined;
-  const { path, body, method = body === undefined ? "GET" : "POST" } = request;
+  const { path, body, responseBytesMax, method = body === undefined ? "GET" : "POST" } = request;
   const headers = body === undefined ? {} : { "content-type": "application/json" };
   for (const api of apis) {
     const deadline = AbortSignal.timeout(request.timeoutMs);
     const signal = request.signal ? AbortSignal.any([deadline, request.signal]) : deadline;
     try {
-      const incoming = await sendRequest(api, { method, path, headers, body: body ?? "", signal });
+      const incoming = await sendRequest(api, {
+        method,
+        path,
+        headers,
+        body: body ?? "",
+        signal,
+        responseBytesMax,
+      });
       const response = await readResponse(api, incoming);
       if (response.status !== 503 && !(response.status === 504 && isIdempotent)) return response;
       if (response.status === 504) lost = responseLost(api, "504");
@@ -64,7 +72,8 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
     } catch (cause) {
       if (request.signal?.aborted === true) throw interrupted(request);
       // Check the signal, because Node reports a timeout with different errors depending on how far the request got.
-      const reason = signal.aborted ? "timed out" : messageOf(cause);
+      // This use also keeps `deadline` alive: `AbortSignal.any` would let Node collect it as garbage before it fires.
+      const reason = deadline.aborted ? "timed out" : messageOf(cause);
       if (request.retry !== "safe" && !isTrivetError(cause, "not-connected")) {
         lost = responseLost(api, reason, cause);
         if (!isIdempotent) throw lost;
@@ -104,6 +113,7 @@ export async function readResponse(api: ApiAddress, incoming: IncomingMessage): 
 
 /** The timeout for opening a connection. It is generous for a host on the same network. */
 const CONNECT_MS = 10_000;
+const RESPONSE_BYTES_MAX = 16 * 1024 * 1024;
 
 interface SentRequest {
   readonly method: string;
@@ -114,14 +124,16 @@ interface SentRequest {
   readonly body: string | Uint8Array | Readable;
   /** Aborts both the request and the response. */
   readonly signal: AbortSignal;
+  /** A larger response body fails. The default is 16 MiB. */
+  readonly responseBytesMax?: number | undefined;
 }
 
 /**
  * Resolves once the response headers arrive. The caller must read the body. Rejects with `not-connected` if the request was never
  * sent, and otherwise with Node's error. `fetch` is not used because it does not support Unix sockets.
  */
-export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<IncomingMessage> {
-  const { method, path, body, signal } = sent;
+export async function sendRequest(api: ApiAddress, sent: SentRequest): Promise<IncomingMessage> {
+  const { method, path, body, signal, responseBytesMax = RESPONSE_BYTES_MAX } = sent;
   const socketPath = socketPathOf(api);
   const where = new URL(socketPath === null ? api.url : "http://localhost");
   const isSecure = where.protocol === "https:";
@@ -136,23 +148,23 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
     ...(user && { [USER_HEADER]: encodeURIComponent(user) }),
     ...sent.headers,
   };
-  return new Promise((resolve, reject) => {
-    const request = isSecure ? requestOverTls : requestPlainly;
-    const outgoing = request(where, { ...options, method, path, headers, signal }, resolve);
-    let isConnected = false;
-    const timer = setTimeout(() => outgoing.destroy(new Error("connection timed out")), CONNECT_MS);
-    const onConnected = (): void => {
-      isConnected = true;
-      clearTimeout(timer);
-    };
-    outgoing.once("socket", (socket) => {
-      if (socket.connecting) socket.once(isSecure ? "secureConnect" : "connect", onConnected);
-      else onConnected();
-    });
-    outgoing.once("close", () => clearTimeout(timer));
-    outgoing.on("error", (error) => reject(isConnected ? error : notConnected(error, api)));
-    if (body instanceof Readable) body.on("error", (error) => outgoing.destroy(error)).pipe(outgoing);
-    else outgoing.end(body);
+  const request = isSecure ? requestOverTls : requestPlainly;
+  const outgoing = request(where, { ...options, method, path, headers, signal });
+  let isConnected = false;
+  const timer = setTimeout(() => outgoing.destroy(new Error("connection timed out")), CONNECT_MS);
+  const onConnected = (): void => {
+    isConnected = true;
+    clearTimeout(timer);
+  };
+  outgoing.once("socket", (socket) => {
+    if (socket.connecting) socket.once(isSecure ? "secureConnect" : "connect", onConnected);
+    else onConnected();
+  });
+  outgoing.once("close", () => clearTimeout(timer));
+  if (body instanceof Readable) body.on("error", (error) => outgoing.destroy(error)).pipe(outgoing);
+  else outgoing.end(body);
+  return responseTo(outgoing, responseBytesMax).catch((error: Error) => {
+    throw isConnected ? error : notConnected(error, api);
   });
 }
 

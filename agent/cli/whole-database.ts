@@ -57,7 +57,14 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
   const progress = new Progress("received", to !== "-" || !process.stdout.isTTY);
   return withStallTimeout(api, { progress }, async (meter, signal) => {
     try {
-      const incoming = await sendRequest(api, { method: "GET", path, headers: {}, body: "", signal });
+      const incoming = await sendRequest(api, {
+        method: "GET",
+        path,
+        headers: {},
+        body: "",
+        signal,
+        responseBytesMax: Infinity,
+      });
       if (incoming.statusCode !== 200)
         throw errorForFailover(await readResponse(api, incoming), UNAVAILABLE_STATUSES);
       // The callback can ignore errors, because an error destroys both streams and `saveAs` then throws it.

@@ -194,14 +194,15 @@ const KUBELET_PORT = 10_250;
  * is not checked, because no data is sent.
  */
 export const probeKubelet: Probe = (host, onResult) => {
-  const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false, timeout: FROZEN_MS });
+  const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false });
   socket.unref();
   socket.once("connect", () => onResult("accepted"));
   socket.once("secureConnect", () => {
     onResult("responded");
     socket.end();
   });
-  socket.once("timeout", () => socket.destroy());
+  // An idle timeout would never end a connection on which the other side keeps sending.
+  setTimeout(() => socket.destroy(), FROZEN_MS).unref();
   socket.on("error", (error) => {
     if (/^ECONN(?:REFUSED|RESET)$/.test(systemErrorCode(error) ?? "")) onResult("responded");
   });

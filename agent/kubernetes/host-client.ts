@@ -1,7 +1,7 @@
-import { once } from "node:events";
 import { request } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
+import { responseTo } from "../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { BoxSpec } from "./box-spec.ts";
 import { HOST_SOCKET } from "./installation.ts";
@@ -51,6 +51,7 @@ export interface Image {
 export const DEADLINE_MS = 120_000;
 /** The timeout for an image import. Large images take many minutes on an SD card. */
 export const IMPORT_MS = 3_600_000;
+const RESULT_BYTES_MAX = 16 * 1024 * 1024;
 
 /** Sends a command to the root program. Rejects with `kubernetes-host`, whose message includes the root program's reason. */
 export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
@@ -70,8 +71,9 @@ export async function openHost<Verb extends keyof HostVerbs>(
   const sent = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
   if (argument instanceof Readable) pipeline(argument, sent, () => undefined);
-  else sent.on("error", () => undefined).end(JSON.stringify(argument));
-  const [response] = await once(sent, "response").catch((cause: unknown) => {
+  else sent.end(JSON.stringify(argument));
+  const bytesMax = verb === "export-image" ? Infinity : RESULT_BYTES_MAX;
+  const response = await responseTo(sent, bytesMax).catch((cause: unknown) => {
     if (argument instanceof Readable && argument.errored instanceof TrivetError) throw argument.errored;
     const message = `Cannot reach the trivet-kubernetes service (${messageOf(cause)}). Install the package trivet-kubernetes, or see: systemctl status trivet-kubernetes.socket`;
     throw new TrivetError("kubernetes-host", message, { cause });

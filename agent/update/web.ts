@@ -1,14 +1,14 @@
-import { once } from "node:events";
-import http, { type IncomingMessage } from "node:http";
+import http, { type ClientRequest, type IncomingMessage } from "node:http";
 import https from "node:https";
-import type { Socket } from "node:net";
 import { rootCertificates } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 import { type BrokerAccess, connectToBroker } from "../fleet/broker-stream.ts";
 import type { Context } from "../platform/async/context.ts";
+import { responseTo } from "../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 const REDIRECTS_MAX = 5;
-/** A response has stalled if fewer than `PROGRESS_BYTES` arrive within `STALL_MS`. */
+/** A response has stalled if fewer than `PROGRESS_BYTES` of its body arrive within `STALL_MS`. */
 export const [PROGRESS_BYTES, STALL_MS] = [1_024, 90_000];
 
 export interface WebOptions {
@@ -23,7 +23,7 @@ export interface WebContext extends Context {
 
 /**
  * Requests the file at `url` from byte `offset` on, and follows redirects. Resolves with a 200 or 206 response, whose body fails if it stalls.
- * Rejects with `download-failed`.
+ * The caller must limit the size of the body. Rejects with `download-failed`.
  */
 export async function openUrl(
   url: string,
@@ -35,13 +35,15 @@ export async function openUrl(
   let target = new URL(url);
   try {
     for (let redirects = 0; ; redirects++) {
+      // Check the URL before connecting, so that a redirect to an unusable one leaves no connection open.
+      const options = urlToHttpOptions(target);
+      if (!/^https?:$/.test(target.protocol)) throw new Error("the server redirects to another protocol");
       const socket = await connectToBroker({ ...route, broker: target.origin }, signal);
       const headers = offset > 0 ? { range: `bytes=${offset}-` } : {};
       const get = target.protocol === "https:" ? https.request : http.request;
-      const sent = get(target, { headers, signal, createConnection: () => socket });
-      abortIfStalled(socket);
-      // The empty listener ignores request errors that occur after the headers, because the response reports those too.
-      const [response] = await once(sent.on("error", () => undefined).end(), "response");
+      const response = await sendUnlessStalled(
+        get({ ...options, headers, signal, createConnection: () => socket }),
+      );
       const [statusCode, location] = [response.statusCode, response.headers.location];
       if (statusCode === 200 || statusCode === 206) return response;
       response.destroy();
@@ -54,13 +56,19 @@ export async function openUrl(
   }
 }
 
-function abortIfStalled(socket: Socket): void {
-  let before = socket.bytesRead;
+/** Only the body counts as progress, because a server can pad the rest of a response without end. */
+async function sendUnlessStalled(request: ClientRequest): Promise<IncomingMessage> {
+  let bytes = 0;
+  let response: IncomingMessage | undefined;
   const timer = setInterval(() => {
-    if (socket.bytesRead < before + PROGRESS_BYTES) socket.destroy(new Error("the transfer has stalled"));
-    before = socket.bytesRead;
+    if (bytes < PROGRESS_BYTES) (response ?? request).destroy(new Error("the transfer has stalled"));
+    bytes = 0;
   }, STALL_MS);
-  socket.once("close", () => clearInterval(timer));
+  request.once("close", () => clearInterval(timer));
+  response = await responseTo(request.end(), Infinity);
+  return response.on("data", ({ length }) => {
+    bytes += length;
+  });
 }
 
 export function downloadFailed(url: string, cause: unknown): TrivetError {

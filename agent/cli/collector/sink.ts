@@ -74,6 +74,8 @@ const UPSERT_SITES = `INSERT INTO site (site, rank, health, state, problem, chec
     health = iif(excluded.report IS NULL AND report IS NOT NULL, 'no uplink', excluded.health), report = ifnull(excluded.report, report)`;
 
 const TIMEOUT_MS = 30_000;
+/** A response has only a count or an error message for each statement. */
+const RESPONSE_BYTES_MAX = 16 * 1024;
 
 /** Writes to a Trivet or rqlite cluster. Each write is one statement, whose only parameter is the rows as JSON. */
 export class SqlSink implements Sink {
@@ -123,13 +125,19 @@ export class SqlSink implements Sink {
       path: "/db/execute",
       body: JSON.stringify(statements),
       timeoutMs: TIMEOUT_MS,
+      responseBytesMax: RESPONSE_BYTES_MAX,
       retry: "idempotent",
     } as const;
     const response = await requestApi(this.#apis, request);
     this.#apis = rotateTo(response.api, this.#apis);
     const results = response.status === 200 ? parseJsonObject(response.text)?.["results"] : null;
-    if (!Array.isArray(results) || results.length !== statements.length) throw errorFromResponse(response);
-    const failure = results.find((result) => Object(result).error !== undefined);
+    if (
+      !Array.isArray(results) ||
+      results.length !== statements.length ||
+      !results.every((result) => result instanceof Object)
+    )
+      throw errorFromResponse(response);
+    const failure = results.find((result) => result.error !== undefined);
     if (failure) throw new TrivetError("sql-error", failure.error);
   }
 }

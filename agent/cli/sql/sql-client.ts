@@ -20,6 +20,8 @@ const BROKEN_KEY = "FOREIGN KEY constraint failed";
 
 /** How long to wait for a response beyond the agent's own deadline. */
 const GRACE_MS = 3_000;
+/** An agent returns at most 8 MiB of values, but their JSON can be many times larger. */
+const RESULT_BYTES_MAX = 128 * 1024 * 1024;
 
 /** Runs requests on the cluster one at a time. Writes use a session, so a write that is resent after a lost response applies only once. */
 export class SqlClient {
@@ -102,6 +104,7 @@ export class SqlClient {
       path: `${path}?${query}`,
       body: statements.length === 0 ? "" : JSON.stringify(statements),
       timeoutMs: this.#timeoutMs + GRACE_MS,
+      responseBytesMax: RESULT_BYTES_MAX,
       retry,
       signal: this.#signal,
     });

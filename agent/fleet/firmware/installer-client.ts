@@ -1,8 +1,8 @@
-import { once } from "node:events";
 import { createReadStream } from "node:fs";
 import { request } from "node:http";
 import { pipeline } from "node:stream";
 import { text } from "node:stream/consumers";
+import { responseTo } from "../../platform/async/http-response.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -12,6 +12,7 @@ import { type InstallRequest, isTransaction, type Transaction } from "./transact
 const RESPONSE_MS = 120_000;
 /** An upload can take hours, because the installer first runs the `download-enter` hooks, and each hook may take an hour. */
 const UPLOAD_MS = 6 * 3_600_000;
+const RESPONSE_BYTES_MAX = 4 * 1024 * 1024;
 
 /** The agent's client for `createInstallerServer`. Methods reject with the installer's error, or with `installer-unreachable`. */
 export interface InstallerClient {
@@ -38,9 +39,9 @@ async function call(socketPath: string, path: string, upload?: string): Promise<
   const sent = request({ socketPath, path, method: upload ? "POST" : "GET", agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
   if (upload) pipeline(createReadStream(upload), sent, () => undefined);
-  else sent.on("error", () => undefined).end();
-  const body = await once(sent, "response")
-    .then(([response]) => text(response))
+  else sent.end();
+  const body = await responseTo(sent, RESPONSE_BYTES_MAX)
+    .then(text)
     .then(parseJsonObject, (cause: unknown) => {
       const message = `cannot reach the installer (${messageOf(cause)}). See: systemctl status trivet-update.socket`;
       throw new TrivetError("installer-unreachable", message, { cause });

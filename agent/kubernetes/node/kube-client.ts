@@ -1,9 +1,9 @@
-import { once } from "node:events";
 import type { IncomingMessage } from "node:http";
 import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import type { Context } from "../../platform/async/context.ts";
+import { responseTo } from "../../platform/async/http-response.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -78,6 +78,8 @@ const REQUEST_MS = 10_000;
 const WATCH_S = 1_800;
 const RETRY_MS = 1_000;
 const PAGE = 100;
+/** This also limits a watch, which then starts again. */
+const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 const CODES: Readonly<Record<number, ErrorCode>> = {
   400: "invalid-object",
   404: "not-found",
@@ -163,16 +165,16 @@ export class KubeClient {
     const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers };
     const sent = request({ ...options, agent: this.#agent });
     const timer = setTimeout(() => sent.destroy(new Error(`timed out after ${timeoutMs} ms`)), timeoutMs);
-    // After the headers, errors are reported by the response stream.
-    sent.on("error", () => undefined).once("close", () => clearTimeout(timer));
+    sent.once("close", () => clearTimeout(timer));
     const what = `${target.method ?? "GET"} ${target.path.split("?")[0]}`;
-    const [response] = await once(sent.end(json), "response").catch((cause: unknown) => {
+    const response = await responseTo(sent.end(json), RESPONSE_BYTES_MAX).catch((cause: unknown) => {
       throw new TrivetError("kubernetes-api", `${what} failed: ${messageOf(cause)}`, { cause });
     });
-    if (response.statusCode < 300) return response;
+    const { statusCode = 0 } = response;
+    if (statusCode < 300) return response;
     const refusal = await text(response);
-    const reason = refusal.startsWith("{") ? JSON.parse(refusal).message : `status ${response.statusCode}`;
-    throw new TrivetError(CODES[response.statusCode] ?? "kubernetes-api", `${what} failed: ${reason}`);
+    const reason = refusal.startsWith("{") ? JSON.parse(refusal).message : `status ${statusCode}`;
+    throw new TrivetError(CODES[statusCode] ?? "kubernetes-api", `${what} failed: ${reason}`);
   }
 }
 

@@ -1,7 +1,7 @@
-import { once } from "node:events";
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
 import type { Bus } from "../../bus/bus.ts";
+import { responseTo } from "../../platform/async/http-response.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { findMount } from "../../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -388,7 +388,7 @@ class ProgramHealth {
       agent: false,
       signal: AbortSignal.timeout(CHECK_TIMEOUT_MS),
     });
-    const [response] = await once(sent, "response");
+    const response = await responseTo(sent, 0);
     response.destroy();
     if (response.statusCode !== 200) throw new Error(`GET ${path} failed: status ${response.statusCode}`);
   }
