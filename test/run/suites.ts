@@ -22,6 +22,7 @@ const SLOW_FOLDERS = [
   "data",
   "etcd",
   "fleet",
+  "hostile",
   "hosts",
   "image",
   "network",
