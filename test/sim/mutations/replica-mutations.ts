@@ -262,8 +262,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     also: [
       {
         file: "membership/cluster-merge.ts",
-        find: 'return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");',
-        replace: "return nodeId === nodeIdOf(memberId);",
+        find: " && !isKnownLost(peers, cluster.id, memberId)",
+        replace: "",
       },
     ],
     seeds: 100,
