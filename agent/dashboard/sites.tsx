@@ -3,6 +3,7 @@ import { useEffect, useState } from "preact/hooks";
 const POLL_MS = 5_000;
 /** The polling interval while the database has no `site` table. */
 const ABSENT_POLL_MS = 60_000;
+const TIMEOUT_MS = 30_000;
 const ROWS_MAX = 100;
 /** `trivet fleet collect` rewrites each row every ten minutes. A row older than this means that the collector has stopped. */
 const STALE_S = 1_800;
@@ -116,7 +117,7 @@ async function query(
     method: "POST",
     headers,
     body: JSON.stringify(statements),
-    signal,
+    signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]),
   });
   if (response.status >= 500) throw new Error(`HTTP status ${response.status}`);
   const {

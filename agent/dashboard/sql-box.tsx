@@ -3,6 +3,8 @@ import { isBlankSql, splitStatements } from "../cli/sql/sql-text.ts";
 
 /** Showing more rows would slow the page down. */
 const ROWS_MAX = 200;
+/** This is longer than the most that an agent allows a request by default. */
+const TIMEOUT_MS = 70_000;
 
 interface SqlResult {
   readonly columns?: readonly string[];
@@ -100,7 +102,12 @@ async function runSql(path: string, sql: string): Promise<readonly SqlResult[]> 
   const all = [...statements, rest.trim()].filter((statement) => !isBlankSql(statement));
   try {
     const headers = { "content-type": "application/json" };
-    const response = await fetch(path, { method: "POST", headers, body: JSON.stringify(all) });
+    const response = await fetch(path, {
+      method: "POST",
+      headers,
+      body: JSON.stringify(all),
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
     const body = JSON.parse(await response.text(), exactly);
     return body.results ?? [{ error: body.error ?? `HTTP status ${response.status}` }];
   } catch {
