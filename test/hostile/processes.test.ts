@@ -256,6 +256,6 @@ t.test("an agent reports a web server and an S3 server that switch protocols", a
     ...["--backup-to", `http://a:b@${host}/bucket`, "--backup-recipient", RECIPIENT],
   ]);
   await logs(agent, /Cannot upload a backup. Will retry.*no usable HTTP response/);
-  await shows(agent, /stable.json: the server sent no usable/);
+  await shows(agent, /\/\.\.\.: the server sent no usable/);
   await assertWrites(t, agent);
 });
