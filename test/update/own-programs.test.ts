@@ -13,11 +13,13 @@ const skip = process.env["TRIVET_HOSTS"]
   : "npm test -- updates runs it";
 
 const RUNS = "ExecStart=/bin/sleep infinity";
-/** Builds the package $1 in version $2. Its service has the lines $3, and its postinst ends with $4. */
+const START =
+  "systemctl enable $DPKG_MAINTSCRIPT_PACKAGE; systemctl restart $DPKG_MAINTSCRIPT_PACKAGE || true";
+/** Builds the package $1 in version $2. Its service has the lines $3, and its postinst is $4. */
 const PACKAGE = `rm -rf tree; mkdir -p tree/DEBIAN tree/usr/lib/systemd/system
 printf 'Package: %s\\nVersion: %s\\nArchitecture: all\\nMaintainer: a <a@localhost>\\nDescription: a till\\n' $1 $2 > tree/DEBIAN/control
 printf '[Service]\\n%s\\n[Install]\\nWantedBy=multi-user.target\\n' "$3" > tree/usr/lib/systemd/system/$1.service
-printf '#!/bin/sh\\n%s\\n' "systemctl enable $1; systemctl restart $1 || true; $4" > tree/DEBIAN/postinst
+printf '#!/bin/sh\\n%s\\n' "$4" > tree/DEBIAN/postinst
 chmod 755 tree/DEBIAN/postinst
 dpkg-deb --build --root-owner-group tree $1_$2_all.deb`;
 
@@ -30,7 +32,7 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
   t.teardown(() => site.end());
   await site.install(office, [agentPackage()]);
   await sh(host, shortenVerify(5, 10));
-  const pack = (name: string, version: string, service: string, postinst = ""): string => {
+  const pack = (name: string, version: string, service: string, postinst = START): string => {
     execFileSync("sh", ["-ec", PACKAGE, "sh", name, version, service, postinst], { cwd: office.directory });
     return `${name}_${version}_all.deb`;
   };
@@ -54,6 +56,14 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
     await untilTillRuns();
   });
 
+  await t.test("a release that leaves the old process running is verified on a new one", async (t) => {
+    t.match(
+      await installAsRoot(pack("till", "3", "ExecStart=/bin/false", "")),
+      /rolled back .*: till\.service$/,
+    );
+    await untilTillRuns();
+  });
+
   await t.test("a new service must stay up", async (t) => {
     const crashes = "ExecStart=/bin/timeout 3 sleep 9\nRestart=always";
     t.match(await installAsRoot(pack("scale", "1", crashes)), /rolled back .*: scale\.service$/);
@@ -65,7 +75,7 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
 
   await t.test("a release that stops another package's service is rolled back", async (t) => {
     t.match(
-      await installAsRoot(pack("printer", "1", RUNS, "systemctl stop till")),
+      await installAsRoot(pack("printer", "1", RUNS, `${START}; systemctl stop till`)),
       /rolled back .*: till\.service$/,
     );
     await untilTillRuns();
@@ -79,7 +89,7 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
     await host.write("etc/systemd/system/retired.service", `[Service]\n${RUNS}\n`);
     await sh(host, "systemctl start flaky retired");
     await eventually("it has restarted", () => sh(host, "[ $(systemctl show -P NRestarts flaky) != 0 ]"));
-    const retire = "systemctl stop retired; rm /etc/systemd/system/retired.service; systemctl daemon-reload";
+    const retire = `${START}; systemctl stop retired; rm /etc/systemd/system/retired.service; systemctl daemon-reload`;
     t.equal(
       await installAsRoot(pack("job", "1", "Type=oneshot\nExecStart=/bin/true", retire)),
       "job 1 is installed.",
