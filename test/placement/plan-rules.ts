@@ -25,7 +25,8 @@ export function checkStep({ atMs, input, step }: WorldStep): void {
   const mayShrink = isDecided || input.policy.voters === 1;
   expect(voters.length < 3 || next.length >= 3 || mayShrink, "only a person leaves fewer than three voters");
   for (const node of joined.map((member) => nodeOf(input, member))) {
-    const isLastResort = isDecided && next.length <= 3 && isSound(node) && !isExcluded(node);
+    const isLastResort =
+      (isDecided || voters.length < 3) && next.length <= 3 && isSound(node) && !isExcluded(node);
     expect(isEntitled(node) || isLastResort, `${node?.name} may get a vote`);
   }
   // A voluntary change need not improve the spread.

@@ -117,6 +117,20 @@ const STORIES: readonly Story[] = [
     roles: "a b d | ",
   },
   {
+    title: "makes an ineligible standby the third voter beside two good ones",
+    world: clusterOf(["a", "bc"], { c: BATTERY }),
+    happens: (world) => world.run(600_000),
+    steps: ["1 s: b and c become voters (voters now: a, b and c)"],
+    roles: "a b c | ",
+  },
+  {
+    title: "does not give two ineligible standbys a majority",
+    world: clusterOf(["a", "bc"], { b: BATTERY, c: BATTERY }),
+    happens: (world) => world.run(50_000),
+    steps: [],
+    roles: "a | b c",
+  },
+  {
     title: "replaces a dead voter with a standby, and makes it a standby when it returns",
     world: clusterOf(["abc", "d"]),
     happens: (world) => {

@@ -86,11 +86,14 @@ export function warnOfDeparture(
   peers: ReadonlyMap<string, Peer>,
 ): string | null {
   const voters = members.filter(({ role }) => role !== "learner");
-  const willing = peersIn(peers, cluster.id ?? "").filter(
-    ({ presence }) => !neverVotes(parseScoreNote(presence.extra?.["placement"])),
+  // A standby that is ineligible can still be the third voter, but an ineligible spare gets no replica.
+  const couldVote = (id: string, note: ScoreNote): boolean =>
+    members.some((each) => each.nodeId === id) ? !neverVotes(note) : note.ineligible.length === 0;
+  const others = peersIn(peers, cluster.id ?? "").filter((peer) =>
+    couldVote(peer.nodeId, parseScoreNote(peer.presence.extra?.["placement"])),
   );
-  const remaining = new Set([...voters, ...willing].map((each) => each.nodeId));
-  if (!neverVotes(ownNote)) remaining.add(node.id);
+  const remaining = new Set([...voters, ...others].map((each) => each.nodeId));
+  if (couldVote(node.id, ownNote)) remaining.add(node.id);
   remaining.delete(nodeId);
   if (remaining.size >= HA_VOTERS) return null;
   return "Fewer than three boxes can vote now, so the cluster continues with one voter, and stops if that box fails. High availability returns with the third box.";

@@ -38,15 +38,15 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
     .filter((each) => !present.includes(each))
     .sort((one, other) => one.lostMs - other.lostMs);
   const entitled = standbys.filter(mayVote);
-  // If the operator withdraws one of three voters, even a standby on probation or on battery is better than going down to one voter.
-  const lastResorts = standbys.filter(
-    (each) => voters.length >= HA_VOTERS && isHealthy(each) && !each.isExcluded && !mayVote(each),
-  );
+  // As the third voter, even a standby on probation or on battery is better than none.
+  const lastResorts = standbys.filter((each) => isHealthy(each) && !each.isExcluded && !mayVote(each));
 
   const eligible = present.filter(({ ineligible }) => ineligible === null);
   const awaited = lost.filter(({ lostMs }) => lostMs < shrinkDelayMs(voters, policy));
   const reachable = present.length + entitled.length;
-  const grown = eligible.length + entitled.length;
+  const good = eligible.length + entitled.length;
+  // Two good nodes are a quorum of three, so they lose nothing by a doubtful third voter.
+  const grown = good === HA_VOTERS - 1 ? Math.min(HA_VOTERS, reachable + lastResorts.length) : good;
   const kept = Math.min(voters.length, reachable + awaited.length);
   // Three voters have a quorum with one lost voter, but not with two.
   const floor = Math.min(voters.length, HA_VOTERS, reachable + lastResorts.length + Math.min(1, lost.length));
