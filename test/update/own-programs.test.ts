@@ -64,6 +64,12 @@ t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }
     await untilTillRuns();
   });
 
+  await t.test("a release whose service has an unmet condition is rolled back", async (t) => {
+    const skipped = `${RUNS}\n[Unit]\nConditionPathExists=/forgotten`;
+    t.match(await installAsRoot(pack("till", "4", skipped)), /rolled back .*: till\.service$/);
+    await untilTillRuns();
+  });
+
   await t.test("a new service must stay up", async (t) => {
     const crashes = "ExecStart=/bin/timeout 3 sleep 9\nRestart=always";
     t.match(await installAsRoot(pack("scale", "1", crashes)), /rolled back .*: scale\.service$/);

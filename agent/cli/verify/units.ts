@@ -7,8 +7,8 @@ export interface Unit {
   readonly name: string;
   /** `idle` covers a unit that is stopped, starting or stopping. */
   readonly state: "up" | "idle" | "failed";
-  /** How long the unit is meant to stay up. A unit that was started but not enabled stays up `until reboot`. */
-  readonly lifetime: "always" | "until reboot" | "on demand";
+  /** How long the unit is meant to stay up. A unit that was started but not enabled stays up `until reboot`. An unmet condition makes it `skipped`. */
+  readonly lifetime: "always" | "until reboot" | "on demand" | "skipped";
   /** Identifies the unit's last start. */
   readonly invocation: string;
   /** How often systemd has restarted the unit by itself. */
@@ -64,7 +64,9 @@ export function isRunning({ state, isUnsettled }: Unit): boolean {
 /** Decides whether a unit works after an update. `before` is undefined if systemd had not loaded the unit before the update. */
 export function judgeUnit(now: Unit, before: Unit | undefined, hasRebooted: boolean): Part {
   const { name, state, lifetime, invocation, restarts } = now;
+  const wasPermanent = before?.state === "up" && before.lifetime === "always";
   const mustBeUp =
+    (wasPermanent && lifetime === "skipped") ||
     (lifetime === "always" && before?.state !== "idle") ||
     (lifetime === "until reboot" && before?.state === "up" && !hasRebooted);
   if (mustBeUp) return { name, works: state === "up", run: invocation };
@@ -94,8 +96,8 @@ function stateOf({ LoadState, ActiveState, SubState }: Properties): Unit["state"
 }
 
 function lifetimeOf(unit: Properties): Unit["lifetime"] {
-  const isSkipped = unit.ConditionTimestamp && unit.ConditionResult === "no";
-  if (unit.Type === "oneshot" || unit.TriggeredBy || isSkipped) return "on demand";
+  if (unit.ConditionTimestamp && unit.ConditionResult === "no") return "skipped";
+  if (unit.Type === "oneshot" || unit.TriggeredBy) return "on demand";
   if (unit.UnitFileState === "enabled") return "always";
   // D-Bus starts the first kind when it is called. The second kind serves one login or one connection.
   return unit.BusName || unit.Id?.includes("@") ? "on demand" : "until reboot";
