@@ -4,7 +4,7 @@ import { rootCertificates } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { type BrokerAccess, connectToBroker } from "../fleet/broker-stream.ts";
 import type { Context } from "../platform/async/context.ts";
-import { responseTo } from "../platform/async/http-response.ts";
+import { onBodyBytes, responseTo } from "../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 const REDIRECTS_MAX = 5;
@@ -57,7 +57,7 @@ export async function openUrl(
 }
 
 /** Only the body counts as progress, because a server can pad the rest of a response without end. */
-async function sendUnlessStalled(request: ClientRequest): Promise<IncomingMessage> {
+function sendUnlessStalled(request: ClientRequest): Promise<IncomingMessage> {
   let bytes = 0;
   let response: IncomingMessage | undefined;
   const timer = setInterval(() => {
@@ -65,10 +65,13 @@ async function sendUnlessStalled(request: ClientRequest): Promise<IncomingMessag
     bytes = 0;
   }, STALL_MS);
   request.once("close", () => clearInterval(timer));
-  response = await responseTo(request.end(), Infinity);
-  return response.on("data", ({ length }) => {
-    bytes += length;
+  request.once("response", (incoming) => {
+    response = incoming;
+    onBodyBytes(incoming, (length) => {
+      bytes += length;
+    });
   });
+  return responseTo(request.end(), Infinity);
 }
 
 export function downloadFailed(url: string, cause: unknown): TrivetError {

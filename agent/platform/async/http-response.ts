@@ -7,7 +7,7 @@ const ERROR_BYTES_MAX = 4 * 1024 * 1024;
 
 /**
  * Resolves once the headers of the response have arrived, and rejects if the request ends in any other way. The body fails once more than
- * `bodyBytesMax` have been read. The caller must give the request a deadline.
+ * `bodyBytesMax` have arrived. The caller must give the request a deadline.
  *
  * Use this for every request. Waiting for the `response` event is not enough: after "101 Switching Protocols", Node emits neither
  * `response` nor `error`, and ignores the request's signal and timeout.
@@ -26,12 +26,23 @@ export function responseTo(request: ClientRequest, bodyBytesMax: number): Promis
         bodyBytesMax,
         [200, 206].includes(response.statusCode ?? 0) ? Infinity : ERROR_BYTES_MAX,
       );
-      // The pause keeps this listener from consuming the body before the caller does.
-      response.pause().on("data", ({ length }) => {
+      onBodyBytes(response, (length) => {
         bodyBytes += length;
         if (bodyBytes > bytesMax) response.destroy(new Error(`the response exceeds ${bytesMax} bytes`));
       });
       resolve(response);
     });
   });
+}
+
+/**
+ * Calls `count` with the size of each piece of the body as it arrives. A `data` listener cannot do this job: it makes the stream flow
+ * whenever the reader takes a break, and those pieces are lost.
+ */
+export function onBodyBytes(response: IncomingMessage, count: (length: number) => void): void {
+  const push = response.push.bind(response);
+  response.push = (piece: Buffer | null) => {
+    if (piece !== null) count(piece.length);
+    return push(piece);
+  };
 }
