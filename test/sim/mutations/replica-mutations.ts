@@ -262,8 +262,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     also: [
       {
         file: "membership/cluster-merge.ts",
-        find: " && !isKnownLost(peers, cluster.id, memberId)",
-        replace: "",
+        find: "!isKnownLost(peers, cluster.id, memberId)",
+        replace: "true",
       },
     ],
     seeds: 100,
