@@ -33,9 +33,6 @@ async function doctor(enter: readonly string[], args: readonly string[], env?: N
   return { code, lines: findings.map(({ result, check, text }) => `${result} ${check}: ${text}`).join("\n") };
 }
 
-/** The agents first search for an existing cluster, which takes much of the default deadline. */
-const DEADLINE_MS = 90_000;
-
 t.test("trivet doctor on two boxes", options, async (t) => {
   const network = await VirtualNetwork.create(2, "10.77.0");
   t.teardown(() => network.remove());
@@ -46,15 +43,7 @@ t.test("trivet doctor on two boxes", options, async (t) => {
   const args = ["--key", keyFile, "--discovery", "mdns", "--bootstrap-expect", "2", "--log-level", "debug"];
   const agents = places.map((place, nth) => {
     const name = `n${nth + 1}`;
-    return new AgentProcess({
-      name,
-      directory: join(directory, name),
-      http: 4001,
-      mqtt: 8883,
-      place,
-      args,
-      deadlineMs: DEADLINE_MS,
-    });
+    return new AgentProcess({ name, directory: join(directory, name), http: 4001, mqtt: 8883, place, args });
   });
   const cluster = await TestCluster.startAll(directory, agents);
   t.teardown(() => cluster.end());
