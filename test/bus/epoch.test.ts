@@ -77,6 +77,25 @@ t.test("a node that another agent has impersonated is heard again", { timeout: 6
   });
 });
 
+t.test("a clone that is still opening its storage yields to the running member", async (t) => {
+  const a = await openBus("a");
+  const b = await openBus("b", { seeds: [urlOf(a)] });
+  t.teardown(() => Promise.all([a.close(), b.close()]));
+  a.handle("who", () => Buffer.from("a"));
+  b.handle("who", () => Buffer.from("b"));
+  await meshed(a, b);
+  a.announce({ ...presenceOf("a", a.brokerUrl), clusterId: "one", raft: { term: 1, leader: B } });
+
+  const taken: number[] = [];
+  const keepEpoch = async (epoch: number) => void taken.push(epoch);
+  const copy = await openBus("a", { epoch: 1_000, seeds: [urlOf(b)], keepEpoch });
+  t.teardown(() => copy.close());
+  copy.announce({ ...presenceOf("copy", copy.brokerUrl), clusterId: "one", memberId: null, role: "spare" });
+  await eventually("the clone has heard the member", () => copy.duplicate !== null);
+  await hearEachOther(a, b);
+  t.strictSame(taken, []);
+});
+
 t.test("Epoch", async (t) => {
   const start = (epoch: number, isMember = true) => {
     const clock = new ManualClock();

@@ -25,7 +25,7 @@ t.test("reachableLeader() returns the leader of the newest term, as long as it i
   t.strictSame(leader({ [A]: {}, [B]: { leader: B, term: 6 } }), { member: idOf(B), term: 6 });
   t.equal(leader({ [A]: { up: false }, [B]: {} }), null, "the others have not noticed yet");
   t.equal(leader({ [A]: {}, [C]: { leader: B, term: 6 } }), null, "a leader of an older term does not count");
-  t.equal(leader({ [A]: { memberId: "" } }), null, "it takes no part");
+  t.equal(leader({ [A]: { memberId: null } }), null, "it takes no part");
 });
 
 t.test("announcedMembers() accepts only valid members", async (t) => {

@@ -109,7 +109,7 @@ async function reopen(t: Test, path: string) {
   const bus = await openBus(t, data.identity.privateKey, [leader]);
   const raft = { term: 1, commit: 2, leader: LEADER };
   const known = { version: "1", clusterId: "one", api: null, broker: leader.brokerUrl, role: "voter" };
-  leader.announce({ ...known, name: "leader", memberId: "", raft });
+  leader.announce({ ...known, name: "leader", memberId: null, raft });
   bus.announce(presenceOf("damaged", null));
   const state: { hasQuorum: boolean; damage: Damage | null } = { hasQuorum: false, damage: null };
   handleRejoinRequests(leader, {

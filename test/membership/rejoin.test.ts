@@ -45,7 +45,7 @@ async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Pro
 function announce(bus: Bus, leader: string | null, clusterId = "one", term = 2): void {
   const raft = { term, leader };
   const known = { version: "1", clusterId, api: null, broker: bus.brokerUrl, role: "voter" };
-  bus.announce({ ...known, name: "n", memberId: "", raft });
+  bus.announce({ ...known, name: "n", memberId: null, raft });
 }
 
 t.test(
@@ -170,7 +170,7 @@ t.test("announcedLeaders() only considers nodes that are up and in the cluster",
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {
     const raft = { term, leader };
     const presence = {
-      ...{ name: "", version: "1", memberId: "", clusterId, api: null, broker: null, role: "voter", raft },
+      ...{ name: "", version: "1", memberId: null, clusterId, api: null, broker: null, role: "voter", raft },
     };
     return [nodeId, { nodeId, epoch: 1, presence, up, suspect: false }] as const;
   };

@@ -33,7 +33,7 @@ export class Announcer {
 
   /** True if this node's presence shows that it belongs to a cluster, and that it either knows the leader or is a spare. */
   get isMember(): boolean {
-    if (this.#body === null || this.#body.clusterId === null || this.#body.memberId === "") return false;
+    if (this.#body === null || this.#body.clusterId === null || this.#body.memberId === null) return false;
     return this.#body.role === "spare" || this.#body.raft.leader !== null;
   }
 
