@@ -134,8 +134,12 @@ export class Scene {
       if (moving.length === 0) continue;
       const closed = `-l kubernetes.io/hostname${isHere ? "!=" : "="}${victim.name}`;
       await victim.kubectl(`cordon ${closed}`);
-      await victim.kubectl("delete pods", ...moving.map(({ name }) => name));
-      await eventually("they are there again", async () => (await settled()).length === pods.length);
+      // kubectl 1.34 can wait forever for a pod that its StatefulSet has already replaced (kubernetes/kubernetes#135562).
+      await victim.kubectl("delete pods --wait=false", ...moving.map(({ name }) => name));
+      await eventually("they are replaced", async () => {
+        const uids = (await settled()).map(({ uid }) => uid);
+        return uids.length === pods.length && !moving.some(({ uid }) => uids.includes(uid));
+      });
       await victim.kubectl(`uncordon ${closed}`);
     }
   }
