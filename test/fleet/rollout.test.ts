@@ -66,20 +66,16 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
   void t.test("waits for sites whose software waits for its window, even after the deadline", async (t) => {
     const notes = [{ what: "software/till", is: "pending", why: "waiting for the update window" }] as const;
     let [polls, isOpen] = [0, false];
-    const { run, prepare } = await startWithTill(t, 10, (site, document) => {
-      if (site === "0001" && isLastStep(document)) polls++;
+    const { run, prepare, documents } = await startWithTill(t, 10, (site, document) => {
+      if (site === "0001" && JSON.stringify(document).includes("share")) polls++;
       return site === "0001" || isBase(document) || (isOpen && site !== "0010")
         ? { software: { till: "2" } }
         : { state: "waiting", notes };
     });
-    await prepare(...PILOT);
+    const [, second] = await prepare("--pilots", "0001", "--steps", "90");
     const rollout = run(...ROLLOUT, "--soak", "0s", "--deadline", "2s");
     await until("the second step is polled several times", WAIT_MS, async () => polls >= 4 || null);
-    t.equal(
-      await Promise.race([rollout, "running"]),
-      "running",
-      "the pilot alone does not complete the step",
-    );
+    t.equal(documents.at(-1)?.version, second, "the pilot alone does not complete the step");
     isOpen = true;
     t.match(await rollout, {
       code: 3,

@@ -1,4 +1,4 @@
-import { generateKeyPairSync, randomUUID } from "node:crypto";
+import { createHash, generateKeyPairSync } from "node:crypto";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -21,7 +21,8 @@ export type Script = (site: string, document: FleetDocument) => Partial<FleetRep
  * agents. The sites are named 0001, 0002 and so on, and the broker starts with a base document.
  */
 export async function scriptedFleet(t: Test, url: string, count: number, script: Script) {
-  const fleet = randomUUID();
+  // The name decides which sites are in which step of a rollout, so it must be the same in every run.
+  const fleet = createHash("sha256").update(t.name).digest("hex").slice(0, 16);
   const [operator, identity] = [generateKeyPairSync("ed25519"), generateKeyPairSync("ed25519")];
   const [operatorPem, key] = [operator, identity].map(({ publicKey }) =>
     publicKey.export({ type: "spki", format: "pem" }),

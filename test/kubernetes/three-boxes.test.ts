@@ -137,7 +137,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await one.apply(statefulSetOf("ledger", "shop-1"));
     await readyPods(one, "ledger", 1);
     await two.kubectl("exec ledger-0 -- sh -c", "echo kept > /data/note");
-    await two.kubectl("delete pod ledger-0");
+    await two.kubectl("delete pod ledger-0 --wait=false");
     t.match(await readyPods(one, "ledger", 1), [{ node: "shop-1" }]);
     t.equal(await two.kubectl("exec ledger-0 -- cat /data/note"), "kept");
     t.match(await three.trivet("status"), "can run only on shop-1: default/data-ledger-0");
