@@ -13,28 +13,28 @@ const OUT_DIR = "dist";
 const LOADED_BYTES_MAX = 1_100_000;
 /** An agent loads these only if it uses them: multicast DNS, metrics, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
-  "agent/discovery/mdns.ts",
-  "agent/cli/commands.ts",
-  "agent/api/routes/agent-metrics.ts",
-  "agent/api/routes/stream-handler.ts",
-  "agent/api/routes/backup-handler.ts",
-  "agent/api/routes/load-handler.ts",
-  "agent/fleet/site/fleet-site.ts",
-  "agent/fleet/web-socket.ts",
-  "agent/parts/inspect.ts",
-  "agent/mqtt/device-broker.ts",
-  "agent/backup/offsite-backups.ts",
-  "agent/update/updater.ts",
-  "agent/update/workloads.ts",
-  "agent/etcd/start-etcd-server.ts",
-  "agent/etcd/concurrency.ts",
-  "agent/etcd/gateway.ts",
-  "agent/membership/lifecycle/scheduled-backups.ts",
-  "agent/store/backup/export-database.ts",
-  "agent/store/backup/validate-upload.ts",
-  "agent/failover/failover.ts",
-  "agent/kubernetes/node/kubernetes-box.ts",
-  "agent/kubernetes/node/retire-box.ts",
+  "agent/core/discovery/mdns.ts",
+  "agent/commands.ts",
+  "agent/core/api/routes/agent-metrics.ts",
+  "agent/core/api/routes/stream-handler.ts",
+  "agent/core/api/routes/backup-handler.ts",
+  "agent/core/api/routes/load-handler.ts",
+  "agent/services/fleet/site/fleet-site.ts",
+  "agent/services/fleet/web-socket.ts",
+  "agent/services/inspect.ts",
+  "agent/services/devices/device-broker.ts",
+  "agent/services/backup/offsite-backups.ts",
+  "agent/services/update/updater.ts",
+  "agent/services/update/workloads.ts",
+  "agent/services/etcd/start-etcd-server.ts",
+  "agent/services/etcd/concurrency.ts",
+  "agent/services/etcd/gateway.ts",
+  "agent/services/backup/scheduled-backups.ts",
+  "agent/core/store/backup/export-database.ts",
+  "agent/core/store/backup/validate-upload.ts",
+  "agent/services/failover/failover.ts",
+  "agent/services/kubernetes/node/kubernetes-box.ts",
+  "agent/services/kubernetes/node/retire-box.ts",
 ];
 /** All of it, packed. */
 const PACKED_BYTES_MAX = 1_300_000;
@@ -42,7 +42,7 @@ const ADDONS_DIR = "configs/addons";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
-const ENTRIES = { trivet: "agent/cli/main.ts", "store-worker": "agent/store/worker/store-worker.ts" };
+const ENTRIES = { trivet: "agent/main.ts", "store-worker": "agent/core/store/worker/store-worker.ts" };
 
 // Packages that carry a copy of what Node has.
 const NODE_HAS = {
@@ -161,12 +161,12 @@ const BUNDLE = {
 };
 const { metafile } = await build({ ...BUNDLE, entryPoints: ENTRIES });
 // Chunks that the add-ons' program shared with the agent would divide the agent into more files.
-await build({ ...BUNDLE, entryPoints: { addons: "agent/kubernetes/addons/main.ts" }, splitting: false });
+await build({ ...BUNDLE, entryPoints: { addons: "agent/privileged/addons/main.ts" }, splitting: false });
 
 const page = await writePage();
 await writeAddons();
 await copyFile(WASM, join(OUT_DIR, basename(WASM)));
-await copyFile("agent/failover/fence.sh", join(OUT_DIR, "fence.sh"));
+await copyFile("agent/services/failover/fence.sh", join(OUT_DIR, "fence.sh"));
 for (const name of ["trivet.mjs", "addons.mjs"]) await chmod(join(OUT_DIR, name), 0o755);
 await writeFile(
   join(OUT_DIR, "LICENSES.txt"),

@@ -1,14 +1,14 @@
 import { once } from "node:events";
-import { Services } from "./membership/view/service.ts";
-import type { AgentContext, AgentOptions } from "./parts/agent-context.ts";
-import { measureBox, openData, openMembership, openNetwork } from "./parts/core.ts";
-import { ServiceReport } from "./parts/service-report.ts";
-import { startServices } from "./parts/services.ts";
+import { Services } from "./core/membership/view/service.ts";
+import type { AgentContext, AgentOptions } from "./core/startup/agent-context.ts";
+import { measureBox, openData, openMembership, openNetwork } from "./core/startup/core.ts";
+import { ServiceReport } from "./core/startup/service-report.ts";
 import { Scope } from "./platform/async/scope.ts";
 import { systemClock as clock } from "./platform/clock.ts";
 import { waitForFreeSpace } from "./platform/files/disk-space.ts";
 import { systemRandom as random } from "./platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "./platform/trivet-error.ts";
+import { startServices } from "./services/services.ts";
 
 /** Opens the parts of an agent in order. Each part uses only those opened before it, and they are closed in reverse order. */
 async function openParts(agent: AgentContext) {

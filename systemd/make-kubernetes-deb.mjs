@@ -27,7 +27,7 @@ const PROGRAMS = [
   "kubelet",
   "kubectl",
 ];
-/** The flags and settings of `agent/kubernetes/host/programs.ts` are for these. 1.35 is the last one for containerd 1. */
+/** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. 1.35 is the last one for containerd 1. */
 const RELEASES = /^v(1\.3[345]\.\d+)$/;
 const DOWNLOAD_MS = 3_600_000;
 const SOURCES = join(PROJECT, "systemd/kubernetes");

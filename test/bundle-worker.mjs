@@ -2,7 +2,7 @@
 // thread, which would import forty.
 import { build } from "esbuild";
 
-const WORKER = ".build/agent/store/worker/store-worker.js";
+const WORKER = ".build/agent/core/store/worker/store-worker.js";
 
 await build({
   entryPoints: [WORKER],

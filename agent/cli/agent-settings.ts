@@ -1,19 +1,19 @@
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { hostname } from "node:os";
 import { join } from "node:path";
-import { ConfigError } from "../config/config-error.ts";
-import { loadSettings, type RemoteSettings, type SettingsFound } from "../config/load-settings.ts";
-import { type Machine, SETTINGS, type Setting, type Settings } from "../config/settings.ts";
-import { readNodeRecord } from "../membership/data/node-record.ts";
-import { readRemoteSettings } from "../parts/live-settings.ts";
+import { ConfigError } from "../core/config/config-error.ts";
+import { loadSettings, type RemoteSettings, type SettingsFound } from "../core/config/load-settings.ts";
+import { type Machine, SETTINGS, type Setting, type Settings } from "../core/config/settings.ts";
+import { readNodeRecord } from "../core/membership/data/node-record.ts";
+import { KEYS_FILE } from "../core/security/keys/cluster-keys.ts";
+import { type JoinToken, parseJoinToken } from "../core/security/keys/join-tokens.ts";
+import { readRemoteSettings } from "../core/startup/live-settings.ts";
+import { parseCertificates } from "../core/tls/server-trust.ts";
 import { namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isOpenToOthers } from "../platform/files/directory.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { decodeUtf8 } from "../platform/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
-import { KEYS_FILE } from "../security/keys/cluster-keys.ts";
-import { type JoinToken, parseJoinToken } from "../security/keys/join-tokens.ts";
-import { parseCertificates } from "../tls/server-trust.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
 
 export const SETTING_FLAGS: readonly FlagSpec[] = [

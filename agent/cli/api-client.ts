@@ -2,7 +2,7 @@ import { type IncomingMessage, request as requestPlainly } from "node:http";
 import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
-import { CLUSTER_HEADER } from "../api/http/api-request.ts";
+import { CLUSTER_HEADER } from "../core/api/http/api-request.ts";
 import { responseTo } from "../platform/async/http-response.ts";
 import { parseJsonObject } from "../platform/codec.ts";
 import { parseErrorCode } from "../platform/errors.ts";

@@ -1,5 +1,5 @@
 import { accessSync, constants, readFileSync } from "node:fs";
-import { hostOfUrl, isLoopbackHost } from "../config/setting-kind.ts";
+import { hostOfUrl, isLoopbackHost } from "../core/config/setting-kind.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 

@@ -1,8 +1,8 @@
-import { type AgentStatus, localApiUrls } from "../membership/view/agent-status.ts";
+import { type AgentStatus, localApiUrls } from "../core/membership/view/agent-status.ts";
+import { printable } from "../platform/text-table.ts";
 import { type ApiAddress, DEFAULT_API, explicitUrls, resolveApis } from "./api-flags.ts";
 import type { ParsedArguments } from "./command.ts";
-import { fetchStatus } from "./format-status.ts";
-import { printable } from "./text-table.ts";
+import { fetchStatus } from "./fetch-status.ts";
 
 /** The APIs of the other `trivet dev` nodes, which use the ports that follow the default port. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);

@@ -1,5 +1,5 @@
 import { parseArgs } from "node:util";
-import { ConfigError, didYouMean } from "../config/config-error.ts";
+import { ConfigError, didYouMean } from "../core/config/config-error.ts";
 import { errorTraits } from "../platform/errors.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 

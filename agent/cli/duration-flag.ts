@@ -1,4 +1,4 @@
-import { type DurationUnit, formatDuration, parseDuration, UNIT_MS } from "../config/duration.ts";
+import { type DurationUnit, formatDuration, parseDuration, UNIT_MS } from "../core/config/duration.ts";
 import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
 export interface DurationFlag extends FlagSpec {

@@ -1,4 +1,4 @@
-import type { HistorySample } from "../api/observer.ts";
+import type { HistorySample } from "../core/api/observer.ts";
 
 const [WIDTH, HEIGHT, TOP] = [600, 110, 8];
 const SPAN_MS = 600_000;

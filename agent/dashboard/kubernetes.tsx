@@ -1,4 +1,4 @@
-import { describeBoxState, formatPrograms, type KubernetesReport } from "../kubernetes/report.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "../services/kubernetes/report.ts";
 
 /** The pods, programs and volumes of each Kubernetes node. */
 export function Kubernetes({

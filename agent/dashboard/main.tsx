@@ -1,6 +1,6 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import { describeNote, type FleetNote } from "../fleet/site/fleet-note.ts";
+import { describeNote, type FleetNote } from "../services/fleet/site/fleet-note.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";

@@ -1,9 +1,9 @@
 import { useEffect, useState } from "preact/hooks";
-import type { Overview as CoreOverview } from "../api/observer.ts";
-import type { FailoverReport } from "../failover/failover.ts";
-import type { FleetReport } from "../fleet/site/fleet-report.ts";
-import type { KubernetesReport } from "../kubernetes/report.ts";
-import type { UpdateReport } from "../update/report.ts";
+import type { Overview as CoreOverview } from "../core/api/observer.ts";
+import type { FailoverReport } from "../services/failover/failover.ts";
+import type { FleetReport } from "../services/fleet/site/fleet-report.ts";
+import type { KubernetesReport } from "../services/kubernetes/report.ts";
+import type { UpdateReport } from "../services/update/report.ts";
 
 const POLL_MS = 1_000;
 const TIMEOUT_MS = 5_000;

@@ -1,4 +1,4 @@
-# The permissions of agent/kubernetes/addons/load-balancer.ts.
+# The permissions of agent/privileged/addons/load-balancer.ts.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: "trivet:load-balancer" }

@@ -1,4 +1,4 @@
-# Each API server passes requests for metrics to agent/kubernetes/addons/metrics.ts, on the loopback interface of its own box.
+# Each API server passes requests for metrics to agent/privileged/addons/metrics.ts, on the loopback interface of its own box.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: "trivet:metrics" }

@@ -1,4 +1,4 @@
-# The permissions of agent/kubernetes/addons/network-policy.ts.
+# The permissions of agent/privileged/addons/network-policy.ts.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: "trivet:network-policy" }

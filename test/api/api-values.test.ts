@@ -1,15 +1,15 @@
 import fc from "fast-check";
 import t from "tap";
-import type { ListenerKind } from "../../agent/api/http/api-request.ts";
-import { createRequestGuard } from "../../agent/api/http/authorizer.ts";
-import { QueryString } from "../../agent/api/http/query-string.ts";
+import type { ListenerKind } from "../../agent/core/api/http/api-request.ts";
+import { createRequestGuard } from "../../agent/core/api/http/authorizer.ts";
+import { QueryString } from "../../agent/core/api/http/query-string.ts";
+import type { ResultFormat, StatementResult } from "../../agent/core/store/data/types.ts";
+import { encodeResults } from "../../agent/core/store/sql/encode-results.ts";
+import { parseStatements } from "../../agent/core/store/sql/parse-statements.ts";
 import { Budget } from "../../agent/platform/budget.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { parseJson } from "../../agent/platform/json/parse-json.ts";
 import { type JsonValue, writeJson } from "../../agent/platform/json/write-json.ts";
-import type { ResultFormat, StatementResult } from "../../agent/store/data/types.ts";
-import { encodeResults } from "../../agent/store/sql/encode-results.ts";
-import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 
 const DEEP = 16;
 

@@ -1,12 +1,12 @@
 import { once } from "node:events";
 import { connect, Socket } from "node:net";
 import t from "tap";
-import { ConnectionLimiter } from "../../agent/api/http/connections.ts";
+import { ConnectionLimiter } from "../../agent/core/api/http/connections.ts";
+import type { ObjectsService } from "../../agent/core/replica/objects-service.ts";
+import type { SqlService } from "../../agent/core/replica/sql-service.ts";
+import type { CommandResult, Query } from "../../agent/core/store/data/types.ts";
+import { parseStatements } from "../../agent/core/store/sql/parse-statements.ts";
 import { type Clock, systemClock, type Timer } from "../../agent/platform/clock.ts";
-import type { ObjectsService } from "../../agent/replica/objects-service.ts";
-import type { SqlService } from "../../agent/replica/sql-service.ts";
-import type { CommandResult, Query } from "../../agent/store/data/types.ts";
-import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
 import { until } from "../cluster/until.ts";
 import { post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { noObjects } from "./no-objects.ts";

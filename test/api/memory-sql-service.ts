@@ -1,5 +1,5 @@
 import sqlite from "node-sqlite3-wasm";
-import type { SqlService } from "../../agent/replica/sql-service.ts";
+import type { SqlService } from "../../agent/core/replica/sql-service.ts";
 import type {
   CommandResult,
   Query,
@@ -7,8 +7,8 @@ import type {
   SqlStatement,
   SqlValue,
   StatementResult,
-} from "../../agent/store/data/types.ts";
-import { parseStatements } from "../../agent/store/sql/parse-statements.ts";
+} from "../../agent/core/store/data/types.ts";
+import { parseStatements } from "../../agent/core/store/sql/parse-statements.ts";
 
 /** A single-node SQL service on an in-memory database. */
 export class MemorySqlService implements SqlService {

@@ -1,5 +1,5 @@
 import { generateKeyPairSync, randomBytes } from "node:crypto";
-import { Authority } from "../../agent/tls/authority.ts";
+import { Authority } from "../../agent/core/tls/authority.ts";
 
 const DAY_MS = 86_400_000;
 

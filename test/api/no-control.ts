@@ -1,4 +1,4 @@
-import type { ClusterControl } from "../../agent/api/routes/cluster-routes.ts";
+import type { ClusterControl } from "../../agent/core/api/routes/cluster-routes.ts";
 
 function none(): never {
   throw new Error("this test has no cluster to change");

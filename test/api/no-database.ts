@@ -1,4 +1,4 @@
-import type { RouteContext } from "../../agent/api/routes/route-context.ts";
+import type { RouteContext } from "../../agent/core/api/routes/route-context.ts";
 
 function none(): never {
   throw new Error("this test has no backups and no stream");

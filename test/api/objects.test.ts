@@ -3,7 +3,7 @@ import { createInterface } from "node:readline";
 import { Readable } from "node:stream";
 import { text as readText } from "node:stream/consumers";
 import { t } from "tap";
-import { startApiServer } from "../../agent/api/start-api-server.ts";
+import { startApiServer } from "../../agent/core/api/start-api-server.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";

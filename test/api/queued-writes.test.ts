@@ -1,10 +1,10 @@
 import t, { type Test } from "tap";
-import { QueuedWrites } from "../../agent/api/routes/queued-writes.ts";
+import { QueuedWrites } from "../../agent/core/api/routes/queued-writes.ts";
+import type { ExecuteOptions, SqlService } from "../../agent/core/replica/sql-service.ts";
+import type { CommandResult, SqlStatement } from "../../agent/core/store/data/types.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { ExecuteOptions, SqlService } from "../../agent/replica/sql-service.ts";
-import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 
 type Execute = (sql: readonly string[], options: ExecuteOptions) => void | Promise<void>;
 

@@ -1,5 +1,5 @@
 import { gzipSync } from "node:zlib";
-import { Observer } from "../../agent/api/observer.ts";
+import { Observer } from "../../agent/core/api/observer.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { sampleScore } from "./sample-score.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { WriteHistory } from "../../agent/api/observer.ts";
+import { WriteHistory } from "../../agent/core/api/observer.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

@@ -1,6 +1,6 @@
-import { REQUEST_BYTES_MAX, TOKENS_MAX } from "../../agent/store/data/limits.ts";
-import { checkStatement } from "../../agent/store/sql/sql-check.ts";
-import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
+import { REQUEST_BYTES_MAX, TOKENS_MAX } from "../../agent/core/store/data/limits.ts";
+import { checkStatement } from "../../agent/core/store/sql/sql-check.ts";
+import { tokenizeSql } from "../../agent/core/store/sql/sql-tokens.ts";
 
 /**
  * `npm run bench -- check`: the CPU time that checking one statement takes on the main thread. Texts with many small tokens are the worst

@@ -1,5 +1,5 @@
-import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
+import type { Bus, BusOptions } from "../../agent/core/bus/bus.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import {
   cipherOf,

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { readFileSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
+import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import { below, EtcdClient, repeat, untilEvents } from "../etcd/etcd-client.ts";
 import { missingPrograms } from "../network/need-programs.ts";
 import { CLIENTS, compare, compareLoad, KIB, print, warmUp } from "./compare.ts";

@@ -1,5 +1,5 @@
-import { plan } from "../../agent/placement/plan/plan.ts";
-import type { PlannerInput } from "../../agent/placement/plan/plan-types.ts";
+import { plan } from "../../agent/core/placement/plan/plan.ts";
+import type { PlannerInput } from "../../agent/core/placement/plan/plan-types.ts";
 import { PlanWorld } from "../placement/plan-world.ts";
 
 /**

@@ -2,7 +2,7 @@ import { chmodSync, mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { requireTool } from "../../agent/kubernetes/host/run-tool.ts";
+import { requireTool } from "../../agent/privileged/kubernetes-host/run-tool.ts";
 import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "../failover/scene.ts";
 import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
 import { listOf } from "../kubernetes/workloads.ts";

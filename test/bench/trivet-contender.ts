@@ -1,6 +1,6 @@
 import { Agent, request } from "node:http";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";

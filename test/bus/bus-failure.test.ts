@@ -1,6 +1,6 @@
 import t from "tap";
-import type { PresenceMessage } from "../../agent/bus/presence.ts";
-import { presenceTopic } from "../../agent/bus/topics.ts";
+import type { PresenceMessage } from "../../agent/core/bus/presence.ts";
+import { presenceTopic } from "../../agent/core/bus/topics.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
 import { reaches } from "../platform/long-form.ts";

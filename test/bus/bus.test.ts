@@ -2,10 +2,10 @@ import { once } from "node:events";
 import { createRequire } from "node:module";
 import { type AddressInfo, createServer } from "node:net";
 import t from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { ENVELOPE } from "../../agent/bus/envelope.ts";
-import { BATCH, REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
-import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import { ENVELOPE } from "../../agent/core/bus/envelope.ts";
+import { BATCH, REPLY, REQUEST } from "../../agent/core/bus/requests/messages.ts";
+import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
   Cable,

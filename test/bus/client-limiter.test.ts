@@ -1,8 +1,8 @@
 import t from "tap";
-import { BrokerAccess } from "../../agent/bus/broker/broker-access.ts";
-import { ClientLimiter, ConnectionQuota } from "../../agent/bus/broker/client-limiter.ts";
-import { TopicFanout } from "../../agent/bus/broker/topic-fanout.ts";
-import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
+import { BrokerAccess } from "../../agent/core/bus/broker/broker-access.ts";
+import { ClientLimiter, ConnectionQuota } from "../../agent/core/bus/broker/client-limiter.ts";
+import { TopicFanout } from "../../agent/core/bus/broker/topic-fanout.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/core/bus/bus-limits.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("ConnectionQuota", async (t) => {

@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
 import {
   ClusterCipher,
   DECRYPT_FAILURES,
@@ -8,10 +8,10 @@ import {
   type DecryptFailure,
   ENCRYPTED_PRESENCE,
   SIGNED_WILL,
-} from "../../agent/bus/encryption/cluster-cipher.ts";
-import { type KeyRing, ringOf } from "../../agent/bus/encryption/keys.ts";
-import { PRESENCE, type PresenceMessage } from "../../agent/bus/presence.ts";
-import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+} from "../../agent/core/bus/encryption/cluster-cipher.ts";
+import { type KeyRing, ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { PRESENCE, type PresenceMessage } from "../../agent/core/bus/presence.ts";
+import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../agent/platform/identity-key.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import {

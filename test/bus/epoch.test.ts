@@ -1,9 +1,9 @@
 import t from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { Epoch } from "../../agent/bus/mesh/epoch.ts";
-import { EPOCHS, isNewerEpoch, type PresenceMessage } from "../../agent/bus/presence.ts";
-import { presenceTopic } from "../../agent/bus/topics.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/core/bus/bus-limits.ts";
+import { Epoch } from "../../agent/core/bus/mesh/epoch.ts";
+import { EPOCHS, isNewerEpoch, type PresenceMessage } from "../../agent/core/bus/presence.ts";
+import { presenceTopic } from "../../agent/core/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { DEFAULT_BUS_LIMITS, limitsAfterFailure, withLinkTimeout } from "../../agent/bus/bus-limits.ts";
+import { DEFAULT_BUS_LIMITS, limitsAfterFailure, withLinkTimeout } from "../../agent/core/bus/bus-limits.ts";
 
 t.test("the timeouts of a link back off for a slow box, and not for a dead one", async (t) => {
   let limits = DEFAULT_BUS_LIMITS;

@@ -1,6 +1,6 @@
 import t from "tap";
-import type { SendResult } from "../../agent/bus/datagrams/datagrams.ts";
-import { BATCH, MessageBatches } from "../../agent/bus/requests/messages.ts";
+import type { SendResult } from "../../agent/core/bus/datagrams/datagrams.ts";
+import { BATCH, MessageBatches } from "../../agent/core/bus/requests/messages.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 function scene(fragmentBytes = 1_000) {

@@ -1,18 +1,18 @@
 import type { Test } from "tap";
 import t from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { newBusCounters } from "../../agent/bus/bus-counters.ts";
-import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { Datagrams } from "../../agent/bus/datagrams/datagrams.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import { newBusCounters } from "../../agent/core/bus/bus-counters.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/core/bus/bus-limits.ts";
+import { Datagrams } from "../../agent/core/bus/datagrams/datagrams.ts";
 import {
   chooseRoutes,
   PathConfirmations,
   PathHealth,
   type PathState,
   type Route,
-} from "../../agent/bus/datagrams/paths.ts";
-import { ENVELOPE } from "../../agent/bus/envelope.ts";
-import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
+} from "../../agent/core/bus/datagrams/paths.ts";
+import { ENVELOPE } from "../../agent/core/bus/envelope.ts";
+import { inboxTopic, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { reaches } from "../platform/long-form.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";

@@ -1,8 +1,8 @@
 import { randomBytes } from "node:crypto";
 import t from "tap";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
-import { PresenceProbes } from "../../agent/bus/mesh/presence-probes.ts";
-import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { PresenceProbes } from "../../agent/core/bus/mesh/presence-probes.ts";
+import { inboxTopic, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { SiteBroker } from "../network/site-broker.ts";

@@ -1,7 +1,7 @@
 import { t } from "tap";
-import { SIGNED_WILL } from "../../agent/bus/encryption/cluster-cipher.ts";
-import { PresenceQueue } from "../../agent/bus/mesh/heard-presence.ts";
-import { presenceTopic } from "../../agent/bus/topics.ts";
+import { SIGNED_WILL } from "../../agent/core/bus/encryption/cluster-cipher.ts";
+import { PresenceQueue } from "../../agent/core/bus/mesh/heard-presence.ts";
+import { presenceTopic } from "../../agent/core/bus/topics.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";

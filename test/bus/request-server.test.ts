@@ -1,6 +1,6 @@
 import t from "tap";
-import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
-import { RequestServer } from "../../agent/bus/requests/request-server.ts";
+import { REPLY, REQUEST } from "../../agent/core/bus/requests/messages.ts";
+import { RequestServer } from "../../agent/core/bus/requests/request-server.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf } from "./bus-fixture.ts";

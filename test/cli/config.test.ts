@@ -4,8 +4,8 @@ import { join } from "node:path";
 import { t } from "tap";
 import { agentSettings, SETTING_FLAGS } from "../../agent/cli/agent-settings.ts";
 import { parseArguments } from "../../agent/cli/command.ts";
-import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
-import { formatJoinToken, newTokenKey } from "../../agent/security/keys/join-tokens.ts";
+import { KEYS_FILE } from "../../agent/core/security/keys/cluster-keys.ts";
+import { formatJoinToken, newTokenKey } from "../../agent/core/security/keys/join-tokens.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 
 const EXAMPLE = new URL("../../../configs/trivet.yaml", import.meta.url);

@@ -13,7 +13,7 @@ import { runEtcdctl } from "../etcd/etcd-cluster.ts";
 import { missingPrograms } from "../network/need-programs.ts";
 import { runTrivet } from "./run-trivet.ts";
 
-const MAIN = fileURLToPath(new URL("../../agent/cli/main.js", import.meta.url));
+const MAIN = fileURLToPath(new URL("../../agent/main.js", import.meta.url));
 const DEADLINE_MS = 30_000;
 
 /** `trivet dev` without a terminal, read line by line. */

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { text } from "node:stream/consumers";
 import { fileURLToPath } from "node:url";
 
-const MAIN = fileURLToPath(new URL("../../agent/cli/main.js", import.meta.url));
+const MAIN = fileURLToPath(new URL("../../agent/main.js", import.meta.url));
 
 export interface Outcome {
   readonly code: number | null;

@@ -1,6 +1,6 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { ServiceReport } from "../../agent/parts/service-report.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import { ServiceReport } from "../../agent/core/startup/service-report.ts";
 import type { ServiceState } from "../../agent/platform/service-manager.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";

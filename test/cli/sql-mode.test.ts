@@ -1,7 +1,7 @@
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { formatResult } from "../../agent/cli/sql/sql-mode.ts";
+import { formatResult } from "../../agent/services/sql-mode.ts";
 import { needPrograms } from "../network/need-programs.ts";
 
 const withoutSqlite = await needPrograms({ sqlite3: "sqlite3" });

@@ -1,6 +1,6 @@
 import t from "tap";
 import { type SqlRequest, SqlScript } from "../../agent/cli/sql/sql-script.ts";
-import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../agent/store/data/limits.ts";
+import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../agent/core/store/data/limits.ts";
 
 /** The requests that are sent for these statements, and the notes that are printed. */
 function requestsOf(...statements: readonly string[]): { requests: SqlRequest[]; notes: string[] } {

@@ -5,9 +5,9 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
-import { IDENTITY_FILE } from "../../agent/membership/data/identity.ts";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { operatorToken } from "../../agent/security/keys/operator-token.ts";
+import { IDENTITY_FILE } from "../../agent/core/membership/data/identity.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import { operatorToken } from "../../agent/core/security/keys/operator-token.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
 import { until } from "./until.ts";
 

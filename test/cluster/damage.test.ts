@@ -3,7 +3,7 @@ import { copyFile, cp, mkdir, readdir, readFile, rm, stat, writeFile } from "nod
 import { basename, join } from "node:path";
 import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
-import { PageSums, pageSum } from "../../agent/store/engine/page-sums.ts";
+import { PageSums, pageSum } from "../../agent/core/store/engine/page-sums.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { TestCluster } from "./test-cluster.ts";

@@ -2,7 +2,7 @@ import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import type { NodeSummary } from "../../agent/membership/view/node-summaries.ts";
+import type { NodeSummary } from "../../agent/core/membership/view/node-summaries.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";

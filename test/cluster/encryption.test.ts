@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { inboxTopic, presenceFilter } from "../../agent/bus/topics.ts";
+import { inboxTopic, presenceFilter } from "../../agent/core/bus/topics.ts";
 import { rawClient } from "../bus/bus-fixture.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";

@@ -1,6 +1,6 @@
 import { rm } from "node:fs/promises";
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { plugIn } from "./plug-in.ts";
 import { until } from "./until.ts";
 

@@ -1,6 +1,6 @@
 import { randomBytes } from "node:crypto";
 import { generate, type Packet } from "mqtt-packet";
-import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 
 const KIB = 1024;

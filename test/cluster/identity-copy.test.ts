@@ -1,7 +1,7 @@
 import { copyFile, cp, mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { openIdentity } from "../../agent/membership/data/identity.ts";
+import { openIdentity } from "../../agent/core/membership/data/identity.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";

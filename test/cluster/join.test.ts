@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { plugIn } from "./plug-in.ts";
 import { until } from "./until.ts";
 

@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { until } from "./until.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { areSettled } from "./are-settled.ts";
 import { plugIn } from "./plug-in.ts";

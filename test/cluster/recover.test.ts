@@ -1,12 +1,12 @@
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { NodeStorage } from "../../agent/parts/node-storage.ts";
+import { DataDirectory } from "../../agent/core/membership/data/data-directory.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import { foundCluster } from "../../agent/core/replica/consensus/log-startup.ts";
+import { NodeStorage } from "../../agent/core/startup/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { freePorts } from "./free-ports.ts";
 import { plugIn } from "./plug-in.ts";

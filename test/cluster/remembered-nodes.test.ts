@@ -1,8 +1,8 @@
 import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
-import { ENCRYPTED_PRESENCE } from "../../agent/bus/encryption/cluster-cipher.ts";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import { ENCRYPTED_PRESENCE } from "../../agent/core/bus/encryption/cluster-cipher.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { freePorts } from "./free-ports.ts";

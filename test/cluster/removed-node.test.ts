@@ -1,9 +1,9 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { requestJoin } from "../../agent/membership/controller/join.ts";
-import { announcedLeaders } from "../../agent/membership/leader-requests.ts";
-import { KEYS_FILE, parseStoredKeys } from "../../agent/security/keys/cluster-keys.ts";
+import { requestJoin } from "../../agent/core/membership/controller/join.ts";
+import { announcedLeaders } from "../../agent/core/membership/leader-requests.ts";
+import { KEYS_FILE, parseStoredKeys } from "../../agent/core/security/keys/cluster-keys.ts";
 import { eventually, openBus } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
 import { AgentProcess } from "./agent-process.ts";

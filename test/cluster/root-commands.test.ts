@@ -6,8 +6,8 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import t from "tap";
-import type { BoxSpec } from "../../agent/kubernetes/box-spec.ts";
-import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
+import { KEYS_FILE } from "../../agent/core/security/keys/cluster-keys.ts";
+import type { BoxSpec } from "../../agent/services/kubernetes/box-spec.ts";
 import { BUNDLE } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 

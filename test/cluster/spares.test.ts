@@ -1,6 +1,6 @@
 import { join } from "node:path";
 import { t } from "tap";
-import { READ_LEVELS } from "../../agent/replica/sql-service.ts";
+import { READ_LEVELS } from "../../agent/core/replica/sql-service.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { insertKept, putNote, SessionWriter } from "./session-writer.ts";

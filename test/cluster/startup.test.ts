@@ -4,7 +4,7 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { t } from "tap";
-import { formatJoinToken, newTokenKey } from "../../agent/security/keys/join-tokens.ts";
+import { formatJoinToken, newTokenKey } from "../../agent/core/security/keys/join-tokens.ts";
 import { AgentProcess, BUNDLE } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { runTrivet } from "./run-trivet.ts";

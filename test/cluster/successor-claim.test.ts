@@ -1,6 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { newSuccessorId } from "../../agent/membership/cluster-merge.ts";
+import { newSuccessorId } from "../../agent/core/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { identityOf, openTestBus } from "../bus/bus-fixture.ts";

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus, MemberStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { plugIn } from "./plug-in.ts";

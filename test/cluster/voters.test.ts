@@ -2,7 +2,7 @@ import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
-import { DEFAULT_PLACEMENT_POLICY } from "../../agent/placement/plan/plan-types.ts";
+import { DEFAULT_PLACEMENT_POLICY } from "../../agent/core/placement/plan/plan-types.ts";
 import { type AgentProcess, BUNDLE } from "./agent-process.ts";
 import { newKeyFile, operate } from "./key-cluster.ts";
 import { type PlugInOptions, plugIn } from "./plug-in.ts";

@@ -1,6 +1,6 @@
 import t from "tap";
-import { loadSettings, type RemoteSettings } from "../../agent/config/load-settings.ts";
-import { LiveSettings, readRemoteSettings } from "../../agent/parts/live-settings.ts";
+import { loadSettings, type RemoteSettings } from "../../agent/core/config/load-settings.ts";
+import { LiveSettings, readRemoteSettings } from "../../agent/core/startup/live-settings.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 t.test("follow() applies live settings now, and reports those that need a restart", async (t) => {

@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 
-const SINK = new URL("../../agent/cli/collector/sink.js", import.meta.url).href;
+const SINK = new URL("../../agent/head-office/collector/sink.js", import.meta.url).href;
 /** Writes about 2 MB, which is more than a pipe holds. */
 const PROGRAM = `
   const { linesSink } = await import("${SINK}");

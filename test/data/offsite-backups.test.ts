@@ -10,7 +10,7 @@ import { buffer } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { decryptAge, encryptAge } from "../../agent/backup/age.ts";
+import { decryptAge, encryptAge } from "../../agent/services/backup/age.ts";
 import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { operate } from "../cluster/key-cluster.ts";

@@ -7,9 +7,9 @@ import {
   decodeMessage,
   encodeAnnouncement,
   QUERY,
-} from "../../agent/discovery/announcement.ts";
-import { listBrokers, recordBroker } from "../../agent/discovery/mdns.ts";
-import { type ServedNetwork, servedNetworks } from "../../agent/discovery/served-networks.ts";
+} from "../../agent/core/discovery/announcement.ts";
+import { listBrokers, recordBroker } from "../../agent/core/discovery/mdns.ts";
+import { type ServedNetwork, servedNetworks } from "../../agent/core/discovery/served-networks.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 

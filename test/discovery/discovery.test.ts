@@ -1,6 +1,6 @@
 import t from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { Discovery } from "../../agent/discovery/discovery.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import { Discovery } from "../../agent/core/discovery/discovery.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { systemRandom } from "../../agent/platform/random.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { KnownBrokers } from "../../agent/discovery/known-brokers.ts";
+import { KnownBrokers } from "../../agent/core/discovery/known-brokers.ts";
 import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

@@ -6,7 +6,7 @@ import { networkInterfaces, tmpdir } from "node:os";
 import { join } from "node:path";
 import { json } from "node:stream/consumers";
 import { t } from "tap";
-import { Authority } from "../../agent/tls/authority.ts";
+import { Authority } from "../../agent/core/tls/authority.ts";
 import { newKeyFile, operate, untilOneKey } from "../cluster/key-cluster.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { needPrograms } from "../network/need-programs.ts";

@@ -2,20 +2,20 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { t } from "tap";
 import {
+  COMPACTION_REQUEST,
+  LEASE_GRANT_REQUEST,
+  LEASE_GRANT_RESPONSE,
+  LEASE_REQUEST,
+} from "../../agent/core/store/data/kv-messages.ts";
+import type { Integer } from "../../agent/platform/protobuf.ts";
+import {
   CAMPAIGN_REQUEST,
   CAMPAIGN_RESPONSE,
   LEADER_RESPONSE,
   LOCK_RESPONSE,
   PROCLAIM_REQUEST,
   UNLOCK_REQUEST,
-} from "../../agent/etcd/concurrency.ts";
-import type { Integer } from "../../agent/platform/protobuf.ts";
-import {
-  COMPACTION_REQUEST,
-  LEASE_GRANT_REQUEST,
-  LEASE_GRANT_RESPONSE,
-  LEASE_REQUEST,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/services/etcd/concurrency.ts";
 import { until } from "../cluster/until.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { below, type Call, frame, repeat, WAIT_MS } from "./etcd-client.ts";

@@ -6,13 +6,6 @@ import {
   type SecureClientSessionOptions,
 } from "node:http2";
 import {
-  HEADER_ONLY,
-  WATCH_REQUEST,
-  WATCH_RESPONSE,
-  type WatchCreateRequest,
-  type WatchResponse,
-} from "../../agent/etcd/messages.ts";
-import {
   type KeyRange,
   KV_EVENT,
   PUT_REQUEST,
@@ -20,7 +13,14 @@ import {
   RANGE_RESPONSE,
   type RangeRequest,
   type RangeResponse,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import {
+  HEADER_ONLY,
+  WATCH_REQUEST,
+  WATCH_RESPONSE,
+  type WatchCreateRequest,
+  type WatchResponse,
+} from "../../agent/services/etcd/messages.ts";
 import { until } from "../cluster/until.ts";
 
 export const WAIT_MS = 60_000;

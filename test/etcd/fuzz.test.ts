@@ -8,7 +8,7 @@ import {
   RANGE_REQUEST,
   TXN_REQUEST,
   type TxnRequest,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
 import { until } from "../cluster/until.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import {

@@ -6,7 +6,7 @@ import {
   RANGE_REQUEST,
   TXN_REQUEST,
   type TxnRequest,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
 import { below, createRequest, frame } from "./etcd-client.ts";
 
 export const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");

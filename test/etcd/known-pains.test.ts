@@ -1,14 +1,14 @@
 import { once } from "node:events";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { LEASE_LEASES_RESPONSE } from "../../agent/etcd/messages.ts";
 import {
   LEASE_GRANT_REQUEST,
   RANGE_REQUEST,
   RANGE_RESPONSE,
   type RangeResponse,
   TXN_REQUEST,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import { LEASE_LEASES_RESPONSE } from "../../agent/services/etcd/messages.ts";
 import { AgentProcess } from "../cluster/agent-process.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";

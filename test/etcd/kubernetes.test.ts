@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { COMPACTION_REQUEST } from "../../agent/store/data/kv-messages.ts";
+import { COMPACTION_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";

@@ -1,9 +1,9 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { HEADER_ONLY } from "../../agent/etcd/messages.ts";
+import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../agent/core/store/data/kv.ts";
+import { COMPACTION_REQUEST, KV_EVENT } from "../../agent/core/store/data/kv-messages.ts";
 import { errorTraits } from "../../agent/platform/errors.ts";
-import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../agent/store/data/kv.ts";
-import { COMPACTION_REQUEST, KV_EVENT } from "../../agent/store/data/kv-messages.ts";
+import { HEADER_ONLY } from "../../agent/services/etcd/messages.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
 import { HistoryRecorder } from "../linearizability/history-recorder.ts";

@@ -1,5 +1,4 @@
 import { t } from "tap";
-import { AUTH_STATUS_RESPONSE, HEALTH_RESPONSE, WATCH_REQUEST } from "../../agent/etcd/messages.ts";
 import {
   COMPACTION_REQUEST,
   DELETE_RANGE_REQUEST,
@@ -7,7 +6,8 @@ import {
   TXN_REQUEST,
   TXN_RESPONSE,
   type TxnRequest,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import { AUTH_STATUS_RESPONSE, HEALTH_RESPONSE, WATCH_REQUEST } from "../../agent/services/etcd/messages.ts";
 import {
   below,
   createRequest,

@@ -1,16 +1,20 @@
 import { t } from "tap";
-import { optionalNetworkAddress } from "../../agent/config/setting-kind.ts";
+import { optionalNetworkAddress } from "../../agent/core/config/setting-kind.ts";
 import {
   FailureDetector,
   type Observation,
   type ProbeResult,
   ReconnectGrace,
-} from "../../agent/failover/failure-detector.ts";
-import type { BoxRecord } from "../../agent/failover/records.ts";
-import type { Image } from "../../agent/kubernetes/host-client.ts";
-import { findKubernetesMode, HOST_SOCKET, STATE_DIRECTORY } from "../../agent/kubernetes/installation.ts";
-import { missingImages } from "../../agent/kubernetes/node/image-share.ts";
-import { isExclusive, isMovable, type Pod } from "../../agent/kubernetes/node/move-pods.ts";
+} from "../../agent/services/failover/failure-detector.ts";
+import type { BoxRecord } from "../../agent/services/failover/records.ts";
+import type { Image } from "../../agent/services/kubernetes/host-client.ts";
+import {
+  findKubernetesMode,
+  HOST_SOCKET,
+  STATE_DIRECTORY,
+} from "../../agent/services/kubernetes/installation.ts";
+import { missingImages } from "../../agent/services/kubernetes/node/image-share.ts";
+import { isExclusive, isMovable, type Pod } from "../../agent/services/kubernetes/node/move-pods.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const ROUND_MS = 250;

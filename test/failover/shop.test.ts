@@ -1,7 +1,7 @@
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { LEASE_MS } from "../../agent/failover/lease.ts";
+import { LEASE_MS } from "../../agent/services/failover/lease.ts";
 import { serveImage, writeBusyboxImage } from "../kubernetes/images.ts";
 import { type Box, eventually, Shop, stepsOf, unlessAsked } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, statefulSetOf, workloadOf } from "../kubernetes/workloads.ts";

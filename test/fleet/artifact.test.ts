@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { Readable } from "node:stream";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
-import { buildArtifact, openArtifact, writeArtifact } from "../../agent/fleet/artifact.ts";
-import { parseTrustedKey, signWith, verifySigned } from "../../agent/fleet/signature.ts";
+import { buildArtifact, openArtifact, writeArtifact } from "../../agent/services/fleet/artifact.ts";
+import { parseTrustedKey, signWith, verifySigned } from "../../agent/services/fleet/signature.ts";
 import { runTrivet } from "../cli/run-trivet.ts";
 import { DESCRIPTION } from "./sample-release.ts";
 

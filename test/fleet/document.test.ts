@@ -1,15 +1,19 @@
 import { generateKeyPairSync } from "node:crypto";
 import { rootCertificates } from "node:tls";
 import t from "tap";
-import { desiredBroker, desiredState, type SiteDocuments } from "../../agent/fleet/document/desired-state.ts";
+import {
+  desiredBroker,
+  desiredState,
+  type SiteDocuments,
+} from "../../agent/services/fleet/document/desired-state.ts";
 import {
   DOCUMENT_BYTES_MAX,
   type FleetDocument,
   openDocument,
   type Rule,
   signDocument,
-} from "../../agent/fleet/document/fleet-document.ts";
-import { formatSignature, signWith } from "../../agent/fleet/signature.ts";
+} from "../../agent/services/fleet/document/fleet-document.ts";
+import { formatSignature, signWith } from "../../agent/services/fleet/signature.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const SHOP: FleetDocument = {

@@ -1,13 +1,13 @@
 import { generateKeyPairSync } from "node:crypto";
 import { connectAsync, type MqttClient } from "mqtt";
 import t, { type Test } from "tap";
-import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
-import { signJson } from "../../agent/fleet/signature.ts";
-import { FleetSite, type FleetSiteOptions } from "../../agent/fleet/site/fleet-site.ts";
-import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
+import type { ObjectChange, ObjectsService } from "../../agent/core/replica/objects-service.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { ObjectChange, ObjectsService } from "../../agent/replica/objects-service.ts";
+import { type FleetDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
+import { signJson } from "../../agent/services/fleet/signature.ts";
+import { FleetSite, type FleetSiteOptions } from "../../agent/services/fleet/site/fleet-site.ts";
+import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";

@@ -1,5 +1,5 @@
-import type { Manifest } from "../../agent/fleet/artifact.ts";
-import type { InstallRequest } from "../../agent/fleet/firmware/transaction.ts";
+import type { Manifest } from "../../agent/services/fleet/artifact.ts";
+import type { InstallRequest } from "../../agent/services/update/transaction.ts";
 
 export const DESCRIPTION: Omit<Manifest, "files"> = {
   name: "app",

@@ -4,10 +4,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import type { Test } from "tap";
-import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
-import { idOfKey, signJson } from "../../agent/fleet/signature.ts";
-import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
-import { fleetTopics } from "../../agent/fleet/site/uplink.ts";
+import { type FleetDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
+import { idOfKey, signJson } from "../../agent/services/fleet/signature.ts";
+import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
+import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 
 const COMMAND_MS = 120_000;

@@ -1,12 +1,12 @@
 import { t } from "tap";
-import { newTransaction } from "../../agent/fleet/firmware/transaction.ts";
+import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
+import { createLineLogger } from "../../agent/platform/logger.ts";
 import {
   readTransaction,
   reserveSpace,
   writeTransaction,
-} from "../../agent/fleet/firmware/transaction-file.ts";
-import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
-import { createLineLogger } from "../../agent/platform/logger.ts";
+} from "../../agent/privileged/installer/transaction-file.ts";
+import { newTransaction } from "../../agent/services/update/transaction.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { BY_ROOT, MANIFEST } from "./sample-release.ts";

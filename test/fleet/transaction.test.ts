@@ -9,7 +9,7 @@ import {
   resume,
   type Step,
   type Transaction,
-} from "../../agent/fleet/firmware/transaction.ts";
+} from "../../agent/services/update/transaction.ts";
 import { BY_ROOT, MANIFEST } from "./sample-release.ts";
 
 const DONE: Outcome = { kind: "done", needsReboot: false };

@@ -1,7 +1,7 @@
 import { readdir } from "node:fs/promises";
 import { dirname, resolve } from "node:path";
 import { type Test, t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
 import { needPrograms } from "../network/need-programs.ts";

@@ -5,18 +5,25 @@ import type { NetworkInterfaceInfo } from "node:os";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { connect, createServer } from "node:tls";
 import { t } from "tap";
-import { servedNetworks } from "../../agent/discovery/served-networks.ts";
-import { deriveSecret, KubernetesAuthority } from "../../agent/kubernetes/authority.ts";
-import { type BoxSpec, NODE_NAME, parseBoxSpec, parseVolumeName } from "../../agent/kubernetes/box-spec.ts";
-import { describePrograms } from "../../agent/kubernetes/host/programs.ts";
+import { servedNetworks } from "../../agent/core/discovery/served-networks.ts";
+import { newSuccessorId } from "../../agent/core/membership/cluster-merge.ts";
+import { systemRandom } from "../../agent/platform/random.ts";
+import { describePrograms } from "../../agent/privileged/kubernetes-host/programs.ts";
+import { deriveSecret, KubernetesAuthority } from "../../agent/services/kubernetes/authority.ts";
+import {
+  type BoxSpec,
+  NODE_NAME,
+  parseBoxSpec,
+  parseVolumeName,
+} from "../../agent/services/kubernetes/box-spec.ts";
 import {
   buildReport,
   NOTHING_RUNS,
   parseBoxState,
   shouldRunControllers,
-} from "../../agent/kubernetes/node/cluster-view.ts";
-import { AddressChoice } from "../../agent/kubernetes/node/host-network.ts";
-import { REPORT_DELAY_MS, Reconciler } from "../../agent/kubernetes/node/reconciler.ts";
+} from "../../agent/services/kubernetes/node/cluster-view.ts";
+import { AddressChoice } from "../../agent/services/kubernetes/node/host-network.ts";
+import { REPORT_DELAY_MS, Reconciler } from "../../agent/services/kubernetes/node/reconciler.ts";
 import {
   EMPTY_ROSTER,
   KnownSecrets,
@@ -25,10 +32,8 @@ import {
   withBox,
   withoutBox,
   withRetired,
-} from "../../agent/kubernetes/node/roster.ts";
-import type { BoxState } from "../../agent/kubernetes/report.ts";
-import { newSuccessorId } from "../../agent/membership/cluster-merge.ts";
-import { systemRandom } from "../../agent/platform/random.ts";
+} from "../../agent/services/kubernetes/node/roster.ts";
+import type { BoxState } from "../../agent/services/kubernetes/report.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 /** Tests the agent's decisions about Kubernetes without running it. `npm test -- kubernetes` tests the real thing. */

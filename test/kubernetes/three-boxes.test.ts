@@ -2,7 +2,7 @@ import { readdirSync, readFileSync, truncateSync, writeFileSync } from "node:fs"
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
-import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
+import { CONTAINERD_SOCKET } from "../../agent/privileged/kubernetes-host/images.ts";
 import { reaches } from "../platform/long-form.ts";
 import { writeBusyboxImage, writeNodeImage } from "./images.ts";
 import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ALL_KEYS } from "../../agent/store/data/kv.ts";
+import { ALL_KEYS } from "../../agent/core/store/data/kv.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import {
   bytesOf,

@@ -1,5 +1,4 @@
-import type { Message } from "../../agent/platform/protobuf.ts";
-import { keyToString } from "../../agent/store/data/kv.ts";
+import { keyToString } from "../../agent/core/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   DELETE_RANGE_REQUEST,
@@ -15,7 +14,8 @@ import {
   TXN_RESPONSE,
   type TxnRequest,
   type TxnResponse,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import type { Message } from "../../agent/platform/protobuf.ts";
 import {
   describeEvents,
   EMPTY_KV,

@@ -1,60 +1,73 @@
 import { readdirSync, readFileSync } from "node:fs";
 import { dirname, join, normalize } from "node:path";
 
+/** The entries of `agent/`, from the bottom up. No file imports from a later entry than its own, so `core/` sees only `platform/`. */
+const LEVELS = [
+  "platform",
+  "core",
+  "services",
+  "agent.ts",
+  "privileged",
+  "cli",
+  "head-office",
+  "commands.ts",
+  "main.ts",
+];
+
 /**
- * The allowed imports. A file may import from its own layer, from earlier layers of its folder, and from the listed folders and packages.
+ * The finer rules. A file may import from its own layer, from earlier layers of its folder, and from the listed folders and packages.
  * A layer is a subfolder, a single file, or `.` for the folder itself.
  */
 const FOLDERS = {
   platform: { layers: [".", "async", "files", "json"], packages: ["node:*"] },
-  config: { packages: ["node:net", "node:path", "js-yaml"] },
-  raft: { folders: ["platform/invariant.ts"] },
-  log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },
-  store: {
+  "core/config": { packages: ["node:net", "node:path", "js-yaml"] },
+  "core/raft": { folders: ["platform/invariant.ts"] },
+  "core/log": { folders: ["core/raft/types.ts", "platform"], packages: ["node:zlib"] },
+  "core/store": {
     layers: ["data", "sql", "engine", ".", "keyvalue", "stream", "backup", "apply", "files", "worker"],
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
-  tls: { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
-  bus: {
+  "core/tls": { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
+  "core/bus": {
     layers: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
-    folders: ["tls", "platform"],
+    folders: ["core/tls", "platform"],
     packages: ["node:crypto", "node:events", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
   },
-  discovery: {
+  "core/discovery": {
     folders: ["platform"],
     packages: ["node:dgram", "node:dns/promises", "node:net", "node:os", "dns-packet"],
   },
-  replica: {
+  "core/replica": {
     layers: [".", "consensus", "snapshot", "member", "health", "services", "client"],
-    folders: ["raft", "log", "store", "bus", "platform"],
+    folders: ["core/raft", "core/log", "core/store", "core/bus", "platform"],
     packages: ["node:zlib"],
   },
-  "security/keys": {
-    folders: ["store/data/objects.ts", "replica", "bus", "platform"],
+  "core/security/keys": {
+    folders: ["core/store/data/objects.ts", "core/replica", "core/bus", "platform"],
     packages: ["node:crypto"],
   },
-  security: { folders: ["replica", "platform"], packages: ["node:crypto"] },
-  placement: {
+  "core/security": { folders: ["core/replica", "platform"], packages: ["node:crypto"] },
+  "core/placement": {
     layers: ["measure", "plan", "."],
     folders: ["platform"],
     packages: ["node:child_process", "node:os", "node:zlib"],
   },
-  membership: {
+  "core/membership": {
     layers: [".", "data", "view", "controller", "lifecycle"],
     folders: [
-      ...["store/data/objects.ts", "security/keys", "security/access-tokens.ts"],
-      ...["replica", "placement", "bus", "platform"],
+      ...["core/store/data/objects.ts", "core/security/keys", "core/security/access-tokens.ts"],
+      ...["core/replica", "core/placement", "core/bus", "platform"],
     ],
     packages: ["node:crypto", "node:events", "node:net", "node:path", "node:fs/promises"],
   },
-  api: {
+  "core/api": {
     layers: ["http", "routes", "."],
     folders: [
-      ...["store/data/types.ts", "store/data/objects.ts"],
-      ...["store/sql/parse-statements.ts", "store/sql/encode-results.ts"],
-      ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
-      ...["config/duration.ts", "tls", "replica", "membership", "platform"],
+      ...["core/store/data/types.ts", "core/store/data/objects.ts"],
+      ...["core/store/sql/parse-statements.ts", "core/store/sql/encode-results.ts"],
+      ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
+      ...["core/config/duration.ts", "core/tls", "core/replica", "core/membership", "platform"],
     ],
     packages: [
       "node:buffer",
@@ -67,66 +80,96 @@ const FOLDERS = {
       "node:zlib",
     ],
   },
-  etcd: {
-    folders: ["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
+  "core/startup": { folders: ["*"], packages: ["node:*"] },
+  "services/etcd": {
+    folders: [
+      "core/config/setting-kind.ts",
+      "core/tls",
+      "core/membership",
+      "core/replica",
+      "core/store",
+      "platform",
+    ],
     packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls"],
   },
-  failover: {
-    folders: ["store/data/objects.ts", "config", "membership", "replica", "bus", "platform"],
+  "services/failover": {
+    folders: [
+      "core/store/data/objects.ts",
+      "core/config",
+      "core/membership",
+      "core/replica",
+      "core/bus",
+      "platform",
+    ],
     packages: ["node:*"],
   },
-  kubernetes: {
-    layers: [".", "host", "node", "addons"],
+  "services/kubernetes": {
+    layers: [".", "node"],
     folders: [
-      ...["discovery/served-networks.ts", "config", "etcd/grpc-server.ts", "etcd/grpc.ts"],
-      ...["tls", "security/keys", "failover"],
-      ...["membership", "replica", "bus", "platform"],
+      ...["core/discovery/served-networks.ts", "core/config"],
+      ...["core/tls", "core/security/keys", "services/failover"],
+      ...["core/membership", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
-  fleet: {
-    layers: [".", "firmware", "document", "broker-stream.ts", "site"],
+  "services/fleet": {
+    layers: [".", "document", "broker-stream.ts", "site"],
     folders: [
-      ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
-      ...["bus/bus.ts", "bus/broker-client.ts", "membership", "platform"],
+      ...[
+        "core/config",
+        "core/replica",
+        "core/bus/mqtt-frames.ts",
+        "core/tls",
+        "core/security/keys/wrapped-key.ts",
+      ],
+      ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "platform"],
     ],
     packages: ["node:*", "modern-tar", "ws"],
   },
-  update: {
+  "services/update": {
     folders: [
-      ...["store/data/objects.ts", "config", "fleet", "kubernetes", "placement"],
-      ...["membership", "replica", "bus", "platform"],
+      ...[
+        "core/store/data/objects.ts",
+        "core/config",
+        "services/fleet",
+        "services/kubernetes",
+        "core/placement",
+      ],
+      ...["core/membership", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*"],
   },
-  backup: {
-    folders: ["bus/encryption/keys.ts", "config", "membership", "replica", "platform"],
+  "services/backup": {
+    folders: ["core/bus/encryption/keys.ts", "core/config", "core/membership", "core/replica", "platform"],
     packages: ["node:*", "aws4fetch"],
   },
-  mqtt: {
+  "services/devices": {
     folders: [
-      ...["bus/bus.ts", "bus/broker/client-limiter.ts", "bus/mqtt-frames.ts", "store/data/stream.ts"],
-      ...["config", "security/access-tokens.ts", "tls", "membership", "replica", "platform"],
+      ...[
+        "core/bus/bus.ts",
+        "core/bus/broker/client-limiter.ts",
+        "core/bus/mqtt-frames.ts",
+        "core/store/data/stream.ts",
+      ],
+      ...[
+        "core/config",
+        "core/security/access-tokens.ts",
+        "core/tls",
+        "core/membership",
+        "core/replica",
+        "platform",
+      ],
     ],
     packages: ["node:*", "mqtt-packet", "ws"],
   },
-  parts: { folders: ["*"], packages: ["node:*"] },
-  cli: {
-    layers: [
-      ".",
-      "sql",
-      "fleet",
-      "collector",
-      "verify",
-      "commands",
-      "dev",
-      "doctor",
-      "commands.ts",
-      "main.ts",
-    ],
+  services: { folders: ["*"], packages: ["node:*"] },
+  privileged: {
+    layers: ["installer", "kubernetes-host", "addons"],
     folders: ["*"],
-    packages: ["*"],
+    packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
+  cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
+  "head-office": { layers: ["fleet", "collector", "commands"], folders: ["*"], packages: ["*"] },
 };
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)";$|\bimport\("([^"\n]+)"\)/gm;
@@ -143,10 +186,10 @@ const OWN_LIFETIME =
   /^ {2}(?:readonly )?(?:#\w+: .*\bTimer\b|#(?:isStopped|stopping|stop[A-Z]\w*)\b(?!\()|#closing = |(?:async )?stop\(\).*\{$)/m;
 /** These files and folders do without a `Scope`, for the reason given. */
 const WITHOUT_SCOPE = {
-  "api/http/fast-path.ts": "its timer belongs to one connection",
-  "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
-  "bus/broker/client-limiter.ts": "its timer belongs to one connection",
-  "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
+  "core/api/http/fast-path.ts": "its timer belongs to one connection",
+  "core/api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
+  "core/bus/broker/client-limiter.ts": "its timer belongs to one connection",
+  "services/kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
 };
 
 /** A hand-made retry loop: a pause for a retry interval or a backoff. */
@@ -154,14 +197,14 @@ const OWN_RETRY = /\bpause(?:AtMost)?\(.*(?:RETRY|retryMs|backoff)/;
 /** These files do without `retry`, for the reason given. */
 const WITHOUT_RETRY = {
   "platform/async/retry.ts": "it is the implementation",
-  "failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
-  "fleet/firmware/installer.ts": "its loop runs the steps, and pauses only before repeating one",
-  "fleet/site/data-sender.ts": "a receipt or a reconnect ends its pause",
-  "replica/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
-  "replica/client/remote-datastore.ts": "it pauses only after every node has failed",
-  "replica/snapshot/snapshot-manager.ts":
+  "services/failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
+  "privileged/installer/installer.ts": "its loop runs the steps, and pauses only before repeating one",
+  "services/fleet/site/data-sender.ts": "a receipt or a reconnect ends its pause",
+  "core/replica/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
+  "core/replica/client/remote-datastore.ts": "it pauses only after every node has failed",
+  "core/replica/snapshot/snapshot-manager.ts":
     "it must end in the same tick as its last check, or lose a new request",
-  "store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
+  "core/store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
 };
 
 const faults = [];
@@ -179,8 +222,8 @@ for (const file of files) {
     faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
   if (OWN_RETRY.test(source) && !(file in WITHOUT_RETRY))
     faults.push(`agent/${file} retries by hand: use retry() from platform/async/retry.ts, or Scope.every().`);
-  // This file wires all folders together.
-  if (file === "agent.ts") continue;
+  // These files wire the folders together.
+  if (LEVELS.includes(file)) continue;
   const home = folderOf(file);
   if (home === undefined) {
     faults.push(`agent/${file} is in no folder that test/lint/structure.mjs knows.`);
@@ -202,7 +245,7 @@ function errorListsIn(source) {
   return lists.filter((words) => words.every((word) => ERROR_CODES.has(word)));
 }
 
-/** The longest matching folder: `security/keys` wins over `security`. */
+/** The longest matching folder: `core/security/keys` wins over `core/security`. */
 function folderOf(file) {
   const names = Object.keys(FOLDERS).filter((folder) => file.startsWith(`${folder}/`));
   return names.sort((a, b) => b.length - a.length)[0];
@@ -217,6 +260,8 @@ function mayUse(home, file, name) {
 }
 
 function mayImport(home, file, target) {
+  const level = (path) => LEVELS.indexOf(path.split("/")[0]);
+  if (level(target) > level(file)) return false;
   const { folders = [], layers = ["."] } = FOLDERS[home];
   if (folderOf(target) !== home)
     return folders.some((one) => one === "*" || one === target || one === folderOf(target));

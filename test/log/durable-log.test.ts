@@ -1,7 +1,7 @@
 import fc from "fast-check";
 import t from "tap";
-import { DurableLog } from "../../agent/log/durable-log.ts";
-import type { ConfigurationEntry, Entry } from "../../agent/raft/types.ts";
+import { DurableLog } from "../../agent/core/log/durable-log.ts";
+import type { ConfigurationEntry, Entry } from "../../agent/core/raft/types.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import {
   command,

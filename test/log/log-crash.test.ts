@@ -1,5 +1,5 @@
 import t, { type Test } from "tap";
-import type { DurableLog } from "../../agent/log/durable-log.ts";
+import type { DurableLog } from "../../agent/core/log/durable-log.ts";
 import type { Random } from "../../agent/platform/random.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { SEGMENT_BYTES } from "../../agent/log/durable-log.ts";
+import { SEGMENT_BYTES } from "../../agent/core/log/durable-log.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { command, countSegments, hardState, openLog, reopen, seededRandom } from "./log-fixture.ts";
 

@@ -1,9 +1,9 @@
-import { DurableLog } from "../../agent/log/durable-log.ts";
-import { parseSegmentName, type RecoveredLog } from "../../agent/log/log-types.ts";
+import { DurableLog } from "../../agent/core/log/durable-log.ts";
+import { parseSegmentName, type RecoveredLog } from "../../agent/core/log/log-types.ts";
+import type { CommandEntry, Entry, HardState } from "../../agent/core/raft/types.ts";
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import type { LogFields, Logger, LogLevel } from "../../agent/platform/logger.ts";
 import type { Random } from "../../agent/platform/random.ts";
-import type { CommandEntry, Entry, HardState } from "../../agent/raft/types.ts";
 import type { MemoryDirectory } from "../platform/memory-directory.ts";
 
 /** Small segments, so that a short log has several. */

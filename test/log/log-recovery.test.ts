@@ -2,7 +2,7 @@ import { copyFile, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import type { RecoveredLog } from "../../agent/log/log-types.ts";
+import type { RecoveredLog } from "../../agent/core/log/log-types.ts";
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { isTrivetError, messageOf } from "../../agent/platform/trivet-error.ts";
@@ -404,7 +404,7 @@ t.test("a missing first segment is corruption, and so is a gap before a prealloc
 
 t.test("a log in another format is refused with log-version, and not treated as damaged", async (t) => {
   const { directory } = await writeLog({ batches: 1 });
-  const { writeFrame } = await import("../../agent/log/record-frame.ts");
+  const { writeFrame } = await import("../../agent/core/log/record-frame.ts");
   const payload = Buffer.alloc(80);
   payload.writeUInt32LE(1, 0);
   payload.writeUInt32LE(1, 4);
@@ -423,7 +423,7 @@ t.test("a log in another format is refused with log-version, and not treated as 
 });
 
 t.test("a record with a valid checksum but invalid content is corruption", async (t) => {
-  const { writeFrame } = await import("../../agent/log/record-frame.ts");
+  const { writeFrame } = await import("../../agent/core/log/record-frame.ts");
   const senseless = [
     { what: "an unknown type", type: 99, index: 3, term: 1, payload: Buffer.alloc(0) },
     { what: "a gap", type: 6, index: 4, term: 1, payload: Buffer.alloc(0) },

@@ -1,7 +1,7 @@
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { parseSegmentName } from "../../agent/log/log-types.ts";
-import { readBatch } from "../../agent/log/record-frame.ts";
+import { parseSegmentName } from "../../agent/core/log/log-types.ts";
+import { readBatch } from "../../agent/core/log/record-frame.ts";
 
 /** A segment file and its batches, oldest first. */
 interface WrittenSegment {

@@ -1,5 +1,5 @@
 import t from "tap";
-import { SegmentPool } from "../../agent/log/segment-pool.ts";
+import { SegmentPool } from "../../agent/core/log/segment-pool.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { RecordingLogger, SMALL_SEGMENT_BYTES } from "./log-fixture.ts";
 

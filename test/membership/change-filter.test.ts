@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { changeFilter } from "../../agent/membership/change-filter.ts";
+import { changeFilter } from "../../agent/core/membership/change-filter.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("changeFilter() passes each tick for 5 s after a change, and then every fifth", async (t) => {

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ClockWatch } from "../../agent/membership/lifecycle/clock-watch.ts";
+import { ClockWatch } from "../../agent/core/membership/lifecycle/clock-watch.ts";
 import type { Clock } from "../../agent/platform/clock.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";

@@ -4,11 +4,11 @@ import {
   isOutnumbered,
   isOutranked,
   type OpenCluster,
-} from "../../agent/membership/cluster-merge.ts";
-import { isAutomaticWrite } from "../../agent/membership/own-kinds.ts";
-import { hasQuorum } from "../../agent/raft/quorum.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { KEY_RECORD, KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
+} from "../../agent/core/membership/cluster-merge.ts";
+import { isAutomaticWrite } from "../../agent/core/membership/own-kinds.ts";
+import { hasQuorum } from "../../agent/core/raft/quorum.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
+import { KEY_RECORD, KEY_RECORD_BODY } from "../../agent/core/security/keys/key-record.ts";
 import { type PeerOverrides, peersOf } from "./peers-of.ts";
 
 const idOf = (nth: number): string => `${nth}`.repeat(32);

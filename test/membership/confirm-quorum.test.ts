@@ -1,8 +1,8 @@
 import { type Test, t } from "tap";
-import { confirmQuorum } from "../../agent/membership/data/open-storage.ts";
+import { confirmQuorum } from "../../agent/core/membership/data/open-storage.ts";
+import { type ReplicaCensus, startCensus } from "../../agent/core/replica/health/replica-census.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
-import { type ReplicaCensus, startCensus } from "../../agent/replica/health/replica-census.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemberSet } from "../replica/member-set.ts";
 

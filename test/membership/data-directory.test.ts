@@ -5,11 +5,15 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { type Test, t } from "tap";
-import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
-import { openIdentity } from "../../agent/membership/data/identity.ts";
-import { lockDirectory } from "../../agent/membership/data/instance-lock.ts";
-import { type NodeRecord, readNodeRecord, writeNodeRecord } from "../../agent/membership/data/node-record.ts";
-import { moveToQuarantine, pruneQuarantine } from "../../agent/membership/data/quarantine.ts";
+import { DataDirectory } from "../../agent/core/membership/data/data-directory.ts";
+import { openIdentity } from "../../agent/core/membership/data/identity.ts";
+import { lockDirectory } from "../../agent/core/membership/data/instance-lock.ts";
+import {
+  type NodeRecord,
+  readNodeRecord,
+  writeNodeRecord,
+} from "../../agent/core/membership/data/node-record.ts";
+import { moveToQuarantine, pruneQuarantine } from "../../agent/core/membership/data/quarantine.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { readWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
@@ -66,9 +70,11 @@ async function openElsewhere(path: string): Promise<readonly [number | null, str
 
 /** JavaScript for another process: a promise of the opened directory. */
 function openerOf(path: string): string {
-  const [data, random, clock] = ["membership/data/data-directory", "platform/random", "platform/clock"].map(
-    (name) => JSON.stringify(new URL(`../../agent/${name}.js`, import.meta.url)),
-  );
+  const [data, random, clock] = [
+    "core/membership/data/data-directory",
+    "platform/random",
+    "platform/clock",
+  ].map((name) => JSON.stringify(new URL(`../../agent/${name}.js`, import.meta.url)));
   return `Promise.all([import(${data}), import(${random}), import(${clock})]).then(([d, r, c]) =>
     d.DataDirectory.open(${JSON.stringify(path)}, r.systemRandom, c.systemClock))`;
 }

@@ -1,14 +1,14 @@
 import { EventEmitter, once } from "node:events";
 import { type Test, t } from "tap";
-import type { FoundingIntent } from "../../agent/membership/founders.ts";
+import type { FoundingIntent } from "../../agent/core/membership/founders.ts";
 import {
   type Founded,
   foundOrJoin,
   handleNewcomerRequests,
-} from "../../agent/membership/lifecycle/founding.ts";
+} from "../../agent/core/membership/lifecycle/founding.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { TestBus } from "../bus/bus-fixture.ts";
 import { identityOf, nodeIdOf, openTestBus } from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";

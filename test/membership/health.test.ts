@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { assessHealth, describeHealth } from "../../agent/membership/view/health.ts";
+import { assessHealth, describeHealth } from "../../agent/core/membership/view/health.ts";
 
 const CASES = [
   { up: "a", down: "", leader: true, tolerates: 0, says: "HA: no, 1 of 1 voter, tolerates no failure" },

@@ -5,8 +5,8 @@ import {
   reachableLeader,
   replicaHolders,
   routeReads,
-} from "../../agent/membership/view/presence.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+} from "../../agent/core/membership/view/presence.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { type PeerOverrides, peersOf } from "./peers-of.ts";
 
 const [A, B, C, D] = ["a", "b", "c", "d"].map((letter) => letter.repeat(32)) as [

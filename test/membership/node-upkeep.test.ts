@@ -1,11 +1,11 @@
 import { t } from "tap";
-import { isSuccessor, newClusterId, newSuccessorId } from "../../agent/membership/cluster-merge.ts";
+import { isSuccessor, newClusterId, newSuccessorId } from "../../agent/core/membership/cluster-merge.ts";
 import {
   type ClusterNode,
   nextRecordChange,
   type RecordsInput,
-} from "../../agent/membership/controller/cluster-nodes.ts";
-import { removeNode } from "../../agent/membership/controller/leave.ts";
+} from "../../agent/core/membership/controller/cluster-nodes.ts";
+import { removeNode } from "../../agent/core/membership/controller/leave.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 

@@ -2,21 +2,21 @@ import { copyFile, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/pro
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
 import { exitCodeOf } from "../../agent/cli/command.ts";
-import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
+import type { Bus, BusOptions } from "../../agent/core/bus/bus.ts";
+import { DataDirectory } from "../../agent/core/membership/data/data-directory.ts";
 import {
   type Damage,
   handleRejoinRequests,
   openOrRepairStorage,
-} from "../../agent/membership/data/open-storage.ts";
-import { NodeStorage } from "../../agent/parts/node-storage.ts";
+} from "../../agent/core/membership/data/open-storage.ts";
+import { foundCluster } from "../../agent/core/replica/consensus/log-startup.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
+import { NodeStorage } from "../../agent/core/startup/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { identityOf, openTestBus, presenceOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";

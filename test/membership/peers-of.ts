@@ -1,5 +1,5 @@
-import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import type { Peer } from "../../agent/core/bus/mesh/peer-table.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 
 /** The properties of a peer that a test overrides. */
 export interface PeerOverrides {

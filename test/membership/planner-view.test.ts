@@ -1,9 +1,9 @@
 import { t } from "tap";
-import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
-import { type PlannerViewInput, plannedNodes } from "../../agent/membership/controller/planner-view.ts";
-import { PresenceHistory } from "../../agent/placement/plan/roster.ts";
-import { NO_NOTE } from "../../agent/placement/score-note.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import type { Peer } from "../../agent/core/bus/mesh/peer-table.ts";
+import { type PlannerViewInput, plannedNodes } from "../../agent/core/membership/controller/planner-view.ts";
+import { PresenceHistory } from "../../agent/core/placement/plan/roster.ts";
+import { NO_NOTE } from "../../agent/core/placement/score-note.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 
 const [A, B] = ["a".repeat(32), "b".repeat(32)] as const;
 

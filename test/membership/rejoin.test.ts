@@ -1,23 +1,27 @@
 import { type Test, t } from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { handleJoinRequests, type Joining, requestJoin } from "../../agent/membership/controller/join.ts";
-import { nextRepair } from "../../agent/membership/controller/membership-controller.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import {
+  handleJoinRequests,
+  type Joining,
+  requestJoin,
+} from "../../agent/core/membership/controller/join.ts";
+import { nextRepair } from "../../agent/core/membership/controller/membership-controller.ts";
 import {
   type DamagedRequester,
   handleRejoinRequests,
   untilExpendable,
-} from "../../agent/membership/data/open-storage.ts";
-import { announcedLeaders } from "../../agent/membership/leader-requests.ts";
+} from "../../agent/core/membership/data/open-storage.ts";
+import { announcedLeaders } from "../../agent/core/membership/leader-requests.ts";
 import {
   findIncarnations,
   type Members,
   type PresentMembers,
   withLearner,
-} from "../../agent/membership/member-sets.ts";
+} from "../../agent/core/membership/member-sets.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { identityOf, nodeIdOf as idOf, openTestBus } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 

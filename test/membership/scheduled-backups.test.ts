@@ -1,9 +1,9 @@
 import { readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { ScheduledBackups } from "../../agent/membership/lifecycle/scheduled-backups.ts";
 import { MetricsText } from "../../agent/platform/metrics-text.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
+import { ScheduledBackups } from "../../agent/services/backup/scheduled-backups.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { scopeFor } from "../platform/test-scope.ts";

@@ -1,15 +1,15 @@
 import { t } from "tap";
-import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
-import { formatStatus } from "../../agent/cli/format-status.ts";
-import type { Damage } from "../../agent/membership/data/open-storage.ts";
-import { type ConditionCode, findConditions } from "../../agent/membership/view/conditions.ts";
-import { describeHealth } from "../../agent/membership/view/health.ts";
-import { announcedFormat, buildPresence } from "../../agent/membership/view/presence.ts";
-import { buildStatus, type StatusInput } from "../../agent/membership/view/status.ts";
+import type { Peer } from "../../agent/core/bus/mesh/peer-table.ts";
+import type { Damage } from "../../agent/core/membership/data/open-storage.ts";
+import { type ConditionCode, findConditions } from "../../agent/core/membership/view/conditions.ts";
+import { describeHealth } from "../../agent/core/membership/view/health.ts";
+import { announcedFormat, buildPresence } from "../../agent/core/membership/view/presence.ts";
+import { buildStatus, type StatusInput } from "../../agent/core/membership/view/status.ts";
+import type { ReplicaStatus } from "../../agent/core/replica/member/replica-status.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
+import { SQL_MEMORY_BYTES } from "../../agent/core/replica/proposal.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { SQL_MEMORY_BYTES } from "../../agent/replica/proposal.ts";
+import { formatStatus } from "../../agent/services/format-status.ts";
 
 const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
 const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));

@@ -1,5 +1,5 @@
 import t from "tap";
-import { type ClusterNode, watchClusterNodes } from "../../agent/membership/controller/cluster-nodes.ts";
+import { type ClusterNode, watchClusterNodes } from "../../agent/core/membership/controller/cluster-nodes.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { quietLogger } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

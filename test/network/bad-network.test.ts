@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { reaches } from "../platform/long-form.ts";
 import { checkKept } from "./check-kept.ts";
 import { RecordedClients } from "./recorded-clients.ts";

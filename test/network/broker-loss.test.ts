@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { checkKept } from "./check-kept.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { MemberStatus } from "../../agent/membership/view/agent-status.ts";
+import type { MemberStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
 import { areSettled } from "../cluster/are-settled.ts";
 import { checkKept } from "./check-kept.ts";

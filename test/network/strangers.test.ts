@@ -1,6 +1,6 @@
 import { connectAsync } from "mqtt";
 import { t } from "tap";
-import { presenceTopic } from "../../agent/bus/topics.ts";
+import { presenceTopic } from "../../agent/core/bus/topics.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { SiteBroker } from "./site-broker.ts";
 

@@ -7,7 +7,7 @@ import {
   RunningP95,
   SyncTimes,
   timedDirectory,
-} from "../../agent/placement/measure/disk-latency.ts";
+} from "../../agent/core/placement/measure/disk-latency.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";

@@ -11,8 +11,8 @@ import {
   readMedium,
   readMemory,
   readThrottling,
-} from "../../agent/placement/measure/machine-watch.ts";
-import { nameMachine } from "../../agent/placement/measure/meter.ts";
+} from "../../agent/core/placement/measure/machine-watch.ts";
+import { nameMachine } from "../../agent/core/placement/measure/meter.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemFilesAt } from "../../agent/platform/files/system-files.ts";
 import { until } from "../cluster/until.ts";

@@ -1,7 +1,7 @@
 import { type Test, t } from "tap";
-import { SyncTimes } from "../../agent/placement/measure/disk-latency.ts";
-import { Meter, type Neighbours } from "../../agent/placement/measure/meter.ts";
-import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";
+import { SyncTimes } from "../../agent/core/placement/measure/disk-latency.ts";
+import { Meter, type Neighbours } from "../../agent/core/placement/measure/meter.ts";
+import { NO_NOTE, ScoreCard } from "../../agent/core/placement/score-note.ts";
 import type { SystemFiles } from "../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";

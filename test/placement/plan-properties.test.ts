@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
-import type { PlacementPolicy } from "../../agent/placement/plan/plan-types.ts";
+import type { PlacementPolicy } from "../../agent/core/placement/plan/plan-types.ts";
 import { checkStep, crowding, isVoluntary } from "./plan-rules.ts";
 import { nameOf, PlanWorld } from "./plan-world.ts";
 

@@ -1,4 +1,4 @@
-import type { PlannedNode, PlannerInput } from "../../agent/placement/plan/plan-types.ts";
+import type { PlannedNode, PlannerInput } from "../../agent/core/placement/plan/plan-types.ts";
 import type { WorldStep } from "./plan-world.ts";
 
 /** Throws if a step breaks a rule. The rules deliberately do not use the planner's own functions. */

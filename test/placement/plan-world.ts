@@ -1,4 +1,4 @@
-import { plan } from "../../agent/placement/plan/plan.ts";
+import { plan } from "../../agent/core/placement/plan/plan.ts";
 import {
   DEFAULT_PLACEMENT_POLICY,
   type PlacementPolicy,
@@ -6,7 +6,7 @@ import {
   type PlannerInput,
   type PlannerMemory,
   type PlanStep,
-} from "../../agent/placement/plan/plan-types.ts";
+} from "../../agent/core/placement/plan/plan-types.ts";
 
 /**
  * A node of `PlanWorld`, which simulates a cluster as the planner sees it, one second at a time. Nodes come and go, standbys catch up, a

@@ -1,6 +1,6 @@
 import t from "tap";
-import { plan } from "../../agent/placement/plan/plan.ts";
-import type { PlacementPolicy, PlannerInput } from "../../agent/placement/plan/plan-types.ts";
+import { plan } from "../../agent/core/placement/plan/plan.ts";
+import type { PlacementPolicy, PlannerInput } from "../../agent/core/placement/plan/plan-types.ts";
 import { type Box, PlanWorld } from "./plan-world.ts";
 
 /** A cluster whose nodes are each named by a letter, and have been up for an hour. `facts` overrides their defaults. */

@@ -1,14 +1,14 @@
 import fc from "fast-check";
 import { t } from "tap";
-import { type Measures, NOTHING_MEASURED } from "../../agent/placement/measure/measures.ts";
-import { computeScore, describeBytes, describeMs, describeSpan } from "../../agent/placement/score.ts";
+import { type Measures, NOTHING_MEASURED } from "../../agent/core/placement/measure/measures.ts";
+import { computeScore, describeBytes, describeMs, describeSpan } from "../../agent/core/placement/score.ts";
 import {
   describeObstacle,
   NO_NOTE,
   type ObstacleCode,
   parseScoreNote,
   voteObstacles,
-} from "../../agent/placement/score-note.ts";
+} from "../../agent/core/placement/score-note.ts";
 
 const HOUR_MS = 3_600_000;
 const DAY_MS = 24 * HOUR_MS;

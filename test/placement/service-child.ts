@@ -1,6 +1,6 @@
 // Opens the service record in the directory given as the first argument, prints what it found, and runs until it gets a signal. SIGTERM
 // stops it cleanly.
-import { UptimeRecord } from "../../agent/placement/measure/uptime-record.ts";
+import { UptimeRecord } from "../../agent/core/placement/measure/uptime-record.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import fc from "fast-check";
 import { t } from "tap";
-import { LostLinks } from "../../agent/placement/measure/meter.ts";
+import { LostLinks } from "../../agent/core/placement/measure/meter.ts";
 import {
   addIncident,
   NEW_HISTORY,
@@ -14,8 +14,8 @@ import {
   summaryOf,
   UPTIME_HISTORY,
   UptimeRecord,
-} from "../../agent/placement/measure/uptime-record.ts";
-import { PresenceHistory } from "../../agent/placement/plan/roster.ts";
+} from "../../agent/core/placement/measure/uptime-record.ts";
+import { PresenceHistory } from "../../agent/core/placement/plan/roster.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

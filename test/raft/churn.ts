@@ -1,4 +1,4 @@
-import type { Configuration, MemberId } from "../../agent/raft/types.ts";
+import type { Configuration, MemberId } from "../../agent/core/raft/types.ts";
 import { EMPTY_DISK, type Store } from "./disk.ts";
 import type { Member } from "./member.ts";
 import type { Rng } from "./rng.ts";

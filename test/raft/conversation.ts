@@ -1,6 +1,6 @@
-import type { Message } from "../../agent/raft/messages.ts";
-import type { Raft } from "../../agent/raft/raft.ts";
-import type { MemberId, RaftLimits } from "../../agent/raft/types.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import type { Raft } from "../../agent/core/raft/raft.ts";
+import type { MemberId, RaftLimits } from "../../agent/core/raft/types.ts";
 import { describeConfiguration, describeMessage, describeWrite } from "./describe.ts";
 import { bootstrapDisk, type Disk, type Store, votersOnly } from "./disk.ts";
 import { Member } from "./member.ts";

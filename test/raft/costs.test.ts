@@ -1,5 +1,5 @@
 import t from "tap";
-import type { Message } from "../../agent/raft/messages.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 
 t.test("a backlog of many small entries is committed at once", async (t) => {

@@ -1,4 +1,4 @@
-import type { MemberId } from "../../agent/raft/types.ts";
+import type { MemberId } from "../../agent/core/raft/types.ts";
 import type { Rng } from "./rng.ts";
 
 /** The network links that are cut. A link may be cut in one direction only. */

@@ -1,6 +1,6 @@
-import type { Message } from "../../agent/raft/messages.ts";
-import type { LogWrite } from "../../agent/raft/outbox.ts";
-import type { Configuration, Entry } from "../../agent/raft/types.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import type { LogWrite } from "../../agent/core/raft/outbox.ts";
+import type { Configuration, Entry } from "../../agent/core/raft/types.ts";
 
 /** Formats a message for a transcript. An entry or a log position is written as `index/term`. */
 

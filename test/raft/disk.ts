@@ -1,4 +1,4 @@
-import type { LogWrite } from "../../agent/raft/outbox.ts";
+import type { LogWrite } from "../../agent/core/raft/outbox.ts";
 import {
   type Configuration,
   type Entry,
@@ -8,7 +8,7 @@ import {
   type MemberId,
   NO_CONFIGURATION,
   type PlacedConfiguration,
-} from "../../agent/raft/types.ts";
+} from "../../agent/core/raft/types.ts";
 
 /** The part of a state machine that matters to consensus. It is also the content of a snapshot. */
 export interface Store extends LogPosition {

@@ -1,4 +1,4 @@
-import type { Configuration } from "../../agent/raft/types.ts";
+import type { Configuration } from "../../agent/core/raft/types.ts";
 import type { Rng } from "./rng.ts";
 
 /** Draws an initial configuration: one to five voters, sometimes with a learner, and sometimes in the middle of a change. */

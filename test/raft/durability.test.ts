@@ -1,5 +1,5 @@
 import t from "tap";
-import type { Entry } from "../../agent/raft/types.ts";
+import type { Entry } from "../../agent/core/raft/types.ts";
 import { Conversation, ELECTION_MS, HEARTBEAT_MS, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, type Disk, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";

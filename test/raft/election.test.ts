@@ -1,6 +1,6 @@
 import t from "tap";
-import type { VoteRequest } from "../../agent/raft/messages.ts";
-import { EMPTY_CONFIGURATION } from "../../agent/raft/types.ts";
+import type { VoteRequest } from "../../agent/core/raft/messages.ts";
+import { EMPTY_CONFIGURATION } from "../../agent/core/raft/types.ts";
 import { Conversation } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, EMPTY_DISK, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";

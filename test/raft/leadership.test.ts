@@ -1,5 +1,5 @@
 import t from "tap";
-import type { Message } from "../../agent/raft/messages.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { listen } from "./listen.ts";
 

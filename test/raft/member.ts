@@ -1,14 +1,14 @@
-import type { Message } from "../../agent/raft/messages.ts";
-import type { LogWrite } from "../../agent/raft/outbox.ts";
-import type { Timing } from "../../agent/raft/pace.ts";
-import { Raft } from "../../agent/raft/raft.ts";
-import type { ReadResult } from "../../agent/raft/reads.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import type { LogWrite } from "../../agent/core/raft/outbox.ts";
+import type { Timing } from "../../agent/core/raft/pace.ts";
+import { Raft } from "../../agent/core/raft/raft.ts";
+import type { ReadResult } from "../../agent/core/raft/reads.ts";
 import {
   DEFAULT_RAFT_LIMITS,
   type MemberId,
   NO_CONFIGURATION,
   type RaftLimits,
-} from "../../agent/raft/types.ts";
+} from "../../agent/core/raft/types.ts";
 import {
   baseOf,
   compactDisk,

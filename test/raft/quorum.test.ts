@@ -1,15 +1,21 @@
 import t from "tap";
-import { ConfigurationHistory } from "../../agent/raft/configuration-change.ts";
-import { EntryLog } from "../../agent/raft/entry-log.ts";
-import { Progress } from "../../agent/raft/progress.ts";
-import { blocksQuorum, hasQuorum, membersOf, quorumWatermark, votersOf } from "../../agent/raft/quorum.ts";
+import { ConfigurationHistory } from "../../agent/core/raft/configuration-change.ts";
+import { EntryLog } from "../../agent/core/raft/entry-log.ts";
+import { Progress } from "../../agent/core/raft/progress.ts";
+import {
+  blocksQuorum,
+  hasQuorum,
+  membersOf,
+  quorumWatermark,
+  votersOf,
+} from "../../agent/core/raft/quorum.ts";
 import {
   type Configuration,
   DEFAULT_RAFT_LIMITS,
   EMPTY_CONFIGURATION,
   type Entry,
   NO_CONFIGURATION,
-} from "../../agent/raft/types.ts";
+} from "../../agent/core/raft/types.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, votersOnly } from "./disk.ts";
 import { seededRng } from "./rng.ts";

@@ -1,6 +1,6 @@
 import t from "tap";
-import type { AppendRequest, Message } from "../../agent/raft/messages.ts";
-import { DEFAULT_RAFT_LIMITS } from "../../agent/raft/types.ts";
+import type { AppendRequest, Message } from "../../agent/core/raft/messages.ts";
+import { DEFAULT_RAFT_LIMITS } from "../../agent/core/raft/types.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { diskOfTerms, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { PAUSE_MS_MAX } from "../../agent/raft/pace.ts";
+import { PAUSE_MS_MAX } from "../../agent/core/raft/pace.ts";
 import { Conversation, ELECTION_MS, HEARTBEAT_MS } from "./conversation.ts";
 import { listen } from "./listen.ts";
 

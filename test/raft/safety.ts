@@ -1,12 +1,12 @@
-import type { Message } from "../../agent/raft/messages.ts";
-import type { LogWrite } from "../../agent/raft/outbox.ts";
-import type { Raft } from "../../agent/raft/raft.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import type { LogWrite } from "../../agent/core/raft/outbox.ts";
+import type { Raft } from "../../agent/core/raft/raft.ts";
 import {
   type Configuration,
   EMPTY_CONFIGURATION,
   type Entry,
   type MemberId,
-} from "../../agent/raft/types.ts";
+} from "../../agent/core/raft/types.ts";
 import { baseOf, type Disk, entryAt, lastIndexOf, storeOf, termAt } from "./disk.ts";
 import type { Member } from "./member.ts";
 

@@ -1,10 +1,10 @@
 import t from "tap";
-import { EntryLog } from "../../agent/raft/entry-log.ts";
-import type { Message } from "../../agent/raft/messages.ts";
-import { Pace } from "../../agent/raft/pace.ts";
-import { Progress } from "../../agent/raft/progress.ts";
-import { SignsOfLife } from "../../agent/raft/signs-of-life.ts";
-import { DEFAULT_RAFT_LIMITS, type Entry } from "../../agent/raft/types.ts";
+import { EntryLog } from "../../agent/core/raft/entry-log.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import { Pace } from "../../agent/core/raft/pace.ts";
+import { Progress } from "../../agent/core/raft/progress.ts";
+import { SignsOfLife } from "../../agent/core/raft/signs-of-life.ts";
+import { DEFAULT_RAFT_LIMITS, type Entry } from "../../agent/core/raft/types.ts";
 import { Conversation, ELECTION_MAX_MS, ELECTION_MS, HEARTBEAT_MS, ledByFirst } from "./conversation.ts";
 
 const CONFIGURED = { heartbeatMs: 100, electionMs: 1000, electionMaxMs: 10_000 };

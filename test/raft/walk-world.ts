@@ -1,5 +1,5 @@
-import type { Message } from "../../agent/raft/messages.ts";
-import type { MemberId } from "../../agent/raft/types.ts";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import type { MemberId } from "../../agent/core/raft/types.ts";
 import { Cuts } from "./cuts.ts";
 import { describeMessage, describeWrite } from "./describe.ts";
 import { baseOf, type Disk, storeOf } from "./disk.ts";

@@ -1,5 +1,5 @@
-import { membersOf } from "../../agent/raft/quorum.ts";
-import type { Configuration } from "../../agent/raft/types.ts";
+import { membersOf } from "../../agent/core/raft/quorum.ts";
+import type { Configuration } from "../../agent/core/raft/types.ts";
 import { Churn } from "./churn.ts";
 import { bootstrapDisk, EMPTY_DISK } from "./disk.ts";
 import { drawConfiguration } from "./draw-configuration.ts";

@@ -1,6 +1,6 @@
 import { t } from "tap";
-import type { LogPosition } from "../../agent/raft/types.ts";
-import { alignLog, assertOneHistory, isOneHistory } from "../../agent/replica/consensus/log-startup.ts";
+import type { LogPosition } from "../../agent/core/raft/types.ts";
+import { alignLog, assertOneHistory, isOneHistory } from "../../agent/core/replica/consensus/log-startup.ts";
 import { commands, hardState, openLog, reopen } from "../log/log-fixture.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 

@@ -1,6 +1,6 @@
 import { setImmediate as settle } from "node:timers/promises";
 import t from "tap";
-import { Applier } from "../../agent/replica/consensus/applier.ts";
+import { Applier } from "../../agent/core/replica/consensus/applier.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { StoreNode } from "../store/store-node.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ApplyLag, isBehind } from "../../agent/replica/consensus/applier.ts";
+import { ApplyLag, isBehind } from "../../agent/core/replica/consensus/applier.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 /** A member that is in contact with its leader. `after` advances the time by `ms` and returns whether the member lags. */

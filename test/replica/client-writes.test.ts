@@ -1,9 +1,9 @@
 import { t } from "tap";
-import type { Entry } from "../../agent/raft/types.ts";
-import { ClientWrites } from "../../agent/replica/member/client-writes.ts";
-import { COMMAND } from "../../agent/store/command.ts";
-import { TXN_REQUEST, type TxnRequest } from "../../agent/store/data/kv-messages.ts";
-import type { ObjectWrite } from "../../agent/store/data/objects.ts";
+import type { Entry } from "../../agent/core/raft/types.ts";
+import { ClientWrites } from "../../agent/core/replica/member/client-writes.ts";
+import { COMMAND } from "../../agent/core/store/command.ts";
+import { TXN_REQUEST, type TxnRequest } from "../../agent/core/store/data/kv-messages.ts";
+import type { ObjectWrite } from "../../agent/core/store/data/objects.ts";
 
 const isOwn = (write: ObjectWrite): boolean =>
   write.kind === "put" && ["node", "kubernetes"].includes(write.key.kind);

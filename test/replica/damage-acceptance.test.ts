@@ -1,8 +1,8 @@
 import { t } from "tap";
-import type { ProgressState } from "../../agent/raft/progress.ts";
-import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
-import { StoreWatchdog } from "../../agent/replica/health/store-watchdog.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import type { ProgressState } from "../../agent/core/raft/progress.ts";
+import type { MemberReport } from "../../agent/core/replica/health/member-reports.ts";
+import { StoreWatchdog } from "../../agent/core/replica/health/store-watchdog.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { scopeFor, testContext } from "../platform/test-scope.ts";
 import { LEADER_STATUS } from "./sample-status.ts";

@@ -1,10 +1,10 @@
 import { t } from "tap";
+import { type DiskState, DiskWatch } from "../../agent/core/replica/disk-state.ts";
+import { DiskPressure } from "../../agent/core/replica/health/disk-pressure.ts";
+import type { MemberReport } from "../../agent/core/replica/health/member-reports.ts";
+import { BARRIER, type Proposal } from "../../agent/core/replica/proposal.ts";
 import { InvariantError } from "../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { type DiskState, DiskWatch } from "../../agent/replica/disk-state.ts";
-import { DiskPressure } from "../../agent/replica/health/disk-pressure.ts";
-import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
-import { BARRIER, type Proposal } from "../../agent/replica/proposal.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

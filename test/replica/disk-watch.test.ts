@@ -2,9 +2,9 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
+import { type DiskState, DiskWatch, nextDiskState } from "../../agent/core/replica/disk-state.ts";
 import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
 import { InvariantError } from "../../agent/platform/invariant.ts";
-import { type DiskState, DiskWatch, nextDiskState } from "../../agent/replica/disk-state.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

@@ -6,7 +6,7 @@ import {
   type Divergence,
   digestsAgree,
   findDivergence,
-} from "../../agent/replica/consensus/divergence.ts";
+} from "../../agent/core/replica/consensus/divergence.ts";
 
 /** `7a`: after entry 7 the hash is `a`. */
 function digestsOf(...texts: readonly string[]): readonly Digest[] {

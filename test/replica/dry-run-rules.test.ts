@@ -1,8 +1,8 @@
 import t from "tap";
-import { insertedBytesMax, isIndivisible } from "../../agent/replica/member/dry-run-rules.ts";
-import { checkProposal, type SqlProposal } from "../../agent/replica/proposal.ts";
-import { STATEMENTS_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
-import type { SqlStatement } from "../../agent/store/data/types.ts";
+import { insertedBytesMax, isIndivisible } from "../../agent/core/replica/member/dry-run-rules.ts";
+import { checkProposal, type SqlProposal } from "../../agent/core/replica/proposal.ts";
+import { STATEMENTS_MAX, WRITTEN_BYTES_MAX } from "../../agent/core/store/data/limits.ts";
+import type { SqlStatement } from "../../agent/core/store/data/types.ts";
 import { StoreNode, statement } from "../store/store-node.ts";
 
 type Sql = string | SqlStatement;

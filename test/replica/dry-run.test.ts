@@ -1,10 +1,10 @@
 import { t } from "tap";
+import { Deadline } from "../../agent/core/replica/deadline.ts";
+import { isSchemaFinal } from "../../agent/core/replica/member/dry-run-rules.ts";
+import { TOKENS_MAX } from "../../agent/core/store/data/limits.ts";
+import type { CommandResult, SqlStatement } from "../../agent/core/store/data/types.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
-import { isSchemaFinal } from "../../agent/replica/member/dry-run-rules.ts";
-import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
-import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 

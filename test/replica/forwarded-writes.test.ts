@@ -1,11 +1,11 @@
 import { t } from "tap";
+import { Deadline } from "../../agent/core/replica/deadline.ts";
+import { checkProposal, PROPOSE_REQUEST } from "../../agent/core/replica/proposal.ts";
+import { COMMAND } from "../../agent/core/store/command.ts";
+import { POSITION } from "../../agent/core/store/data/codecs.ts";
+import type { SqlStatement } from "../../agent/core/store/data/types.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
-import { checkProposal, PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
-import { COMMAND } from "../../agent/store/command.ts";
-import { POSITION } from "../../agent/store/data/codecs.ts";
-import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { runQuery } from "../store/query.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";

@@ -1,6 +1,6 @@
 import { t } from "tap";
-import { LeaderClient } from "../../agent/replica/client/leader-client.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { LeaderClient } from "../../agent/core/replica/client/leader-client.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

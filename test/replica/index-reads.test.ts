@@ -1,6 +1,6 @@
 import { t } from "tap";
+import { IndexReads } from "../../agent/core/replica/member/index-reads.ts";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
-import { IndexReads } from "../../agent/replica/member/index-reads.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

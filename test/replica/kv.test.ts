@@ -1,14 +1,14 @@
 import { t } from "tap";
-import { systemClock } from "../../agent/platform/clock.ts";
-import type { KvChanges } from "../../agent/replica/kv-service.ts";
-import { LeaseExpiry } from "../../agent/replica/member/lease-expiry.ts";
-import { overloaded } from "../../agent/replica/sql-errors.ts";
+import type { KvChanges } from "../../agent/core/replica/kv-service.ts";
+import { LeaseExpiry } from "../../agent/core/replica/member/lease-expiry.ts";
+import { overloaded } from "../../agent/core/replica/sql-errors.ts";
 import {
   COMPACTION_REQUEST,
   LEASE_GRANT_REQUEST,
   LEASE_REQUEST,
   PUT_REQUEST,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import { systemClock } from "../../agent/platform/clock.ts";
 import { until } from "../cluster/until.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "./service-trio.ts";

@@ -1,8 +1,8 @@
 import { t } from "tap";
-import type { DurableLog } from "../../agent/log/durable-log.ts";
-import type { LogWrite } from "../../agent/raft/outbox.ts";
-import type { Entry, HardState, LogPosition } from "../../agent/raft/types.ts";
-import { LogWrites } from "../../agent/replica/consensus/log-writes.ts";
+import type { DurableLog } from "../../agent/core/log/durable-log.ts";
+import type { LogWrite } from "../../agent/core/raft/outbox.ts";
+import type { Entry, HardState, LogPosition } from "../../agent/core/raft/types.ts";
+import { LogWrites } from "../../agent/core/replica/consensus/log-writes.ts";
 import {
   command,
   commands,

@@ -1,9 +1,9 @@
 import { t } from "tap";
+import type { Configuration } from "../../agent/core/raft/types.ts";
+import type { AppliedMembership } from "../../agent/core/replica/consensus/applier.ts";
+import { MemberChanges } from "../../agent/core/replica/member/member-changes.ts";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { Configuration } from "../../agent/raft/types.ts";
-import type { AppliedMembership } from "../../agent/replica/consensus/applier.ts";
-import { MemberChanges } from "../../agent/replica/member/member-changes.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 

@@ -1,14 +1,14 @@
 import { t } from "tap";
-import type { Scope } from "../../agent/platform/async/scope.ts";
-import type { Digest } from "../../agent/replica/consensus/divergence.ts";
-import type { DiskState } from "../../agent/replica/disk-state.ts";
+import type { Digest } from "../../agent/core/replica/consensus/divergence.ts";
+import type { DiskState } from "../../agent/core/replica/disk-state.ts";
 import {
   MEMBER_REPORT,
   type MemberReport,
   MemberReports,
   VERDICT,
-} from "../../agent/replica/health/member-reports.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+} from "../../agent/core/replica/health/member-reports.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { testContext, testScope } from "../platform/test-scope.ts";

@@ -1,9 +1,9 @@
-import { REQUEST } from "../../agent/bus/requests/messages.ts";
-import { RemoteError, type RequestOptions } from "../../agent/bus/requests/request-client.ts";
-import { KEEPALIVES_PER_SILENCE } from "../../agent/bus/requests/request-server.ts";
+import { REQUEST } from "../../agent/core/bus/requests/messages.ts";
+import { RemoteError, type RequestOptions } from "../../agent/core/bus/requests/request-client.ts";
+import { KEEPALIVES_PER_SILENCE } from "../../agent/core/bus/requests/request-server.ts";
+import type { Transport } from "../../agent/core/replica/ports.ts";
 import type { Clock, Timer } from "../../agent/platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { Transport } from "../../agent/replica/ports.ts";
 
 type RequestHandler = Parameters<Transport["handle"]>[1];
 

@@ -1,6 +1,6 @@
 import { t } from "tap";
-import type { ObjectChange, ObjectFilter } from "../../agent/replica/objects-service.ts";
-import type { ObjectKey, ObjectWrite } from "../../agent/store/data/objects.ts";
+import type { ObjectChange, ObjectFilter } from "../../agent/core/replica/objects-service.ts";
+import type { ObjectKey, ObjectWrite } from "../../agent/core/store/data/objects.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 const trio = await ServiceTrio.start(t);

@@ -1,7 +1,7 @@
 import { t } from "tap";
+import { ParseQueue } from "../../agent/core/replica/parse-queue.ts";
+import type { SqlStatement } from "../../agent/core/store/data/types.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { ParseQueue } from "../../agent/replica/parse-queue.ts";
-import type { SqlStatement } from "../../agent/store/data/types.ts";
 
 const short = [{ sql: "SELECT 1", parameters: [] }];
 const long = [{ sql: `SELECT ${"1,".repeat(64 * 1024)} 1`, parameters: [] }];

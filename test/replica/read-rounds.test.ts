@@ -1,7 +1,7 @@
 import { setImmediate as settle } from "node:timers/promises";
 import { t } from "tap";
-import { ReadRounds } from "../../agent/replica/client/read-rounds.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
+import { ReadRounds } from "../../agent/core/replica/client/read-rounds.ts";
+import { Deadline } from "../../agent/core/replica/deadline.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 function start() {

@@ -1,9 +1,9 @@
 import { t } from "tap";
+import type { Configuration } from "../../agent/core/raft/types.ts";
+import { type ReplicaCensus, startCensus } from "../../agent/core/replica/health/replica-census.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
+import type { LogPosition } from "../../agent/core/store/data/types.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
-import type { Configuration } from "../../agent/raft/types.ts";
-import { type ReplicaCensus, startCensus } from "../../agent/replica/health/replica-census.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
-import type { LogPosition } from "../../agent/store/data/types.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemoryNetwork } from "./memory-network.ts";

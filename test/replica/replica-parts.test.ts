@@ -1,16 +1,16 @@
 import { t } from "tap";
+import type { Entry } from "../../agent/core/raft/types.ts";
+import { RaftTime } from "../../agent/core/replica/consensus/consensus.ts";
+import { LogTime } from "../../agent/core/replica/consensus/log-time.ts";
+import { Deadline } from "../../agent/core/replica/deadline.ts";
+import { committedPosition } from "../../agent/core/replica/member/index-reads.ts";
+import { Proposals } from "../../agent/core/replica/member/proposals.ts";
+import { isMisdirected, isResponseLost, toSqlError } from "../../agent/core/replica/sql-errors.ts";
+import { COMMAND } from "../../agent/core/store/command.ts";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
 import type { Clock } from "../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { Entry } from "../../agent/raft/types.ts";
-import { RaftTime } from "../../agent/replica/consensus/consensus.ts";
-import { LogTime } from "../../agent/replica/consensus/log-time.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
-import { committedPosition } from "../../agent/replica/member/index-reads.ts";
-import { Proposals } from "../../agent/replica/member/proposals.ts";
-import { isMisdirected, isResponseLost, toSqlError } from "../../agent/replica/sql-errors.ts";
-import { COMMAND } from "../../agent/store/command.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("RaftTime follows the clock while nothing is late", async (t) => {

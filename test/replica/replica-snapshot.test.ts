@@ -1,4 +1,4 @@
-import { OPEN_RESPONSE, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-server.ts";
+import { OPEN_RESPONSE, SNAPSHOT_OPEN } from "../../agent/core/replica/snapshot/snapshot-server.ts";
 import { RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 testMembers(

@@ -1,14 +1,14 @@
 import { t } from "tap";
-import { entryBytes } from "../../agent/raft/entry-log.ts";
-import type { Entry } from "../../agent/raft/types.ts";
-import { chooseBase, LogRetention } from "../../agent/replica/consensus/log-retention.ts";
+import { entryBytes } from "../../agent/core/raft/entry-log.ts";
+import type { Entry } from "../../agent/core/raft/types.ts";
+import { chooseBase, LogRetention } from "../../agent/core/replica/consensus/log-retention.ts";
 import {
   MEMBERSHIP_RECORD,
   type MembershipRecord,
   nextRecord,
   RETIRED_MAX,
-} from "../../agent/replica/consensus/membership-record.ts";
-import type { LogPosition } from "../../agent/store/data/types.ts";
+} from "../../agent/core/replica/consensus/membership-record.ts";
+import type { LogPosition } from "../../agent/core/store/data/types.ts";
 import { testScope } from "../platform/test-scope.ts";
 
 /** Entries of 132 bytes each, from `first` to `last`. */

@@ -1,4 +1,4 @@
-import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
+import type { ReplicaStatus } from "../../agent/core/replica/member/replica-status.ts";
 
 /** The status of a healthy leader that is alone. Tests override the fields that they are about. */
 export const LEADER_STATUS: ReplicaStatus = {

@@ -1,8 +1,8 @@
 import { t } from "tap";
+import { Deadline } from "../../agent/core/replica/deadline.ts";
+import { SESSION_TTL_MS } from "../../agent/core/store/data/limits.ts";
+import type { CommandResult, SqlStatement } from "../../agent/core/store/data/types.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
-import { SESSION_TTL_MS } from "../../agent/store/data/limits.ts";
-import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 

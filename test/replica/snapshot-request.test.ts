@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import {
   chooseSource,
   isNeeded,
@@ -7,7 +7,7 @@ import {
   type RequestingMember,
   type SnapshotRequest,
   snapshotSources,
-} from "../../agent/replica/snapshot-request.ts";
+} from "../../agent/core/replica/snapshot-request.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((letter) => letter.repeat(32)) as [string, string, string];
 const [a, b, c] = [A, B, C].map((node) => memberIdOf(node, "00000001")) as [string, string, string];

@@ -1,8 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
-import { text } from "../../agent/platform/codec.ts";
-import type { ErrorCode } from "../../agent/platform/errors.ts";
-import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { PeerStatus } from "../../agent/raft/peers.ts";
+import type { PeerStatus } from "../../agent/core/raft/peers.ts";
 import {
   CHUNK_BYTES_MAX,
   CHUNK_REQUEST,
@@ -12,7 +9,10 @@ import {
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
   SnapshotServer,
-} from "../../agent/replica/snapshot/snapshot-server.ts";
+} from "../../agent/core/replica/snapshot/snapshot-server.ts";
+import { text } from "../../agent/platform/codec.ts";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
+import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { scopeFor, testContext } from "../platform/test-scope.ts";
 import { runQuery } from "../store/query.ts";

@@ -1,8 +1,8 @@
 import { t } from "tap";
+import type { DiskState } from "../../agent/core/replica/disk-state.ts";
+import type { MemberReport } from "../../agent/core/replica/health/member-reports.ts";
+import { StoreWatchdog } from "../../agent/core/replica/health/store-watchdog.ts";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { DiskState } from "../../agent/replica/disk-state.ts";
-import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
-import { StoreWatchdog } from "../../agent/replica/health/store-watchdog.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testContext, testScope } from "../platform/test-scope.ts";
 import { LEADER_STATUS } from "./sample-status.ts";

@@ -1,18 +1,22 @@
 import { t } from "tap";
+import type { Message } from "../../agent/core/raft/messages.ts";
+import { READ_REQUEST } from "../../agent/core/replica/client/serve-reads.ts";
+import { MEMBERSHIP_RECORD } from "../../agent/core/replica/consensus/membership-record.ts";
+import { decodeMessage, encodeMessage } from "../../agent/core/replica/consensus/message-codec.ts";
+import { MEMBER_REPORT, VERDICT } from "../../agent/core/replica/health/member-reports.ts";
+import { APPLIED } from "../../agent/core/replica/member/proposals.ts";
+import { memberIdOf, nodeIdOf } from "../../agent/core/replica/member-id.ts";
+import { PROPOSE_REQUEST } from "../../agent/core/replica/proposal.ts";
+import {
+  CHUNK_REQUEST,
+  OPEN_REQUEST,
+  OPEN_RESPONSE,
+} from "../../agent/core/replica/snapshot/snapshot-server.ts";
+import { KEY_RECORD_BODY } from "../../agent/core/security/keys/key-record.ts";
+import { COMMAND } from "../../agent/core/store/command.ts";
+import { KV_METHODS } from "../../agent/core/store/data/kv.ts";
+import { SNAPSHOT_FILES } from "../../agent/core/store/data/snapshot.ts";
 import type { Codec } from "../../agent/platform/codec.ts";
-import type { Message } from "../../agent/raft/messages.ts";
-import { READ_REQUEST } from "../../agent/replica/client/serve-reads.ts";
-import { MEMBERSHIP_RECORD } from "../../agent/replica/consensus/membership-record.ts";
-import { decodeMessage, encodeMessage } from "../../agent/replica/consensus/message-codec.ts";
-import { MEMBER_REPORT, VERDICT } from "../../agent/replica/health/member-reports.ts";
-import { APPLIED } from "../../agent/replica/member/proposals.ts";
-import { memberIdOf, nodeIdOf } from "../../agent/replica/member-id.ts";
-import { PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
-import { CHUNK_REQUEST, OPEN_REQUEST, OPEN_RESPONSE } from "../../agent/replica/snapshot/snapshot-server.ts";
-import { KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
-import { COMMAND } from "../../agent/store/command.ts";
-import { KV_METHODS } from "../../agent/store/data/kv.ts";
-import { SNAPSHOT_FILES } from "../../agent/store/data/snapshot.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { FORMAT_1 } from "./format-1.ts";
 

@@ -1,7 +1,7 @@
 import { t } from "tap";
+import { AccessTokens } from "../../agent/core/security/access-tokens.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
-import { AccessTokens } from "../../agent/security/access-tokens.ts";
 import { until } from "../cluster/until.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";

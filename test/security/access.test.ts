@@ -1,6 +1,5 @@
 import { t } from "tap";
-import { FAILURE_RATE } from "../../agent/api/http/authorizer.ts";
-import { RateLimiter } from "../../agent/platform/rate-limiter.ts";
+import { FAILURE_RATE } from "../../agent/core/api/http/authorizer.ts";
 import {
   hashAccessToken,
   includesRole,
@@ -9,8 +8,9 @@ import {
   parseAuthorization,
   parseTokenName,
   type Role,
-} from "../../agent/security/access-tokens.ts";
-import { ipBytes } from "../../agent/tls/sign-certificate.ts";
+} from "../../agent/core/security/access-tokens.ts";
+import { ipBytes } from "../../agent/core/tls/sign-certificate.ts";
+import { RateLimiter } from "../../agent/platform/rate-limiter.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("an access token reveals its name, and its hash reveals nothing", (t) => {

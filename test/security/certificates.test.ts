@@ -4,10 +4,10 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { Authority } from "../../agent/core/tls/authority.ts";
+import { NodeCertificate } from "../../agent/core/tls/node-certificate.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { Authority } from "../../agent/tls/authority.ts";
-import { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

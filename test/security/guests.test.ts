@@ -1,15 +1,15 @@
 import { type ConnectionOptions, connect } from "node:tls";
 import { type IClientOptions, MqttClient } from "mqtt";
 import { t } from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
-import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import type { Bus } from "../../agent/core/bus/bus.ts";
+import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
 import {
   requestUnauthenticated,
   UNAUTHENTICATED_REQUEST,
   unauthenticatedResponse,
-} from "../../agent/bus/unauthenticated-request.ts";
+} from "../../agent/core/bus/unauthenticated-request.ts";
+import { TlsClient } from "../../agent/core/tls/tls-client.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 

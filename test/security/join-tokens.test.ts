@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { JoinTokens, newTokenKey } from "../../agent/security/keys/join-tokens.ts";
+import { JoinTokens, newTokenKey } from "../../agent/core/security/keys/join-tokens.ts";
 import { type ServiceNode, ServiceTrio } from "../replica/service-trio.ts";
 
 const HOUR_MS = 3_600_000;

@@ -1,12 +1,12 @@
 import fc from "fast-check";
 import { t } from "tap";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { ClusterKeys } from "../../agent/core/security/keys/cluster-keys.ts";
+import { formatJoinToken, newTokenKey, parseJoinToken } from "../../agent/core/security/keys/join-tokens.ts";
+import { fetchKeysWithToken } from "../../agent/core/security/keys/key-fetcher.ts";
+import { encodeGrant, KeyRequest, readKeyRequest } from "../../agent/core/security/keys/key-request.ts";
+import { TlsClient } from "../../agent/core/tls/tls-client.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
-import { formatJoinToken, newTokenKey, parseJoinToken } from "../../agent/security/keys/join-tokens.ts";
-import { fetchKeysWithToken } from "../../agent/security/keys/key-fetcher.ts";
-import { encodeGrant, KeyRequest, readKeyRequest } from "../../agent/security/keys/key-request.ts";
-import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

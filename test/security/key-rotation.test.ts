@@ -1,18 +1,18 @@
 import type { KeyObject } from "node:crypto";
 import { t } from "tap";
-import type { KeyRing } from "../../agent/bus/encryption/keys.ts";
-import { publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
-import { followKeyRecord } from "../../agent/security/keys/key-manager.ts";
+import type { KeyRing } from "../../agent/core/bus/encryption/keys.ts";
+import { ClusterKeys, type KeyReport } from "../../agent/core/security/keys/cluster-keys.ts";
+import { followKeyRecord } from "../../agent/core/security/keys/key-manager.ts";
 import {
   isKeyCompromised,
   KEY_RECORD,
   KEY_RECORD_BODY,
   type KeyRecord,
   withoutNode,
-} from "../../agent/security/keys/key-record.ts";
-import { type KeysView, nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
-import { unwrapKey, wrapKey } from "../../agent/security/keys/wrapped-key.ts";
+} from "../../agent/core/security/keys/key-record.ts";
+import { type KeysView, nextKeyRecord } from "../../agent/core/security/keys/key-rotation.ts";
+import { unwrapKey, wrapKey } from "../../agent/core/security/keys/wrapped-key.ts";
+import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";

@@ -4,14 +4,14 @@ import { connect as connectPlain } from "node:net";
 import { type ConnectionOptions, connect, createServer, type TLSSocket } from "node:tls";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
-import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
-import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import type { TlsPeer } from "../../agent/bus/encryption/cluster-cipher.ts";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
-import { inboxTopic } from "../../agent/bus/topics.ts";
+import { EmbeddedBroker } from "../../agent/core/bus/broker/embedded-broker.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/core/bus/bus-limits.ts";
+import type { TlsPeer } from "../../agent/core/bus/encryption/cluster-cipher.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { inboxTopic } from "../../agent/core/bus/topics.ts";
+import type { NodeCertificate } from "../../agent/core/tls/node-certificate.ts";
+import { signCertificate } from "../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import type { NodeCertificate } from "../../agent/tls/node-certificate.ts";
-import { signCertificate } from "../../agent/tls/sign-certificate.ts";
 import {
   CLUSTER,
   eventually,

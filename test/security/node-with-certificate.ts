@@ -1,9 +1,9 @@
 import { generateKeyPairSync } from "node:crypto";
-import type { BusOptions } from "../../agent/bus/bus.ts";
-import { ringOf } from "../../agent/bus/encryption/keys.ts";
+import type { BusOptions } from "../../agent/core/bus/bus.ts";
+import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
+import { NodeCertificate, type NodeCertificateOptions } from "../../agent/core/tls/node-certificate.ts";
+import { TlsClient } from "../../agent/core/tls/tls-client.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { NodeCertificate, type NodeCertificateOptions } from "../../agent/tls/node-certificate.ts";
-import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER } from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";
 

@@ -1,6 +1,6 @@
 import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
-import { isOperatorToken, operatorToken } from "../../agent/security/keys/operator-token.ts";
+import { isOperatorToken, operatorToken } from "../../agent/core/security/keys/operator-token.ts";
 
 const [key, other] = [generateKeyPairSync("ed25519").privateKey, generateKeyPairSync("ed25519").privateKey];
 const order = { port: 4001, method: "POST", path: "/cluster/access?name=me" };

@@ -1,15 +1,15 @@
-import { FailureDetector, type Observation } from "../../agent/failover/failure-detector.ts";
-import type { Fence, PodsLease } from "../../agent/failover/fence.ts";
-import { LAST_LEASE, LEASE_MS, Lease, RENEWAL, Takeovers } from "../../agent/failover/lease.ts";
+import type { StoredObject } from "../../agent/core/store/data/objects.ts";
+import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
+import { FailureDetector, type Observation } from "../../agent/services/failover/failure-detector.ts";
+import type { Fence, PodsLease } from "../../agent/services/failover/fence.ts";
+import { LAST_LEASE, LEASE_MS, Lease, RENEWAL, Takeovers } from "../../agent/services/failover/lease.ts";
 import {
   type PodId,
   parseRecord,
   type RecordStore,
   type Records,
   writeRecords,
-} from "../../agent/failover/records.ts";
-import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { StoredObject } from "../../agent/store/data/objects.ts";
+} from "../../agent/services/failover/records.ts";
 import { check, Stuck } from "./checks/violation.ts";
 import { SimClock } from "./model/sim-clock.ts";
 import { SimRandom } from "./model/sim-random.ts";

@@ -3,7 +3,7 @@ import { basename, join } from "node:path";
 import { marksIn } from "./rewrite-source.ts";
 
 /** The agent code that the simulator runs unmodified: these whole folders, and the listed files of `membership`. */
-const FOLDERS = ["raft", "log", "replica"];
+const FOLDERS = ["core/raft", "core/log", "core/replica"];
 const FILES = [
   "cluster-planner.js",
   "expendable.js",
@@ -25,7 +25,7 @@ export function listMarks(root: string): readonly string[] {
       .filter((name) => name.endsWith(".js"))
       .sort()
       .map((name) => join(folder, name));
-  const ofMembership = filesIn("membership").filter((path) => FILES.includes(basename(path)));
+  const ofMembership = filesIn("core/membership").filter((path) => FILES.includes(basename(path)));
   return [...FOLDERS.flatMap(filesIn), ...ofMembership, ...OWN].flatMap((path) =>
     marksIn(readFileSync(join(agent, path), "utf8")),
   );

@@ -1,4 +1,4 @@
-import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 import { runAvailability } from "./availability-run.ts";
 import { ClusterWatch, isMajorityLeft } from "./checks/cluster-watch.ts";
 import { historyFault } from "./checks/history-fault.ts";

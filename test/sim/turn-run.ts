@@ -1,4 +1,13 @@
-import type { InstallerClient } from "../../agent/fleet/firmware/installer-client.ts";
+import type { StoredObject } from "../../agent/core/store/data/objects.ts";
+import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
+import type { InstallerClient } from "../../agent/services/update/installer-client.ts";
+import {
+  findFailure,
+  parseState,
+  type Release,
+  type SiteState,
+  type StateStore,
+} from "../../agent/services/update/site-state.ts";
 import {
   advance,
   begin,
@@ -6,17 +15,8 @@ import {
   type Outcome,
   resume,
   type Transaction,
-} from "../../agent/fleet/firmware/transaction.ts";
-import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { StoredObject } from "../../agent/store/data/objects.ts";
-import {
-  findFailure,
-  parseState,
-  type Release,
-  type SiteState,
-  type StateStore,
-} from "../../agent/update/site-state.ts";
-import { Turns } from "../../agent/update/turn.ts";
+} from "../../agent/services/update/transaction.ts";
+import { Turns } from "../../agent/services/update/turn.ts";
 import { MANIFEST } from "../fleet/sample-release.ts";
 import { check, Stuck } from "./checks/violation.ts";
 import { SimClock } from "./model/sim-clock.ts";

@@ -3,8 +3,8 @@ import {
   READ_BLOCKING_MS_MIN,
   READ_BLOCKING_SHARE,
   WRITE_WAIT_MS_MAX,
-} from "../../agent/store/data/limits.ts";
-import { BlockingAllowance } from "../../agent/store/worker/call-timeouts.ts";
+} from "../../agent/core/store/data/limits.ts";
+import { BlockingAllowance } from "../../agent/core/store/worker/call-timeouts.ts";
 import { runQuery } from "./query.ts";
 import { entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 

@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
 import { t } from "tap";
-import type { SqlValue, StoreEntry } from "../../agent/store/data/types.ts";
+import type { SqlValue, StoreEntry } from "../../agent/core/store/data/types.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { type Rng, seededRng } from "../raft/rng.ts";
 import { transfer } from "./copy-snapshot.ts";

@@ -1,7 +1,7 @@
 import t from "tap";
-import { COMMAND, endOfLoad } from "../../agent/store/command.ts";
-import type { ObjectWrite } from "../../agent/store/data/objects.ts";
-import type { SqlCommand, SqlParameters } from "../../agent/store/data/types.ts";
+import { COMMAND, endOfLoad } from "../../agent/core/store/command.ts";
+import type { ObjectWrite } from "../../agent/core/store/data/objects.ts";
+import type { SqlCommand, SqlParameters } from "../../agent/core/store/data/types.ts";
 
 const seed = Uint8Array.from({ length: 16 }, (_, at) => at);
 

@@ -1,6 +1,10 @@
 import { createHash } from "node:crypto";
-import type { SnapshotFileName, SnapshotReceiver, StoreSnapshot } from "../../agent/store/data/snapshot.ts";
-import type { Store } from "../../agent/store/store.ts";
+import type {
+  SnapshotFileName,
+  SnapshotReceiver,
+  StoreSnapshot,
+} from "../../agent/core/store/data/snapshot.ts";
+import type { Store } from "../../agent/core/store/store.ts";
 
 /** The hash in the format that a manifest uses. */
 export function sha256(bytes: Uint8Array): string {

@@ -20,4 +20,4 @@ for (const name of ["fsyncSync", "fdatasyncSync", "renameSync"] as const) {
   Object.assign(fs, { [name]: new Proxy(fs[name] as () => void, { apply }) });
 }
 syncBuiltinESMExports();
-await import("../../agent/store/worker/store-worker.ts");
+await import("../../agent/core/store/worker/store-worker.ts");

@@ -1,5 +1,5 @@
+import { openSqliteStore } from "../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { crashEntry } from "./crash-log.ts";
 
 /** Applies the crash log to the store in argv[2], starting at its current position, until this process is killed. */

@@ -1,4 +1,4 @@
-import type { StoreEntry } from "../../agent/store/data/types.ts";
+import type { StoreEntry } from "../../agent/core/store/data/types.ts";
 import { configurationEntry, entry, objectsEntry, sessionEntry, statement } from "./store-node.ts";
 
 /** The only session of the log. */

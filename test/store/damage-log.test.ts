@@ -1,6 +1,6 @@
 import t from "tap";
-import { DAMAGE_LOG_MS } from "../../agent/store/data/limits.ts";
-import { DamageAlarm } from "../../agent/store/worker/damage.ts";
+import { DAMAGE_LOG_MS } from "../../agent/core/store/data/limits.ts";
+import { DamageAlarm } from "../../agent/core/store/worker/damage.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

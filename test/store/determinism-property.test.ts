@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
-import type { CommandResult, ResultDigest } from "../../agent/store/data/types.ts";
+import type { CommandResult, ResultDigest } from "../../agent/core/store/data/types.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { applyInBatches, INCIDENTS } from "./incidents.ts";
 import { listObjects, objectHistory } from "./read-objects.ts";

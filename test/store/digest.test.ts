@@ -1,6 +1,6 @@
 import t from "tap";
-import type { ObjectWrite } from "../../agent/store/data/objects.ts";
-import type { StoreEntry } from "../../agent/store/data/types.ts";
+import type { ObjectWrite } from "../../agent/core/store/data/objects.ts";
+import type { StoreEntry } from "../../agent/core/store/data/types.ts";
 import { configurationEntry, entry, objectsEntry, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 
 const put: ObjectWrite = {

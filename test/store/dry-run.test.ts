@@ -1,8 +1,8 @@
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import type { SqlCommand, SqlStatement } from "../../agent/store/data/types.ts";
-import type { DryRunResult } from "../../agent/store/store.ts";
+import type { SqlCommand, SqlStatement } from "../../agent/core/store/data/types.ts";
+import type { DryRunResult } from "../../agent/core/store/store.ts";
 import {
   ENDLESS,
   ENDLESS_WRITE,

@@ -44,4 +44,4 @@ Object.assign(fs, {
   },
 });
 appendFileSync(join(directory, "starts"), "started\n");
-await import("../../agent/store/worker/store-worker.ts");
+await import("../../agent/core/store/worker/store-worker.ts");

@@ -3,10 +3,10 @@ import fs from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { PAGE_BYTES } from "../../agent/store/data/limits.ts";
-import { DatabaseFile } from "../../agent/store/engine/database-file.ts";
-import { findEngineInternals } from "../../agent/store/engine/engine-internals.ts";
-import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
+import { PAGE_BYTES } from "../../agent/core/store/data/limits.ts";
+import { DatabaseFile } from "../../agent/core/store/engine/database-file.ts";
+import { findEngineInternals } from "../../agent/core/store/engine/engine-internals.ts";
+import { loadSqliteWasm } from "../../agent/core/store/engine/sqlite-wasm.ts";
 
 t.setTimeout(120_000);
 

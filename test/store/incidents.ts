@@ -1,6 +1,6 @@
+import { COMMAND } from "../../agent/core/store/command.ts";
+import type { CommandResult, StoreEntry } from "../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
-import { COMMAND } from "../../agent/store/command.ts";
-import type { CommandResult, StoreEntry } from "../../agent/store/data/types.ts";
 import { runQuery } from "./query.ts";
 import { ENDLESS, type StoreNode } from "./store-node.ts";
 

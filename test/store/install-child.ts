@@ -1,8 +1,8 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
+import { openSqliteStore } from "../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import type { DiskOperation } from "../platform/memory-directory.ts";
 

@@ -3,14 +3,14 @@ import {
   SNAPSHOT_FILES,
   type SnapshotManifest,
   type SnapshotReceiver,
-} from "../../agent/store/data/snapshot.ts";
-import { SnapshotInstaller } from "../../agent/store/files/snapshot-installer.ts";
+} from "../../agent/core/store/data/snapshot.ts";
+import { SnapshotInstaller } from "../../agent/core/store/files/snapshot-installer.ts";
 import {
   INSTALL_MARKER,
   installStaged,
   recoverInstall,
   stagedName,
-} from "../../agent/store/files/swap-databases.ts";
+} from "../../agent/core/store/files/swap-databases.ts";
 import { seededRandom } from "../log/log-fixture.ts";
 import { type DiskCall, type DiskVerdict, MemoryDirectory } from "../platform/memory-directory.ts";
 import { sha256 } from "./copy-snapshot.ts";

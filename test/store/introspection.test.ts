@@ -1,6 +1,6 @@
 import sqlite from "node-sqlite3-wasm";
 import t from "tap";
-import { checkStatement } from "../../agent/store/sql/sql-check.ts";
+import { checkStatement } from "../../agent/core/store/sql/sql-check.ts";
 import { StoreNode } from "./store-node.ts";
 
 const SCHEMA = [

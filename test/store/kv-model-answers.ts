@@ -1,6 +1,6 @@
+import { ChangePage, createChange, type KvChange, type KvView } from "../../agent/core/store/data/kv.ts";
+import type { StateRequest, StateResponse } from "../../agent/core/store/data/types.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { ChangePage, createChange, type KvChange, type KvView } from "../../agent/store/data/kv.ts";
-import type { StateRequest, StateResponse } from "../../agent/store/data/types.ts";
 import { bytesOf, type KvState, keyValueOf, type ModelEvent, stepKv, within } from "./kv-model.ts";
 
 /** `Store.readState`, answered by the model of the key space. */

@@ -4,7 +4,7 @@ import {
   type KvLease,
   type KvMethod,
   keyToString,
-} from "../../agent/store/data/kv.ts";
+} from "../../agent/core/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   type Compare,
@@ -30,7 +30,7 @@ import {
   TXN_RESPONSE,
   type TxnRequest,
   type TxnResponse,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
 
 /**
  * A model of the etcd key space as a pure function: a state and a request give the next state and a response. It keeps all keys of

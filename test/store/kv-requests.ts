@@ -14,7 +14,7 @@ import {
   type RequestOp,
   TXN_REQUEST,
   type TxnRequest,
-} from "../../agent/store/data/kv-messages.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
 import type { SimRandom } from "../sim/model/sim-random.ts";
 import { bytesOf, type KvInput, type KvOutput } from "./kv-model.ts";
 

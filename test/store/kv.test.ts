@@ -2,7 +2,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { checkKvRequest, type KvChange, KvError, type KvMethod } from "../../agent/store/data/kv.ts";
+import { checkKvRequest, type KvChange, KvError, type KvMethod } from "../../agent/core/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   DELETE_RANGE_REQUEST,
@@ -19,9 +19,9 @@ import {
   type RequestOp,
   TXN_REQUEST,
   TXN_RESPONSE,
-} from "../../agent/store/data/kv-messages.ts";
-import { QUERY_MEMORY_MAX } from "../../agent/store/data/limits.ts";
-import type { StateResponse } from "../../agent/store/data/types.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import { QUERY_MEMORY_MAX } from "../../agent/core/store/data/limits.ts";
+import type { StateResponse } from "../../agent/core/store/data/types.ts";
 import { describeOperation } from "../linearizability/key-space.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";

@@ -1,5 +1,5 @@
-import type { CommandResult } from "../../agent/store/data/types.ts";
-import { readChunks } from "../../agent/store/worker/prepare-load.ts";
+import type { CommandResult } from "../../agent/core/store/data/types.ts";
+import { readChunks } from "../../agent/core/store/worker/prepare-load.ts";
 import { commandEntry, type StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 
 /** An entry with one chunk of a database, or the end of the load if `chunk` is null. */

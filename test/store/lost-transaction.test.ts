@@ -1,8 +1,8 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
-import { checkStatement } from "../../agent/store/sql/sql-check.ts";
+import type { CommandResult, SqlStatement } from "../../agent/core/store/data/types.ts";
+import { checkStatement } from "../../agent/core/store/sql/sql-check.ts";
 import { entry, StoreNode, statement } from "./store-node.ts";
 
 // Every restart starts a thread.

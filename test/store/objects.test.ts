@@ -1,7 +1,6 @@
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import { FORMAT } from "../../agent/platform/format.ts";
 import {
   EVENT_BYTES,
   HISTORY_BYTES_MAX,
@@ -9,17 +8,18 @@ import {
   OBJECT_BODY_BYTES_MAX,
   OBJECT_WRITES_MAX,
   OBJECTS_READ_BYTES_MAX,
-} from "../../agent/store/data/limits.ts";
+} from "../../agent/core/store/data/limits.ts";
 import {
   type ObjectEvent,
   type ObjectKey,
   type ObjectPrecondition,
   type ObjectWrite,
   UID_BYTES,
-} from "../../agent/store/data/objects.ts";
-import type { CommandResult } from "../../agent/store/data/types.ts";
-import { SqliteConnection } from "../../agent/store/engine/sqlite-connection.ts";
-import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
+} from "../../agent/core/store/data/objects.ts";
+import type { CommandResult } from "../../agent/core/store/data/types.ts";
+import { SqliteConnection } from "../../agent/core/store/engine/sqlite-connection.ts";
+import { loadSqliteWasm } from "../../agent/core/store/engine/sqlite-wasm.ts";
+import { FORMAT } from "../../agent/platform/format.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
 import { objectsEntry, StoreNode } from "./store-node.ts";

@@ -3,11 +3,11 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t from "tap";
-import { PAGE_BYTES } from "../../agent/store/data/limits.ts";
-import { SqliteError } from "../../agent/store/data/statement-error.ts";
-import { DatabaseFile } from "../../agent/store/engine/database-file.ts";
-import { type EngineInternals, findEngineInternals } from "../../agent/store/engine/engine-internals.ts";
-import { loadSqliteWasm, type SqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
+import { PAGE_BYTES } from "../../agent/core/store/data/limits.ts";
+import { SqliteError } from "../../agent/core/store/data/statement-error.ts";
+import { DatabaseFile } from "../../agent/core/store/engine/database-file.ts";
+import { type EngineInternals, findEngineInternals } from "../../agent/core/store/engine/engine-internals.ts";
+import { loadSqliteWasm, type SqliteWasm } from "../../agent/core/store/engine/sqlite-wasm.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import { CutDisk } from "./cut-disk.ts";
 

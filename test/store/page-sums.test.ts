@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import t, { type Test } from "tap";
-import { encodeSums, PageSums, type SumsRecord, SumTable } from "../../agent/store/engine/page-sums.ts";
+import { encodeSums, PageSums, type SumsRecord, SumTable } from "../../agent/core/store/engine/page-sums.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 
 t.setTimeout(60_000);

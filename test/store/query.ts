@@ -1,11 +1,11 @@
-import { writeJson } from "../../agent/platform/json/write-json.ts";
 import type {
   CommandResult,
   Query,
   QueryResponse,
   SqlParameter,
   SqlStatement,
-} from "../../agent/store/data/types.ts";
+} from "../../agent/core/store/data/types.ts";
+import { writeJson } from "../../agent/platform/json/write-json.ts";
 
 /** Sends statements to a store or an SQL service, and resolves with their results. */
 export async function runQuery<Options>(

@@ -1,11 +1,11 @@
-import { ALL_KEYS, type PageLimits } from "../../agent/store/data/kv.ts";
+import { ALL_KEYS, type PageLimits } from "../../agent/core/store/data/kv.ts";
 import {
   decodeObjectEvent,
   type ObjectEvent,
   type ObjectKey,
   type ObjectRange,
-} from "../../agent/store/data/objects.ts";
-import type { Store } from "../../agent/store/store.ts";
+} from "../../agent/core/store/data/objects.ts";
+import type { Store } from "../../agent/core/store/store.ts";
 import { LONG_TIMEOUT_MS } from "./store-node.ts";
 
 const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;

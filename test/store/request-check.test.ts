@@ -1,6 +1,6 @@
 import t from "tap";
-import { REQUEST_BYTES_MAX, STATEMENTS_MAX, TOKENS_MAX } from "../../agent/store/data/limits.ts";
-import { checkRequest } from "../../agent/store/sql/request-check.ts";
+import { REQUEST_BYTES_MAX, STATEMENTS_MAX, TOKENS_MAX } from "../../agent/core/store/data/limits.ts";
+import { checkRequest } from "../../agent/core/store/sql/request-check.ts";
 import { statement } from "./store-node.ts";
 
 t.test("checkRequest() bounds the statements, the bytes and the tokens of a request", async (t) => {

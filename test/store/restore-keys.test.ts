@@ -1,19 +1,19 @@
 import { copyFile, cp, readdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { systemClock } from "../../agent/platform/clock.ts";
-import { ALL_KEYS, type KvMethod } from "../../agent/store/data/kv.ts";
+import { ALL_KEYS, type KvMethod } from "../../agent/core/store/data/kv.ts";
 import {
   LEASE_GRANT_REQUEST,
   PUT_REQUEST,
   RANGE_REQUEST,
   RANGE_RESPONSE,
-} from "../../agent/store/data/kv-messages.ts";
-import type { StoreEntry } from "../../agent/store/data/types.ts";
-import { withUnjournaled } from "../../agent/store/engine/sqlite-connection.ts";
-import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
-import type { BackupPart } from "../../agent/store/store.ts";
-import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/prepare-load.ts";
+} from "../../agent/core/store/data/kv-messages.ts";
+import type { StoreEntry } from "../../agent/core/store/data/types.ts";
+import { withUnjournaled } from "../../agent/core/store/engine/sqlite-connection.ts";
+import { loadSqliteWasm } from "../../agent/core/store/engine/sqlite-wasm.ts";
+import type { BackupPart } from "../../agent/core/store/store.ts";
+import { cleanUpLoad, prepareLoad, readParts } from "../../agent/core/store/worker/prepare-load.ts";
+import { systemClock } from "../../agent/platform/clock.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { commandEntry, LONG_TIMEOUT_MS, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 

@@ -4,9 +4,9 @@ import {
   SCRUB_PAUSE_MS,
   SCRUB_PERIOD_MS,
   SCRUB_SLICE_PAGES,
-} from "../../agent/store/data/limits.ts";
-import type { SnapshotFileName } from "../../agent/store/data/snapshot.ts";
-import { scrubForever } from "../../agent/store/worker/damage.ts";
+} from "../../agent/core/store/data/limits.ts";
+import type { SnapshotFileName } from "../../agent/core/store/data/snapshot.ts";
+import { scrubForever } from "../../agent/core/store/worker/damage.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

@@ -1,6 +1,10 @@
 import t from "tap";
-import { SESSION_RESPONSE_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../../agent/store/data/limits.ts";
-import type { CommandResult, SessionGuard } from "../../agent/store/data/types.ts";
+import {
+  SESSION_RESPONSE_BYTES_MAX,
+  SESSION_TTL_MS,
+  SESSIONS_MAX,
+} from "../../agent/core/store/data/limits.ts";
+import type { CommandResult, SessionGuard } from "../../agent/core/store/data/types.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject } from "./read-objects.ts";
 import {

@@ -1,11 +1,11 @@
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
+import { PINNED_WAL_FRAMES_MIN } from "../../agent/core/store/data/limits.ts";
+import { contradicts, type SnapshotManifest } from "../../agent/core/store/data/snapshot.ts";
+import { openSqliteStore } from "../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { PINNED_WAL_FRAMES_MIN } from "../../agent/store/data/limits.ts";
-import { contradicts, type SnapshotManifest } from "../../agent/store/data/snapshot.ts";
-import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { copySnapshot, sha256, transfer } from "./copy-snapshot.ts";
 import { runQuery } from "./query.ts";

@@ -1,6 +1,6 @@
 import t from "tap";
-import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
-import { checkStatement } from "../../agent/store/sql/sql-check.ts";
+import { TOKENS_MAX } from "../../agent/core/store/data/limits.ts";
+import { checkStatement } from "../../agent/core/store/sql/sql-check.ts";
 
 const TRIGGER =
   "CREATE TRIGGER g AFTER INSERT ON t BEGIN UPDATE t SET a = CASE WHEN a THEN 1 ELSE 2 END; DELETE FROM t; END";

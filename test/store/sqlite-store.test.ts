@@ -3,13 +3,13 @@ import { mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t from "tap";
-import { systemClock } from "../../agent/platform/clock.ts";
 import {
   COMMAND_RESULT_LIMITS,
   QUERY_RESULT_LIMITS,
   VALUE_BYTES_MAX,
-} from "../../agent/store/data/limits.ts";
-import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
+} from "../../agent/core/store/data/limits.ts";
+import { openSqliteStore } from "../../agent/core/store/worker/sqlite-store.ts";
+import { systemClock } from "../../agent/platform/clock.ts";
 import { runQuery } from "./query.ts";
 import { entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
 

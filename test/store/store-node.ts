@@ -1,11 +1,9 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { systemClock } from "../../agent/platform/clock.ts";
-import type { Logger } from "../../agent/platform/logger.ts";
-import { COMMAND } from "../../agent/store/command.ts";
-import { QUERY_MEMORY_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
-import type { ObjectWrite } from "../../agent/store/data/objects.ts";
+import { COMMAND } from "../../agent/core/store/command.ts";
+import { QUERY_MEMORY_MAX, WRITTEN_BYTES_MAX } from "../../agent/core/store/data/limits.ts";
+import type { ObjectWrite } from "../../agent/core/store/data/objects.ts";
 import type {
   Command,
   CommandResult,
@@ -15,10 +13,12 @@ import type {
   SqlValue,
   StatementResult,
   StoreEntry,
-} from "../../agent/store/data/types.ts";
-import { quoteName } from "../../agent/store/sql/sql-tokens.ts";
-import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../agent/store/store.ts";
-import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
+} from "../../agent/core/store/data/types.ts";
+import { quoteName } from "../../agent/core/store/sql/sql-tokens.ts";
+import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../agent/core/store/store.ts";
+import { openSqliteStore } from "../../agent/core/store/worker/sqlite-store.ts";
+import { systemClock } from "../../agent/platform/clock.ts";
+import type { Logger } from "../../agent/platform/logger.ts";
 import { runQuery } from "./query.ts";
 import "./keep-sqlite.ts";
 

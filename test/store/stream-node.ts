@@ -1,7 +1,7 @@
 import type { Test } from "tap";
-import { ALL_KEYS } from "../../agent/store/data/kv.ts";
-import { MESSAGE_BODY } from "../../agent/store/data/stream.ts";
-import type { StoreEntry, StreamRequest } from "../../agent/store/data/types.ts";
+import { ALL_KEYS } from "../../agent/core/store/data/kv.ts";
+import { MESSAGE_BODY } from "../../agent/core/store/data/stream.ts";
+import type { StoreEntry, StreamRequest } from "../../agent/core/store/data/types.ts";
 import { commandEntry, LONG_TIMEOUT_MS, StoreNode, timeOf } from "./store-node.ts";
 
 export interface Message {

@@ -4,8 +4,8 @@ import {
   READERS_MAX,
   RETAINED_BYTES_MAX,
   STREAM_AGE_MS,
-} from "../../agent/store/data/limits.ts";
-import { type NewMessage, STEP_OUTCOMES, type StreamStep } from "../../agent/store/data/stream.ts";
+} from "../../agent/core/store/data/limits.ts";
+import { type NewMessage, STEP_OUTCOMES, type StreamStep } from "../../agent/core/store/data/stream.ts";
 import { commandEntry, LONG_TIMEOUT_MS, type StoreNode, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
 

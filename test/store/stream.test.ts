@@ -1,8 +1,8 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { STREAM_AGE_MS } from "../../agent/store/data/limits.ts";
-import type { SqlValue } from "../../agent/store/data/types.ts";
+import { STREAM_AGE_MS } from "../../agent/core/store/data/limits.ts";
+import type { SqlValue } from "../../agent/core/store/data/types.ts";
 import { load } from "./load-database.ts";
 import { commandEntry, type StoreNode, sqlCommand, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";

@@ -1,8 +1,8 @@
 import { copyFile, readdir } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import { lookUpTimeZone, offsetAt, TIME_ZONE_KEY } from "../../agent/store/data/time-zone.ts";
-import type { StoreEntry } from "../../agent/store/data/types.ts";
+import { lookUpTimeZone, offsetAt, TIME_ZONE_KEY } from "../../agent/core/store/data/time-zone.ts";
+import type { StoreEntry } from "../../agent/core/store/data/types.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { entry, objectsEntry, StoreNode } from "./store-node.ts";
 

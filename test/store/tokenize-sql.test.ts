@@ -1,5 +1,5 @@
 import t from "tap";
-import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
+import { tokenizeSql } from "../../agent/core/store/sql/sql-tokens.ts";
 
 /** Each token as its kind and text, followed by the keyword in capitals if it is one. */
 function tokensOf(sql: string, countMax?: number): readonly string[] {

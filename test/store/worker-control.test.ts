@@ -1,10 +1,10 @@
 import { once } from "node:events";
 import { Worker } from "node:worker_threads";
 import t from "tap";
-import type { StoredObject } from "../../agent/store/data/objects.ts";
-import { responseBytes, resultBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
+import type { StoredObject } from "../../agent/core/store/data/objects.ts";
+import { responseBytes, resultBytes, WorkerControl } from "../../agent/core/store/worker/worker-control.ts";
 
-const CONTROL_URL = new URL("../../agent/store/worker/worker-control.js", import.meta.url);
+const CONTROL_URL = new URL("../../agent/core/store/worker/worker-control.js", import.meta.url);
 
 /** Starts a thread that has sent 10 bytes and waits until at most 9 are in flight. It then reports how many are. */
 function startWaiting(control: WorkerControl): Worker {

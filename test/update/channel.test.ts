@@ -1,7 +1,7 @@
 import { copyFile, readFile, writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { parseChannel } from "../../agent/fleet/document/channel-document.ts";
-import { desiredState } from "../../agent/fleet/document/desired-state.ts";
+import { parseChannel } from "../../agent/services/fleet/document/channel-document.ts";
+import { desiredState } from "../../agent/services/fleet/document/desired-state.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { HEAD_OFFICE, HeadOffice } from "./head-office.ts";

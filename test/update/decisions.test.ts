@@ -5,18 +5,22 @@ import { join } from "node:path";
 import fc from "fast-check";
 import { load } from "js-yaml";
 import { t } from "tap";
-import { withSoftware } from "../../agent/cli/fleet/build-artifact.ts";
-import { prepareRollout } from "../../agent/cli/fleet/rollout.ts";
-import { optionalTimeWindow } from "../../agent/config/setting-kind.ts";
-import { checkOrder, type InstalledRelease, releaseAfter } from "../../agent/fleet/artifact-policy.ts";
-import { desiredState, ruleMatches } from "../../agent/fleet/document/desired-state.ts";
+import { optionalTimeWindow } from "../../agent/core/config/setting-kind.ts";
+import { withSoftware } from "../../agent/head-office/fleet/build-artifact.ts";
+import { prepareRollout } from "../../agent/head-office/fleet/rollout.ts";
+import {
+  checkOrder,
+  type InstalledRelease,
+  releaseAfter,
+} from "../../agent/services/fleet/artifact-policy.ts";
+import { desiredState, ruleMatches } from "../../agent/services/fleet/document/desired-state.ts";
 import {
   checkDocument,
   type FleetDocument,
   openDocument,
-} from "../../agent/fleet/document/fleet-document.ts";
-import { planMinorUpgrade, whyOutsideWindow } from "../../agent/update/readiness.ts";
-import { appSecrets, readObjects, rolloutState } from "../../agent/update/workload-objects.ts";
+} from "../../agent/services/fleet/document/fleet-document.ts";
+import { planMinorUpgrade, whyOutsideWindow } from "../../agent/services/update/readiness.ts";
+import { appSecrets, readObjects, rolloutState } from "../../agent/services/update/workload-objects.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { MANIFEST } from "../fleet/sample-release.ts";
 

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { appendFile, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { installerAt } from "../../agent/fleet/firmware/installer-client.ts";
+import { installerAt } from "../../agent/services/update/installer-client.ts";
 import { operate } from "../cluster/key-cluster.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";

@@ -1,7 +1,7 @@
 import { writeFile } from "node:fs/promises";
 import { text } from "node:stream/consumers";
 import { t } from "tap";
-import { openUrl } from "../../agent/update/web.ts";
+import { openUrl } from "../../agent/services/update/web.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";

@@ -1,7 +1,7 @@
 import { cp, writeFile } from "node:fs/promises";
 import { t } from "tap";
-import type { SoftwareEntry } from "../../agent/fleet/document/fleet-document.ts";
-import { describeNote } from "../../agent/fleet/site/fleet-note.ts";
+import type { SoftwareEntry } from "../../agent/services/fleet/document/fleet-document.ts";
+import { describeNote } from "../../agent/services/fleet/site/fleet-note.ts";
 import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { HEAD_OFFICE, HeadOffice } from "./head-office.ts";

@@ -1,13 +1,13 @@
-import { ADDON_NAMES } from "../../config/settings.ts";
-import { findTool } from "../../kubernetes/host/run-tool.ts";
-import type { KubernetesReport } from "../../kubernetes/report.ts";
+import { ADDON_NAMES } from "../../core/config/settings.ts";
+import { drawTable } from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { findTool } from "../../privileged/kubernetes-host/run-tool.ts";
+import type { KubernetesReport } from "../../services/kubernetes/report.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, explicitUrls, resolveApis } from "../api-flags.ts";
 import { type Command, type CommandGroup, JSON_FLAG, printLines, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { drawTable } from "../text-table.ts";
 import { firstStatus, waitUntil } from "./status.ts";
 
 const ABOUT: Readonly<Record<string, string>> = {

@@ -1,5 +1,5 @@
 import { fstatSync } from "node:fs";
-import { LiveSettings } from "../../parts/live-settings.ts";
+import { LiveSettings } from "../../core/startup/live-settings.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { findServiceManager } from "../../platform/service-manager.ts";

@@ -1,5 +1,6 @@
-import { SETTINGS, type Setting, variableOf } from "../../config/settings.ts";
-import type { SettingShown } from "../../parts/live-settings.ts";
+import { SETTINGS, type Setting, variableOf } from "../../core/config/settings.ts";
+import type { SettingShown } from "../../core/startup/live-settings.ts";
+import { drawTable, printable } from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi } from "../api-client.ts";
@@ -7,7 +8,6 @@ import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
 import { wrap } from "../help-text.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { drawTable, printable } from "../text-table.ts";
 
 const WIDTH = 100;
 

@@ -1,11 +1,11 @@
 import { readFile, stat } from "node:fs/promises";
-import { hashFile } from "../../fleet/artifact.ts";
-import { listPresent } from "../../fleet/artifact-policy.ts";
-import { ID_BYTES, isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { hashFile } from "../../services/fleet/artifact.ts";
+import { listPresent } from "../../services/fleet/artifact-policy.ts";
+import { ID_BYTES, isTransaction, type Transaction } from "../../services/update/transaction.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, anonymousApi, resolveApis } from "../api-flags.ts";
 import {

@@ -1,10 +1,10 @@
 import { generateKeyPairSync } from "node:crypto";
-import { UNIT_MS } from "../../config/duration.ts";
-import { plainName } from "../../config/setting-kind.ts";
-import { SETTINGS } from "../../config/settings.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
+import { plainName } from "../../core/config/setting-kind.ts";
+import { SETTINGS } from "../../core/config/settings.ts";
+import { Authority } from "../../core/tls/authority.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
-import { Authority } from "../../tls/authority.ts";
 import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";

@@ -4,22 +4,32 @@ import { copyFile, open, readFile, rename, rm, writeFile } from "node:fs/promise
 import { constants } from "node:os";
 import { basename, join } from "node:path";
 import { dump } from "js-yaml";
-import { isArchiveName } from "../../kubernetes/archives.ts";
-import { buildKubeconfig, CLUSTER_ROLES, groupOf, KubernetesAuthority } from "../../kubernetes/authority.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  ADMIN_KUBECONFIG,
+  createHostServer,
+  SPEC_FILE,
+  stopKubernetes,
+} from "../../privileged/kubernetes-host/host.ts";
+import { requireTool } from "../../privileged/kubernetes-host/run-tool.ts";
+import { Children, SYSTEMD } from "../../privileged/kubernetes-host/supervisor.ts";
+import { isArchiveName } from "../../services/kubernetes/archives.ts";
+import {
+  buildKubeconfig,
+  CLUSTER_ROLES,
+  groupOf,
+  KubernetesAuthority,
+} from "../../services/kubernetes/authority.ts";
 import {
   apiServerUrls,
   type BoxSpec,
   IMAGES_DIRECTORY,
   PORTS,
   parseBoxSpec,
-} from "../../kubernetes/box-spec.ts";
-import { ADMIN_KUBECONFIG, createHostServer, SPEC_FILE, stopKubernetes } from "../../kubernetes/host/host.ts";
-import { requireTool } from "../../kubernetes/host/run-tool.ts";
-import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
-import { callHost } from "../../kubernetes/host-client.ts";
-import { HOST_SOCKET } from "../../kubernetes/installation.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+} from "../../services/kubernetes/box-spec.ts";
+import { callHost } from "../../services/kubernetes/host-client.ts";
+import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {

@@ -1,11 +1,11 @@
-import { type NodeSummary, partOf } from "../../membership/view/node-summaries.ts";
-import { describeBytes } from "../../placement/score.ts";
+import { type NodeSummary, partOf } from "../../core/membership/view/node-summaries.ts";
+import { describeBytes } from "../../core/placement/score.ts";
+import { alignedRight, drawTable, printable } from "../../platform/text-table.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { alignedRight, drawTable, printable } from "../text-table.ts";
 
 const COLUMNS = [
   "NAME",

@@ -5,10 +5,10 @@ import { createInterface } from "node:readline/promises";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createGunzip } from "node:zlib";
-import { AGE_VERSION, decryptAge } from "../../backup/age.ts";
+import type { Loaded, LoadRequest } from "../../core/replica/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { Loaded, LoadRequest } from "../../replica/sql-service.ts";
+import { AGE_VERSION, decryptAge } from "../../services/backup/age.ts";
 import { callAgent, getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
@@ -21,9 +21,9 @@ import {
   printResult,
   UsageError,
 } from "../command.ts";
-import { read } from "../fleet/with-broker.ts";
-import { parseStatus } from "../format-status.ts";
+import { parseStatus } from "../fetch-status.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
+import { readTextFile } from "../read-text-file.ts";
 import { createTemporaryDirectory, fetchBackup, sendDatabase } from "../whole-database.ts";
 
 const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
@@ -97,7 +97,7 @@ export const restoreCommand: Command = {
 async function unpack(path: string, identity: string | undefined, directory: string): Promise<string> {
   if (identity === undefined)
     throw new UsageError(`${path} is encrypted. Pass its age key with --identity FILE`);
-  const [keys, plain] = [read(identity), join(directory, "backup.db")];
+  const [keys, plain] = [readTextFile(identity), join(directory, "backup.db")];
   await pipeline(decryptAge(keys, createReadStream(path)), createGunzip(), createWriteStream(plain)).catch(
     (error: unknown) => {
       throw new TrivetError("command-failed", `Cannot unpack ${path} into ${directory}: ${messageOf(error)}`);

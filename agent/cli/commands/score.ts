@@ -1,8 +1,8 @@
-import type { AgentScore } from "../../membership/view/agent-status.ts";
+import type { AgentScore } from "../../core/membership/view/agent-status.ts";
+import { alignedRight, drawTable, printable, type TextColumn } from "../../platform/text-table.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printLines } from "../command.ts";
-import { alignedRight, drawTable, printable, type TextColumn } from "../text-table.ts";
 
 export const scoreCommand: Command = {
   name: "score",

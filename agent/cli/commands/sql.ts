@@ -1,15 +1,15 @@
-import { UNIT_MS } from "../../config/duration.ts";
-import { READ_LEVELS } from "../../replica/sql-service.ts";
-import { offsetAt } from "../../store/data/time-zone.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
+import { READ_LEVELS } from "../../core/replica/sql-service.ts";
+import { offsetAt } from "../../core/store/data/time-zone.ts";
+import { printable } from "../../platform/text-table.ts";
+import { SQL_MODES } from "../../services/sql-mode.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, JSON_FLAG, parseChoice, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
-import { SQL_MODES } from "../sql/sql-mode.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
-import { printable } from "../text-table.ts";
 
 const TIMEOUT = durationFlag({
   name: "timeout",

@@ -1,13 +1,14 @@
 import { setTimeout as delay } from "node:timers/promises";
-import { describeHealth } from "../../membership/view/health.ts";
+import { describeHealth } from "../../core/membership/view/health.ts";
+import { LiveScreen } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { formatStatus, type StatusResponse } from "../../services/format-status.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
-import { LiveScreen } from "../text-table.ts";
+import { parseStatus } from "../fetch-status.ts";
 
 /** How long to wait for each agent. It is short, so that the command finishes within a second even if the first of several agents hangs. */
 const RESPONSE_TIMEOUT_MS = 800;

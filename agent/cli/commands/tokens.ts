@@ -1,10 +1,10 @@
-import { UNIT_MS } from "../../config/duration.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
+import { drawTable, printable } from "../../platform/text-table.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { drawTable, printable } from "../text-table.ts";
 
 /** Token ids are shortened to this many digits for display, which is enough to distinguish them. */
 const ID_DIGITS = 8;

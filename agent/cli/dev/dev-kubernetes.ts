@@ -4,10 +4,15 @@ import { readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { masquerade, replaceTable, runIp, setForwarding } from "../../kubernetes/host/pod-network.ts";
-import { runTool } from "../../kubernetes/host/run-tool.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import {
+  masquerade,
+  replaceTable,
+  runIp,
+  setForwarding,
+} from "../../privileged/kubernetes-host/pod-network.ts";
+import { runTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
 import type { DevNodePlan } from "./dev-plan.ts";
 

@@ -2,12 +2,12 @@ import { createHash } from "node:crypto";
 import { mkdir, readFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
-import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
 import { json, list, object, text, uint, where } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { fetchStatus } from "../format-status.ts";
+import { fetchStatus } from "../fetch-status.ts";
 
 /** One node of a local cluster: its name and its ports on 127.0.0.1. */
 export interface DevNodePlan {

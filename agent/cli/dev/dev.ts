@@ -1,15 +1,21 @@
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { basename, dirname, join, relative, resolve } from "node:path";
-import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import {
+  alignedRight,
+  drawTable,
+  LiveScreen,
+  printable,
+  type TextColumn,
+} from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { ADMIN_KUBECONFIG } from "../../privileged/kubernetes-host/host.ts";
 import { DEFAULT_API } from "../api-flags.ts";
 import { type Command, printLines, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/keys.ts";
-import { alignedRight, drawTable, LiveScreen, printable, type TextColumn } from "../text-table.ts";
 import { type BoxNetwork, inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
 import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";

@@ -1,14 +1,14 @@
 import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
-import { LiveSettings } from "../../parts/live-settings.ts";
+import { LiveSettings } from "../../core/startup/live-settings.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
+import { printable } from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printResult } from "../command.ts";
-import { printable } from "../text-table.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type NamedFinding, runChecks } from "./checks.ts";
 

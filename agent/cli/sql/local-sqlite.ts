@@ -1,12 +1,13 @@
 import { join } from "node:path";
+import { isDumpStatement } from "../../core/replica/services/write-plan.ts";
+import { SqliteError, toErrorResult } from "../../core/store/data/statement-error.ts";
+import type { PreparedStatement } from "../../core/store/engine/prepared-statement.ts";
+import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";
+import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
+import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
+import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { isDumpStatement } from "../../replica/services/write-plan.ts";
-import { SqliteError, toErrorResult } from "../../store/data/statement-error.ts";
-import type { PreparedStatement } from "../../store/engine/prepared-statement.ts";
-import { SqliteConnection } from "../../store/engine/sqlite-connection.ts";
-import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
-import { parseScopedPragma } from "../../store/sql/pragma-check.ts";
-import { checkStatement } from "../../store/sql/sql-check.ts";
+import type { SqlResult } from "../../services/sql-mode.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { Progress } from "../transfer.ts";
 import {
@@ -16,7 +17,6 @@ import {
   type TemporaryDirectory,
 } from "../whole-database.ts";
 import { fetchTimeZone } from "./sql-client.ts";
-import type { SqlResult } from "./sql-mode.ts";
 
 const SCRIPT_FILE = "script.db";
 /** Appended to errors that occur before the upload, while the transaction exists only in a local file. */

@@ -1,7 +1,7 @@
+import { isPlainInsert, notUtf8 } from "../../core/replica/split-script.ts";
+import { checkStatement } from "../../core/store/sql/sql-check.ts";
+import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { isPlainInsert, notUtf8 } from "../../replica/split-script.ts";
-import { checkStatement } from "../../store/sql/sql-check.ts";
-import { readSqlShape } from "../../store/sql/sql-shape.ts";
 import { printLines, UsageError } from "../command.ts";
 import type { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";

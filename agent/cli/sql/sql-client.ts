@@ -1,7 +1,8 @@
+import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../core/store/data/time-zone.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { parseJson } from "../../platform/json/parse-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
+import type { SqlResult } from "../../services/sql-mode.ts";
 import {
   type ApiResponse,
   errorFromResponse,
@@ -13,7 +14,6 @@ import {
   rotateTo,
 } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import type { SqlResult } from "./sql-mode.ts";
 import { isFrame, isReadOnly, type SqlRequest } from "./sql-script.ts";
 
 const BROKEN_KEY = "FOREIGN KEY constraint failed";

@@ -1,9 +1,9 @@
+import { joinInserts } from "../../core/replica/split-script.ts";
+import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../core/store/data/limits.ts";
+import { parseScopedPragma, readScopedPragma, type ScopedPragma } from "../../core/store/sql/pragma-check.ts";
+import { checkStatement } from "../../core/store/sql/sql-check.ts";
+import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../core/store/sql/sql-shape.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { joinInserts } from "../../replica/split-script.ts";
-import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../store/data/limits.ts";
-import { parseScopedPragma, readScopedPragma, type ScopedPragma } from "../../store/sql/pragma-check.ts";
-import { checkStatement } from "../../store/sql/sql-check.ts";
-import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../store/sql/sql-shape.ts";
 
 const HOW_TO_LOAD =
   "To load the database file instead of a dump, run `trivet restore old.db`. This replaces all existing data.";

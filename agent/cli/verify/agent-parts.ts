@@ -1,6 +1,6 @@
 import { getApi } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import { parseStatus } from "../format-status.ts";
+import { parseStatus } from "../fetch-status.ts";
 import { type Part, toParts } from "./part.ts";
 
 const TIMEOUT_MS = 15_000;

@@ -1,15 +1,15 @@
 import { once } from "node:events";
 import { readFile } from "node:fs/promises";
 import { connect } from "node:net";
-import { KubernetesAuthority } from "../../kubernetes/authority.ts";
-import { API_SERVICE_ADDRESS, type BoxSpec, parseBoxSpec } from "../../kubernetes/box-spec.ts";
-import { SPEC_FILE } from "../../kubernetes/host/host.ts";
-import { PAUSE_IMAGE } from "../../kubernetes/host/images.ts";
-import { KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
-import type { Pod } from "../../kubernetes/node/move-pods.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
+import { SPEC_FILE } from "../../privileged/kubernetes-host/host.ts";
+import { PAUSE_IMAGE } from "../../privileged/kubernetes-host/images.ts";
+import { KubernetesAuthority } from "../../services/kubernetes/authority.ts";
+import { API_SERVICE_ADDRESS, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
+import { KubeClient, type Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import type { Pod } from "../../services/kubernetes/node/move-pods.ts";
 import { type Part, SETTLED_MS, toParts } from "./part.ts";
 
 export const NEW_PODS = "starting new pods";

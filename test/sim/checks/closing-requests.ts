@@ -1,6 +1,6 @@
+import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import { READ_LEVELS } from "../../../agent/replica/sql-service.ts";
-import type { CommandResult } from "../../../agent/store/data/types.ts";
 import { runQuery } from "../../store/query.ts";
 import { type KvOperation, statementOf } from "../model/kv-sql.ts";
 import type { SimNode } from "../model/sim-node.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { type Configuration, EMPTY_CONFIGURATION, type Entry } from "../../../agent/raft/types.ts";
+import { type Configuration, EMPTY_CONFIGURATION, type Entry } from "../../../agent/core/raft/types.ts";
 import { ClusterWatch, type Standing } from "./cluster-watch.ts";
 
 const OLD: Configuration = { voters: ["a", "b", "c"], outgoing: [], learners: [] };

@@ -1,12 +1,12 @@
-import { hasQuorum, membersOf } from "../../../agent/raft/quorum.ts";
-import type { Raft } from "../../../agent/raft/raft.ts";
+import { hasQuorum, membersOf } from "../../../agent/core/raft/quorum.ts";
+import type { Raft } from "../../../agent/core/raft/raft.ts";
 import {
   type Configuration,
   EMPTY_CONFIGURATION,
   type PlacedConfiguration,
-} from "../../../agent/raft/types.ts";
-import type { ReplicaFault } from "../../../agent/replica/snapshot-request.ts";
-import type { LogPosition, StoreEntry } from "../../../agent/store/data/types.ts";
+} from "../../../agent/core/raft/types.ts";
+import type { ReplicaFault } from "../../../agent/core/replica/snapshot-request.ts";
+import type { LogPosition, StoreEntry } from "../../../agent/core/store/data/types.ts";
 import type { Effect } from "../model/model-file.ts";
 import { KnownEntries, LogWatch } from "./log-watch.ts";
 import { check } from "./violation.ts";

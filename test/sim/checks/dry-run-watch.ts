@@ -1,5 +1,5 @@
-import { COMMAND } from "../../../agent/store/command.ts";
-import type { SqlCommand, StoreEntry } from "../../../agent/store/data/types.ts";
+import { COMMAND } from "../../../agent/core/store/command.ts";
+import type { SqlCommand, StoreEntry } from "../../../agent/core/store/data/types.ts";
 import { check } from "./violation.ts";
 
 /** Checks that a command is applied to the data of its dry run: after the same command, with none in between. */

@@ -1,6 +1,6 @@
-import type { KvChanges } from "../../../agent/replica/kv-service.ts";
-import { type KeyRange, KV_EVENT } from "../../../agent/store/data/kv-messages.ts";
-import type { StoreEntry } from "../../../agent/store/data/types.ts";
+import type { KvChanges } from "../../../agent/core/replica/kv-service.ts";
+import { type KeyRange, KV_EVENT } from "../../../agent/core/store/data/kv-messages.ts";
+import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
 import { describeOperation } from "../../linearizability/key-space.ts";
 import {
   describeEvents,

@@ -1,12 +1,12 @@
 import { crc32 } from "node:zlib";
-import type { LogBatch, RecoveredLog } from "../../../agent/log/log-types.ts";
+import type { LogBatch, RecoveredLog } from "../../../agent/core/log/log-types.ts";
 import {
   type Configuration,
   type Entry,
   type HardState,
   INITIAL_HARD_STATE,
   type LogPosition,
-} from "../../../agent/raft/types.ts";
+} from "../../../agent/core/raft/types.ts";
 import { check } from "./violation.ts";
 
 /** Identifies the content of an entry, apart from its position. */

@@ -1,5 +1,10 @@
-import type { ObjectChange } from "../../../agent/replica/objects-service.ts";
-import type { ObjectEvent, ObjectHead, ObjectList, StoredObject } from "../../../agent/store/data/objects.ts";
+import type { ObjectChange } from "../../../agent/core/replica/objects-service.ts";
+import type {
+  ObjectEvent,
+  ObjectHead,
+  ObjectList,
+  StoredObject,
+} from "../../../agent/core/store/data/objects.ts";
 import { OBJECT_KIND } from "../model/object-kind.ts";
 import { check } from "./violation.ts";
 

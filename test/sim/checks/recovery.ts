@@ -1,4 +1,4 @@
-import { membersOf } from "../../../agent/raft/quorum.ts";
+import { membersOf } from "../../../agent/core/raft/quorum.ts";
 import { drillDamage } from "../faults/damage-drill.ts";
 import { drillDivergence } from "../faults/divergence-drill.ts";
 import { drillFailover } from "../faults/failover-drill.ts";

@@ -1,4 +1,4 @@
-import type { ReplicaFault } from "../../../agent/replica/snapshot-request.ts";
+import type { ReplicaFault } from "../../../agent/core/replica/snapshot-request.ts";
 import { type FileKind, type FileState, FLIP } from "../model/model-file.ts";
 import { check } from "./violation.ts";
 

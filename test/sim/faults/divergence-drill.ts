@@ -1,4 +1,4 @@
-import { hasQuorum } from "../../../agent/raft/quorum.ts";
+import { hasQuorum } from "../../../agent/core/raft/quorum.ts";
 import type { ReplicaWatch } from "../checks/replica-watch.ts";
 import { check } from "../checks/violation.ts";
 import type { SimNode } from "../model/sim-node.ts";

@@ -1,4 +1,4 @@
-import type { RaftLimits } from "../../../agent/raft/types.ts";
+import type { RaftLimits } from "../../../agent/core/raft/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import { type BusMix, drawBusMix } from "./bus-refusals.ts";
 import { type DamageMix, drawDamageMix } from "./damage-mix.ts";

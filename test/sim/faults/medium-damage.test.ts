@@ -1,5 +1,5 @@
 import t, { type Test } from "tap";
-import type { DurableLog } from "../../../agent/log/durable-log.ts";
+import type { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { command, LOSES_ALL, openLog } from "../../log/log-fixture.ts";
 import { type DiskOperation, MemoryDirectory } from "../../platform/memory-directory.ts";

@@ -1,4 +1,4 @@
-import type { PlacementPolicy } from "../../../agent/placement/plan/plan-types.ts";
+import type { PlacementPolicy } from "../../../agent/core/placement/plan/plan-types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
 /** How the members are chosen in one run. */

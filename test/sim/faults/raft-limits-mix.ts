@@ -1,4 +1,4 @@
-import { DEFAULT_RAFT_LIMITS, type RaftLimits } from "../../../agent/raft/types.ts";
+import { DEFAULT_RAFT_LIMITS, type RaftLimits } from "../../../agent/core/raft/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
 /** The probability of using the agent's default limits, which a run never comes near. */

@@ -1,5 +1,5 @@
-import { parseSegmentName } from "../../../agent/log/log-types.ts";
-import { FRAME_HEADER_BYTES, readFrameHeader } from "../../../agent/log/record-frame.ts";
+import { parseSegmentName } from "../../../agent/core/log/log-types.ts";
+import { FRAME_HEADER_BYTES, readFrameHeader } from "../../../agent/core/log/record-frame.ts";
 import type { Directory, DiskFile } from "../../../agent/platform/files/directory.ts";
 
 /** A written byte range of one file. */

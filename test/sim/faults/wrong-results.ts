@@ -1,4 +1,4 @@
-import type { CommandResult } from "../../../agent/store/data/types.ts";
+import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
 /**

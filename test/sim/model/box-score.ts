@@ -1,4 +1,4 @@
-import { NO_NOTE, type ScoreNote } from "../../../agent/placement/score-note.ts";
+import { NO_NOTE, type ScoreNote } from "../../../agent/core/placement/score-note.ts";
 import type { PlacementMix } from "../faults/placement-mix.ts";
 import type { SimDiskSpace } from "./sim-disk-space.ts";
 import type { SimRandom } from "./sim-random.ts";

@@ -1,5 +1,5 @@
+import type { SessionGuard } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { SessionGuard } from "../../../agent/store/data/types.ts";
 import { endOfWrite } from "../checks/request-end.ts";
 import type { Tally } from "../checks/tally.ts";
 import type { SimNode } from "./sim-node.ts";

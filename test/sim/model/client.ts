@@ -1,5 +1,5 @@
-import { READ_LEVELS } from "../../../agent/replica/sql-service.ts";
-import type { CommandResult, SessionGuard } from "../../../agent/store/data/types.ts";
+import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
 import type { Operation } from "../../linearizability/history.ts";
 import type { RegisterInput, RegisterOutput, Value } from "../../linearizability/register.ts";
 import { runQuery } from "../../store/query.ts";

@@ -1,8 +1,12 @@
+import type { KvService } from "../../../agent/core/replica/kv-service.ts";
+import type { ReadLevel } from "../../../agent/core/replica/sql-service.ts";
+import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../../agent/core/store/data/kv.ts";
+import {
+  type KeyRange,
+  LEASE_GRANT_RESPONSE,
+  RANGE_REQUEST,
+} from "../../../agent/core/store/data/kv-messages.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { KvService } from "../../../agent/replica/kv-service.ts";
-import type { ReadLevel } from "../../../agent/replica/sql-service.ts";
-import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../../agent/store/data/kv.ts";
-import { type KeyRange, LEASE_GRANT_RESPONSE, RANGE_REQUEST } from "../../../agent/store/data/kv-messages.ts";
 import { HistoryRecorder } from "../../linearizability/history-recorder.ts";
 import { checkKeySpace } from "../../linearizability/key-space.ts";
 import type { KvInput, KvOutput } from "../../store/kv-model.ts";

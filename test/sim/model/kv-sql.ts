@@ -1,4 +1,4 @@
-import type { SqlStatement, SqlValue } from "../../../agent/store/data/types.ts";
+import type { SqlStatement, SqlValue } from "../../../agent/core/store/data/types.ts";
 
 /**
  * The few statements that the model of the store understands. The writes look like plain inserts, so that the model's schema decides

@@ -1,4 +1,4 @@
-import type { Peer } from "../../../agent/bus/mesh/peer-table.ts";
+import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { ClusterWatch } from "../checks/cluster-watch.ts";
 import type { KvWatch } from "../checks/kv-watch.ts";
 import type { ObjectWatch } from "../checks/object-watch.ts";

@@ -1,8 +1,8 @@
 import { crc32 } from "node:zlib";
-import { SLOWED_MS_MAX } from "../../../agent/replica/consensus/log-time.ts";
-import { COMMAND } from "../../../agent/store/command.ts";
-import { keyToString } from "../../../agent/store/data/kv.ts";
-import type { ObjectEvent } from "../../../agent/store/data/objects.ts";
+import { SLOWED_MS_MAX } from "../../../agent/core/replica/consensus/log-time.ts";
+import { COMMAND } from "../../../agent/core/store/command.ts";
+import { keyToString } from "../../../agent/core/store/data/kv.ts";
+import type { ObjectEvent } from "../../../agent/core/store/data/objects.ts";
 import type {
   Command,
   CommandResult,
@@ -14,7 +14,7 @@ import type {
   StoredConfiguration,
   StoreEntry,
   StreamCommand,
-} from "../../../agent/store/data/types.ts";
+} from "../../../agent/core/store/data/types.ts";
 import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../store/kv-model.ts";
 import type { Written } from "../checks/value-watch.ts";
 import type { WrongResults } from "../faults/wrong-results.ts";

@@ -1,6 +1,6 @@
-import type { StorePositions } from "../../../agent/replica/consensus/log-startup.ts";
-import type { SnapshotFileName } from "../../../agent/store/data/snapshot.ts";
-import type { LogPosition } from "../../../agent/store/data/types.ts";
+import type { StorePositions } from "../../../agent/core/replica/consensus/log-startup.ts";
+import type { SnapshotFileName } from "../../../agent/core/store/data/snapshot.ts";
+import type { LogPosition } from "../../../agent/core/store/data/types.ts";
 import { ModelFile, type PackedContent } from "./model-file.ts";
 import type { HistoryLimits } from "./model-objects.ts";
 import type { SimRandom } from "./sim-random.ts";

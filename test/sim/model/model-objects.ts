@@ -5,7 +5,7 @@ import {
   isWithin,
   type KvChange,
   type KvPage,
-} from "../../../agent/store/data/kv.ts";
+} from "../../../agent/core/store/data/kv.ts";
 import {
   encodeObjectKey,
   type ObjectEvent,
@@ -14,8 +14,8 @@ import {
   type ObjectWrite,
   type StoredObject,
   UID_BYTES,
-} from "../../../agent/store/data/objects.ts";
-import type { CommandResult, ObjectsCommand } from "../../../agent/store/data/types.ts";
+} from "../../../agent/core/store/data/objects.ts";
+import type { CommandResult, ObjectsCommand } from "../../../agent/core/store/data/types.ts";
 
 /** Smaller versions of the store's limits. When either is exceeded, the oldest changes are dropped. */
 export interface HistoryLimits {

@@ -1,10 +1,10 @@
-import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import {
   type SnapshotFileName,
   type SnapshotManifest,
   type SnapshotReceiver,
   snapshotFailed,
-} from "../../../agent/store/data/snapshot.ts";
+} from "../../../agent/core/store/data/snapshot.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { sha256 } from "./model-snapshot.ts";
 import type { SimDiskSpace } from "./sim-disk-space.ts";
 

@@ -1,4 +1,4 @@
-import type { CommandResult, SessionGuard } from "../../../agent/store/data/types.ts";
+import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
 
 /** The same value as in the store. */
 const SESSION_TTL_MS = 24 * 3_600_000;

@@ -1,7 +1,7 @@
 import { createHash } from "node:crypto";
-import type { SnapshotFileName, SnapshotManifest } from "../../../agent/store/data/snapshot.ts";
-import { SNAPSHOT_FILES } from "../../../agent/store/data/snapshot.ts";
-import type { LogPosition, StoredConfiguration } from "../../../agent/store/data/types.ts";
+import type { SnapshotFileName, SnapshotManifest } from "../../../agent/core/store/data/snapshot.ts";
+import { SNAPSHOT_FILES } from "../../../agent/core/store/data/snapshot.ts";
+import type { LogPosition, StoredConfiguration } from "../../../agent/core/store/data/types.ts";
 
 /** The bytes of both files, and their manifest. */
 export interface ModelImages {

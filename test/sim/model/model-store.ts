@@ -1,5 +1,3 @@
-import { FORMAT } from "../../../agent/platform/format.ts";
-import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import {
   ChangePage,
   type Changes,
@@ -8,14 +6,14 @@ import {
   type KvPage,
   type KvView,
   type SpaceView,
-} from "../../../agent/store/data/kv.ts";
+} from "../../../agent/core/store/data/kv.ts";
 import type {
   SnapshotFileName,
   SnapshotManifest,
   SnapshotReceiver,
   StoreSnapshot,
-} from "../../../agent/store/data/snapshot.ts";
-import { MESSAGE_BODY } from "../../../agent/store/data/stream.ts";
+} from "../../../agent/core/store/data/snapshot.ts";
+import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import type {
   CommandResult,
   LogPosition,
@@ -28,8 +26,8 @@ import type {
   StateResponse,
   StoredConfiguration,
   StoreEntry,
-} from "../../../agent/store/data/types.ts";
-import { parseStatements } from "../../../agent/store/sql/parse-statements.ts";
+} from "../../../agent/core/store/data/types.ts";
+import { parseStatements } from "../../../agent/core/store/sql/parse-statements.ts";
 import type {
   ChangeListener,
   DryRunOptions,
@@ -37,7 +35,9 @@ import type {
   SchemaTraits,
   Store,
   StoreQueryOptions,
-} from "../../../agent/store/store.ts";
+} from "../../../agent/core/store/store.ts";
+import { FORMAT } from "../../../agent/platform/format.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { askKv, kvChangeOf, kvViewOf } from "../../store/kv-model-answers.ts";
 import { DryRunWatch } from "../checks/dry-run-watch.ts";
 import type { WrongResults } from "../faults/wrong-results.ts";

@@ -1,6 +1,6 @@
+import type { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 
 /** The kinds of task that the store performs. Each fails in a different way. */
 export type WorkKind =

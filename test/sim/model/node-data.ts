@@ -1,4 +1,4 @@
-import { memberIdOf } from "../../../agent/replica/member-id.ts";
+import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { MemoryDirectory } from "../../platform/memory-directory.ts";
 import type { MediumFault } from "../faults/medium-damage.ts";
 import { WriteMemory } from "../faults/write-memory.ts";

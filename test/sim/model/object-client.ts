@@ -1,6 +1,6 @@
+import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
+import type { SessionGuard } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { ObjectWrite } from "../../../agent/store/data/objects.ts";
-import type { SessionGuard } from "../../../agent/store/data/types.ts";
 import type { RegisterInput, RegisterOutput, Value } from "../../linearizability/register.ts";
 import { endOfRead, endOfWrite, type RequestEnd } from "../checks/request-end.ts";
 import type { Tally } from "../checks/tally.ts";

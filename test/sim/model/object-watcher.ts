@@ -1,5 +1,5 @@
+import type { ObjectChange, ObjectsService } from "../../../agent/core/replica/objects-service.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { ObjectChange, ObjectsService } from "../../../agent/replica/objects-service.ts";
 import type { ObjectWatch } from "../checks/object-watch.ts";
 import { endOfRead } from "../checks/request-end.ts";
 import type { Tally } from "../checks/tally.ts";

@@ -1,8 +1,8 @@
-import { DurableLog, type UnopenedLog } from "../../../agent/log/durable-log.ts";
-import type { LogBatch } from "../../../agent/log/log-types.ts";
+import { DurableLog, type UnopenedLog } from "../../../agent/core/log/durable-log.ts";
+import type { LogBatch } from "../../../agent/core/log/log-types.ts";
+import type { ReplicaLog } from "../../../agent/core/replica/ports.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { ReplicaLog } from "../../../agent/replica/ports.ts";
 import { diskFaults } from "../faults/disk-faults.ts";
 import { damageMedium } from "../faults/medium-damage.ts";
 import { rememberWrites } from "../faults/write-memory.ts";

@@ -1,18 +1,23 @@
-import { MembershipCheck } from "../../../agent/membership/controller/join.ts";
-import { openOrRepairStorage, type Storage } from "../../../agent/membership/data/open-storage.ts";
-import { Member } from "../../../agent/membership/lifecycle/member.ts";
-import { chooseServers, OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
-import { findIncarnations } from "../../../agent/membership/member-sets.ts";
+import { MembershipCheck } from "../../../agent/core/membership/controller/join.ts";
+import { openOrRepairStorage, type Storage } from "../../../agent/core/membership/data/open-storage.ts";
+import { Member } from "../../../agent/core/membership/lifecycle/member.ts";
+import { chooseServers, OtherNodes } from "../../../agent/core/membership/lifecycle/other-nodes.ts";
+import { findIncarnations } from "../../../agent/core/membership/member-sets.ts";
+import {
+  alignLog,
+  beginLog,
+  foundCluster,
+  isBlank,
+} from "../../../agent/core/replica/consensus/log-startup.ts";
+import { decodeMessage } from "../../../agent/core/replica/consensus/message-codec.ts";
+import { routedDatastore } from "../../../agent/core/replica/datastore.ts";
+import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
+import type { Replica } from "../../../agent/core/replica/member/replica.ts";
+import { createServices, type Services } from "../../../agent/core/replica/services/services.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import { alignLog, beginLog, foundCluster, isBlank } from "../../../agent/replica/consensus/log-startup.ts";
-import { decodeMessage } from "../../../agent/replica/consensus/message-codec.ts";
-import { routedDatastore } from "../../../agent/replica/datastore.ts";
-import { DiskWatch } from "../../../agent/replica/disk-state.ts";
-import type { Replica } from "../../../agent/replica/member/replica.ts";
-import { createServices, type Services } from "../../../agent/replica/services/services.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import type { Machine } from "./machine.ts";
 import { WATERMARK_BYTES } from "./sim-disk-space.ts";

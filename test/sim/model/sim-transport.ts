@@ -1,9 +1,9 @@
-import { DEFAULT_BUS_LIMITS } from "../../../agent/bus/bus-limits.ts";
-import { ReplayGuard } from "../../../agent/bus/datagrams/replay-window.ts";
-import type { Peer, PeerEvent } from "../../../agent/bus/mesh/peer-table.ts";
-import type { RequestOptions } from "../../../agent/bus/requests/request-client.ts";
-import { KEEPALIVES_PER_SILENCE } from "../../../agent/bus/requests/request-server.ts";
-import type { MemberBus } from "../../../agent/membership/lifecycle/member.ts";
+import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
+import { ReplayGuard } from "../../../agent/core/bus/datagrams/replay-window.ts";
+import type { Peer, PeerEvent } from "../../../agent/core/bus/mesh/peer-table.ts";
+import type { RequestOptions } from "../../../agent/core/bus/requests/request-client.ts";
+import { KEEPALIVES_PER_SILENCE } from "../../../agent/core/bus/requests/request-server.ts";
+import type { MemberBus } from "../../../agent/core/membership/lifecycle/member.ts";
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";

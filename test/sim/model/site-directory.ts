@@ -1,4 +1,4 @@
-import type { DataDirectory, Renewal } from "../../../agent/membership/data/data-directory.ts";
+import type { DataDirectory, Renewal } from "../../../agent/core/membership/data/data-directory.ts";
 import type { Random } from "../../../agent/platform/random.ts";
 import { NodeData } from "./node-data.ts";
 

@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-const file = "failover/lease.ts";
+const file = "services/failover/lease.ts";
 
 /** Each mutation breaks one of the rules at the top of that file. */
 export const FENCE_MUTATIONS: readonly Mutation[] = [
@@ -12,7 +12,7 @@ export const FENCE_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "read the mark from the local replica",
-    ...{ file: "failover/records.ts", seeds: 50 },
+    ...{ file: "services/failover/records.ts", seeds: 50 },
     find: 'level: "linearizable"',
     replace: 'level: "none"',
   },

@@ -4,7 +4,7 @@ import type { Mutation } from "./mutation.ts";
 export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
   {
     name: "shrink three voters to one",
-    file: "placement/plan/choose-members.ts",
+    file: "core/placement/plan/choose-members.ts",
     seeds: 100,
     stops: true,
     find: "Math.max(grown, kept, floor)",
@@ -12,14 +12,14 @@ export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "take a starting node for one that has lost its data",
-    file: "membership/controller/planner-view.ts",
+    file: "core/membership/controller/planner-view.ts",
     seeds: 100,
     find: "return responding ?? configured.at(-1) ?? candidate;",
     replace: "return responding ?? (announced === null ? undefined : (configured.at(-1) ?? candidate));",
   },
   {
     name: "leave a blank cluster whose other voters may return",
-    file: "membership/lifecycle/node-lifecycle.ts",
+    file: "core/membership/lifecycle/node-lifecycle.ts",
     seeds: 600,
     find: "if (this.#mayBeNeeded(member, clusterId))",
     replace: "if (false)",

@@ -1,6 +1,6 @@
 /** One replacement in the agent's compiled code. */
 export interface Edit {
-  /** The path relative to agent/, such as "raft/core.ts". */
+  /** The path relative to agent/, such as "core/raft/core.ts". */
   readonly file: string;
   /** Must occur exactly once in the compiled file, ignoring white space. */
   readonly find: string;

@@ -4,42 +4,42 @@ import type { Mutation } from "./mutation.ts";
 export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "read before what was asked for is applied",
-    file: "replica/member/index-reads.ts",
+    file: "core/replica/member/index-reads.ts",
     find: "() => appliedIndex() >= index",
     replace: "() => true",
     seeds: 50,
   },
   {
     name: "send a write again whose answer was lost",
-    file: "replica/client/leader-client.ts",
+    file: "core/replica/client/leader-client.ts",
     find: '{ ...proposal, session }, deadline, "own"',
     replace: 'proposal, deadline, "own"',
     seeds: 30,
   },
   {
     name: "answer a proposal by its index alone",
-    file: "replica/member/proposals.ts",
+    file: "core/replica/member/proposals.ts",
     find: "function keyOf(index, term) { return",
     replace: "function keyOf(index, term) { return String(index); return",
     seeds: 50,
   },
   {
     name: "the log's clock follows the wall clock back a little, too",
-    file: "replica/consensus/log-time.ts",
+    file: "core/replica/consensus/log-time.ts",
     find: "if (aheadMs > SLOWED_MS_MAX)",
     replace: "if (aheadMs > 0)",
     seeds: 60,
   },
   {
     name: "drop entries that are not durable in the database",
-    file: "replica/consensus/log-retention.ts",
+    file: "core/replica/consensus/log-retention.ts",
     find: "Math.min(durable.index, log.applicableIndex, needed)",
     replace: "Math.min(log.applicableIndex, needed)",
     seeds: 500,
   },
   {
     name: "refuse what was proposed when leadership is lost",
-    file: "replica/member/proposer.ts",
+    file: "core/replica/member/proposer.ts",
     find: "this.#proposals.applied(index, term, result);",
     replace: `
       if (this.#options.consensus.raft.role !== "leader") this.#proposals.fail(notLeader());
@@ -49,7 +49,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "forget the session of a write that is sent to the leader",
-    file: "replica/client/leader-client.ts",
+    file: "core/replica/client/leader-client.ts",
     find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal })",
     replace:
       'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.kind === "sql" ? { ...proposal, session: null } : proposal })',
@@ -57,21 +57,21 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a crash finds a snapshot installed, and the log is left as it was",
-    file: "replica/consensus/log-startup.ts",
+    file: "core/replica/consensus/log-startup.ts",
     find: "if (installed === null) return recovered;",
     replace: "return recovered;",
     seeds: 800,
   },
   {
     name: "go on with a log that ends before its databases",
-    file: "replica/consensus/log-startup.ts",
+    file: "core/replica/consensus/log-startup.ts",
     find: "return found?.term === newest.term;",
     replace: "return true;",
     seeds: 500,
   },
   {
     name: "discard damaged data without asking the other members",
-    file: "membership/data/open-storage.ts",
+    file: "core/membership/data/open-storage.ts",
     find: "await untilExpendable({ ...options, nodeId: identity.nodeId, clusterId, onWait }, memberId);",
     replace: ";",
     seeds: 200,
@@ -85,14 +85,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "propose during another write's dry run",
-    file: "replica/member/proposer.ts",
+    file: "core/replica/member/proposer.ts",
     find: "return this.#isDraining || this.#isBraked(request) ||",
     replace: "return this.#isBraked(request) ||",
     seeds: 150,
   },
   {
     name: "start a dry run before the log is applied",
-    file: "replica/member/proposer.ts",
+    file: "core/replica/member/proposer.ts",
     find: "appliedIndex() >= lastIndex ||",
     replace: "appliedIndex() >= 0 * lastIndex ||",
     seeds: 60,
@@ -100,7 +100,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a read is never settled",
     stops: true,
-    file: "replica/client/local-datastore.ts",
+    file: "core/replica/client/local-datastore.ts",
     find: "store.query(request, { timeoutMs: deadline.remainingMs, signal })",
     replace: "new Promise(() => undefined)",
     seeds: 10,
@@ -108,7 +108,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "open no session",
     stops: true,
-    file: "replica/services/services.ts",
+    file: "core/replica/services/services.ts",
     find: "openSession(datastore, new Deadline(clock, timeoutMs))",
     replace: "openSession(datastore, new Deadline(clock, 0))",
     seeds: 5,
@@ -116,7 +116,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "answer no strong read",
     stops: true,
-    file: "replica/client/local-datastore.ts",
+    file: "core/replica/client/local-datastore.ts",
     find: "await this.#leader.propose(BARRIER, deadline)",
     replace: `
       await this.#leader.call(deadline, {
@@ -130,28 +130,28 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "change no members",
     stops: true,
-    file: "replica/member/member-changes.ts",
+    file: "core/replica/member/member-changes.ts",
     find: "if (!leadership.isLeader) throw notLeader(); const applied",
     replace: "if (leadership.isLeader) throw notLeader(); const applied",
     seeds: 5,
   },
   {
     name: "a weak read does not ask the leader",
-    file: "replica/client/local-datastore.ts",
+    file: "core/replica/client/local-datastore.ts",
     find: 'level === "applied" ?',
     replace: 'level === "applied" || level === "weak" ?',
     seeds: 30,
   },
   {
     name: "a read joins a round that has started",
-    file: "replica/client/read-rounds.ts",
+    file: "core/replica/client/read-rounds.ts",
     find: "this.#waiting.delete(atMs);",
     replace: "{}",
     seeds: 100,
   },
   {
     name: "forget the session of a write of objects",
-    file: "replica/services/services.ts",
+    file: "core/replica/services/services.ts",
     find: "session, writes }",
     replace: "session: null, writes }",
     // About one seed in 13 shows it.
@@ -159,21 +159,21 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "the change feed claims to cover dropped changes",
-    file: "replica/client/change-feed.ts",
+    file: "core/replica/client/change-feed.ts",
     find: "this.#since = change.revision;",
     replace: ";",
     seeds: 200,
   },
   {
     name: "the change feed claims to cover changes before a snapshot",
-    file: "replica/client/change-feed.ts",
+    file: "core/replica/client/change-feed.ts",
     find: "this.#since = revision;",
     replace: ";",
     seeds: 300,
   },
   {
     name: "one page of the history is treated as all of it",
-    file: "replica/client/change-feed.ts",
+    file: "core/replica/client/change-feed.ts",
     find: "return { changes, revision, compactedRevision: null };",
     replace: "return { changes, revision: this.#newest, compactedRevision: null };",
     seeds: 300,
@@ -181,14 +181,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "never compact the log",
     stops: true,
-    file: "replica/consensus/log-retention.ts",
+    file: "core/replica/consensus/log-retention.ts",
     find: "if (base === null) return;",
     replace: "return;",
     seeds: 20,
   },
   {
     name: "a member id is used again",
-    file: "replica/member/member-changes.ts",
+    file: "core/replica/member/member-changes.ts",
     find: "if (retired !== undefined) {",
     replace: "if (false) {",
     seeds: 40,
@@ -196,14 +196,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a diverged member keeps its replica",
     stops: true,
-    file: "replica/health/member-reports.ts",
+    file: "core/replica/health/member-reports.ts",
     find: 'replica.snapshots.quarantine("diverged", leader);',
     replace: ";",
     seeds: 100,
   },
   {
     name: "a quarantined replica keeps serving",
-    file: "replica/snapshot/replica-state.ts",
+    file: "core/replica/snapshot/replica-state.ts",
     find: 'if (fault === null) return; throw new TrivetError("not-serving",',
     replace: 'return; throw new TrivetError("not-serving",',
     seeds: 300,
@@ -211,12 +211,12 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a source waits for ever for a receiver that is gone",
     stops: true,
-    file: "replica/snapshot/snapshot-server.ts",
+    file: "core/replica/snapshot/snapshot-server.ts",
     find: "clock.nowMs() - transfer.progressMs >= STALL_TIMEOUTS * requestTimeoutMs(timing)",
     replace: "false",
     also: [
       {
-        file: "replica/snapshot/snapshot-server.ts",
+        file: "core/replica/snapshot/snapshot-server.ts",
         find: "this.#idle.set(IDLE_MS,",
         replace: "this.#idle.set(1e9,",
       },
@@ -225,7 +225,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a watcher skips the change that woke it",
-    file: "replica/client/change-feed.ts",
+    file: "core/replica/client/change-feed.ts",
     find: "watcher.wake(change.revision)",
     replace: "watcher.wake(change.revision + 1)",
     seeds: 30,
@@ -233,7 +233,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a disk that is full is not noticed",
     stops: true,
-    file: "replica/disk-state.ts",
+    file: "core/replica/disk-state.ts",
     find: "const state = nextDiskState(freeBytes, this.#state, watermarkBytes);",
     replace: "const state = this.#state;",
     seeds: 200,
@@ -241,12 +241,12 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     // A disk that is known to be full accepts no entries, so only writes that were already in flight run out of space.
     name: "a write that ran out of space counts as durable",
-    file: "replica/consensus/log-writes.ts",
+    file: "core/replica/consensus/log-writes.ts",
     find: "if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);",
     replace: "if (isOutOfSpace(error)) this.#durable(pending);",
     also: [
       {
-        file: "replica/consensus/log-writes.ts",
+        file: "core/replica/consensus/log-writes.ts",
         find: "const refusal = entries.length === 0 ? null : entryRefusal();",
         replace: "const refusal = null;",
       },
@@ -256,12 +256,12 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a founder waits for members that are gone",
     stops: true,
-    file: "membership/lifecycle/member.ts",
+    file: "core/membership/lifecycle/member.ts",
     find: "replica.raft.configurationIndex === 1 ? replica.raft.configuration.voters : null",
     replace: "null",
     also: [
       {
-        file: "membership/cluster-merge.ts",
+        file: "core/membership/cluster-merge.ts",
         find: "!isKnownLost(peers, cluster.id, memberId)",
         replace: "true",
       },

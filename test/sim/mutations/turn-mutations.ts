@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-const file = "update/turn.ts";
+const file = "services/update/turn.ts";
 
 /** Each mutation breaks one of the rules at the top of that file. */
 export const TURN_MUTATIONS: readonly Mutation[] = [
@@ -41,7 +41,7 @@ export const TURN_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "count three hours of exit code 21 as a failure",
-    file: "fleet/firmware/transaction.ts",
+    file: "services/update/transaction.ts",
     seeds: 300,
     find: "if (isUnattended && mayWait &&",
     replace: "if (false &&",

@@ -1,0 +1,13 @@
+import { readFileSync } from "node:fs";
+import { decodeUtf8 } from "../platform/text.ts";
+import { messageOf } from "../platform/trivet-error.ts";
+import { UsageError } from "./command.ts";
+
+/** Reads a UTF-8 file that the user has named. Throws a `UsageError` if that fails. */
+export function readTextFile(path: string): string {
+  try {
+    return decodeUtf8(readFileSync(path));
+  } catch (error) {
+    throw new UsageError(`Cannot read ${path}: ${messageOf(error)}`);
+  }
+}

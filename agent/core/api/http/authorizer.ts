@@ -1,0 +1,236 @@
+import type { KeyObject } from "node:crypto";
+import type { IncomingHttpHeaders } from "node:http";
+import type { Context } from "../../../platform/async/context.ts";
+import { claimedUser } from "../../../platform/logger.ts";
+import { RateLimiter } from "../../../platform/rate-limiter.ts";
+import { withoutBrackets } from "../../../platform/text.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import {
+  type AccessTokens,
+  includesRole,
+  parseAuthorization,
+  parseTokenName,
+  type Role,
+} from "../../security/access-tokens.ts";
+import { isOperatorToken } from "../../security/keys/operator-token.ts";
+import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
+
+interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
+  /** The role of a request on the loopback port that has no token. */
+  readonly loopbackRole: Role;
+  /** Null if access tokens are disabled. */
+  readonly access: AccessTokens | null;
+  /** The node's private key. It verifies the tokens of local administrators (see `operatorToken`). If null, those tokens are rejected. */
+  readonly identity: KeyObject | null;
+}
+
+interface Caller {
+  /** The caller's name in the audit log. */
+  readonly who: string;
+  readonly role: Role;
+}
+
+/**
+ * The rate at which one address may send invalid tokens. Above this rate, invalid tokens get `too-many-failures` and a warning is logged.
+ * Valid tokens are still accepted, so that one client cannot lock out others that share its address. This is safe because tokens cannot be
+ * guessed (see `newAccessToken`).
+ */
+export const FAILURE_RATE = { burst: 20, intervalMs: 3_000 };
+/** The minimum interval between warnings about invalid tokens. */
+const WARN_MS = 60_000;
+
+/** Authenticates requests, checks their roles and writes the audit log. */
+export class Authorizer {
+  readonly #options: AuthorizerOptions;
+  readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
+  readonly #failures: RateLimiter;
+  readonly #startedMs: number;
+  /** Caches the caller of each audited request, because an operator token may expire before the handler calls `admit` a second time. */
+  readonly #audited = new WeakMap<ApiRequest, Caller>();
+  #warnedMs = Number.NEGATIVE_INFINITY;
+  /** Requests in progress that were authorized by an access token, with the role that each requires. */
+  readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Role }>();
+
+  constructor(options: AuthorizerOptions) {
+    this.#options = options;
+    this.#defaultRoles = {
+      network: "anyone",
+      loopback: options.loopbackRole,
+      // Only root and the agent's user can open the socket, and they can read this node's keys anyway.
+      socket: "admin",
+    };
+    this.#startedMs = options.clock.nowMs();
+    this.#failures = new RateLimiter(options.clock, FAILURE_RATE);
+    options.access?.onChanged(() => this.#disconnectRevoked());
+  }
+
+  /**
+   * Throws unless the caller has the `needed` role:
+   * - `no-token` or `wrong-token` if the caller is not authenticated, or `too-many-failures` after repeated wrong tokens;
+   * - `not-operator` or `role-too-low` if the caller's role is insufficient;
+   * - the errors of `AccessTokens.findRole`.
+   *
+   * A request that needs more than `writer` is administrative and is written to the audit log.
+   */
+  admit(request: ApiRequest, needed: Role): void {
+    const known = this.#audited.get(request);
+    if (known !== undefined && includesRole(known.role, needed)) return;
+    const caller = this.#authorize(request, needed);
+    if (known === undefined && !includesRole("writer", needed)) this.#audit(request, caller);
+  }
+
+  #authorize({ incoming, outgoing, listener }: ApiRequest, needed: Role): Caller {
+    const open = this.#defaultRoles[listener];
+    if (includesRole(open, needed))
+      return { who: listener === "socket" ? "operator" : "anonymous", role: open };
+    const token = parseAuthorization(incoming.headers.authorization);
+    if (token !== null && listener === "loopback" && this.#isOperator(token, incoming))
+      return { who: "operator", role: "admin" };
+    const role = token === null ? null : this.#findRole(token);
+    if (token !== null && role !== null) {
+      if (!includesRole(role, needed)) throw roleTooLow(role, needed);
+      this.#admitted.set(outgoing, { token, needed });
+      outgoing.on("close", () => this.#admitted.delete(outgoing));
+      return { who: `token:${parseTokenName(token)}`, role };
+    }
+    if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
+    if (open !== "anyone") throw notOperator();
+    throw token === null ? noToken() : wrongToken();
+  }
+
+  /** Writes an audit line both before and after the request runs, because the agent may exit before the request ends. */
+  #audit(request: ApiRequest, caller: Caller): void {
+    const { incoming, outgoing, listener } = request;
+    const { logger } = this.#options;
+    this.#audited.set(request, caller);
+    const fields = {
+      who: caller.who,
+      ...claimedUser(incoming.headers),
+      what: `${incoming.method} ${incoming.url}`,
+      from: listener === "socket" ? "socket" : incoming.socket.remoteAddress,
+    };
+    logger.log("audit", "Audit: request accepted.", fields);
+    outgoing.on("close", () => {
+      const status = outgoing.headersSent ? outgoing.statusCode : "disconnected";
+      logger.log("audit", "Audit: request ended.", { ...fields, status });
+    });
+  }
+
+  #isOperator(token: string, { socket, method = "", url: path = "" }: Incoming): boolean {
+    const { identity, clock } = this.#options;
+    const now = { wallMs: clock.wallMs(), upMs: clock.nowMs() - this.#startedMs };
+    const request = { port: socket.localPort ?? 0, method, path };
+    return identity !== null && isOperatorToken(token, identity, request, now);
+  }
+
+  #findRole(token: string): Role | null {
+    return this.#options.access?.findRole(token) ?? null;
+  }
+
+  /** Disconnects requests whose token has been revoked. A watch would otherwise run forever. */
+  #disconnectRevoked(): void {
+    for (const [outgoing, { token, needed }] of this.#admitted) {
+      if (!includesRole(this.#findRole(token) ?? "anyone", needed)) outgoing.destroy();
+    }
+  }
+
+  #countFailure(address: string): void {
+    if (this.#failures.allows(address)) return;
+    const { clock, logger } = this.#options;
+    if (clock.nowMs() - this.#warnedMs >= WARN_MS) {
+      this.#warnedMs = clock.nowMs();
+      logger.log("warn", "Too many requests with invalid access tokens.", { address });
+    }
+    throw new TrivetError(
+      "too-many-failures",
+      "Too many invalid access tokens from this address. Try again later.",
+    );
+  }
+}
+
+function noToken(): TrivetError {
+  return new TrivetError(
+    "no-token",
+    "Access token required. Send it as a Bearer token or as the Basic auth password. Create one with `trivet access create`.",
+  );
+}
+
+function wrongToken(): TrivetError {
+  return new TrivetError(
+    "wrong-token",
+    "Invalid access token. It may be mistyped, revoked, from another cluster, only for MQTT, or a join token.",
+  );
+}
+
+function roleTooLow(has: Role, needed: Role): TrivetError {
+  const role = needed === "local" ? "admin" : needed;
+  return new TrivetError(
+    "role-too-low",
+    `Permission denied: the ${role} role is required, but this token has the ${has} role.`,
+  );
+}
+
+function notOperator(): TrivetError {
+  return new TrivetError(
+    "not-operator",
+    "Admin access required. Use an admin token, or run the command as root or as the agent's user (add --data DIR if the agent has no socket).",
+  );
+}
+
+/** The parts of a request that show where it comes from. */
+interface RequestOrigin {
+  readonly listener: ListenerKind;
+  /** The host that the request is addressed to; see `parseHost`. */
+  readonly host?: string | undefined;
+  readonly path: string;
+  readonly headers: Pick<IncomingHttpHeaders, "origin" | "sec-fetch-dest" | "sec-fetch-site">;
+}
+
+/**
+ * Returns a function that rejects requests made by the pages of other websites, by throwing `foreign-host` or `foreign-origin`. `host` is
+ * the address that the API listens on, and `origins` lists the allowed origins.
+ *
+ * The check is needed because the API trusts local clients, and because browsers resend saved credentials. A foreign page can send requests
+ * to 127.0.0.1, and with DNS rebinding it can even read the responses. Three headers identify such a page:
+ *
+ * - Host shows the foreign name after DNS rebinding, whereas programs send the address that they connect to. Host is checked only on
+ *   loopback. On the network, a node does not know all its own names, and a foreign name would not match the TLS certificate anyway.
+ * - Origin (RFC 6454 7) accompanies every request that could change something.
+ * - Sec-Fetch-Site (W3C Fetch Metadata) also covers embedded resources such as images. Only a link to the dashboard is allowed.
+ */
+export function createRequestGuard(
+  host: string,
+  origins: ReadonlySet<string>,
+): (request: RequestOrigin) => void {
+  const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
+  return ({ listener, host, path, headers }) => {
+    // A request without Host is safe to allow: only HTTP/1.0 may omit the header, and no browser uses HTTP/1.0.
+    if (listener === "loopback" && host !== undefined && !hosts.has(hostName(host))) {
+      const names = [...hosts].join(", ");
+      throw new TrivetError(
+        "foreign-host",
+        `Host ${JSON.stringify(host)} is not allowed. Use one of: ${names}.`,
+      );
+    }
+    // Allow any origin for `/livez`, because the dashboards of other nodes probe it. See `useOverview`.
+    if (path === "/livez") return;
+    const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
+    if (origin !== undefined && origins.has(origin)) return;
+    const own = `${listener === "network" ? "https" : "http"}://${host?.toLowerCase()}`;
+    if (origin !== undefined && origin.toLowerCase() !== own) throw foreignOrigin(origin);
+    const isLinkToPage = use === "document" && path === "/";
+    if (site !== "none" && site !== "same-origin" && !isLinkToPage) throw foreignOrigin(String(site));
+  };
+}
+
+/** The name in a Host header (RFC 9110 7.2), without port and brackets. */
+function hostName(host: string): string {
+  return withoutBrackets(host.toLowerCase().replace(/:\d*$/, ""));
+}
+
+function foreignOrigin(found: string): TrivetError {
+  return new TrivetError(
+    "foreign-origin",
+    `Cross-origin request from ${JSON.stringify(found)} rejected. Allow the origin with --http-origin.`,
+  );
+}

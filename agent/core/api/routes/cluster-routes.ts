@@ -1,0 +1,131 @@
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { Departure } from "../../membership/controller/leave.ts";
+import { HISTORIES, type History, type Recovered } from "../../membership/lifecycle/recovery.ts";
+import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
+import { json } from "../http/api-response.ts";
+import type { Router } from "../http/router.ts";
+import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
+
+const HOUR_MS = 3_600_000;
+const TTL_MS_MAX = 30 * 24 * HOUR_MS;
+const USES_MAX = 1_000;
+
+/** The administrative operations on the cluster. */
+export interface ClusterControl {
+  /** Removes this node from the cluster and stops the agent. Rejects with `leaving` on timeout. */
+  leave(timeoutMs: number): Promise<Departure>;
+  /** Makes this node the leader. Rejects with `not-elected`. */
+  lead(): Promise<void>;
+  /** Removes a permanently lost node by name or id. With `isForced`, the node is removed even if it is still reachable. */
+  remove(node: string, how: { readonly isForced: boolean }): Promise<Departure>;
+  /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
+  recover(kept: History | null): Promise<Recovered>;
+  /** Null if the cluster has no cluster key. */
+  readonly keys: KeyControl | null;
+}
+
+/** The administrative operations on the cluster key and on join tokens. */
+interface KeyControl {
+  /** Requests a rotation of the cluster key. Resolves with the number of the key that will be replaced. */
+  rotate(): Promise<number>;
+  createToken(limits: {
+    readonly uses: number;
+    readonly ttlMs: number;
+  }): Promise<{ readonly id: string; readonly token: string }>;
+  readonly tokens: {
+    list(): Promise<readonly Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>>[]>;
+    /** Revokes the token with this id or id prefix. Resolves with the full id. */
+    revoke(id: string): Promise<string>;
+  };
+}
+
+export interface ClusterRoutesOptions {
+  readonly control: ClusterControl;
+  /** If omitted, access tokens are disabled. */
+  readonly access?: AccessTokens;
+}
+
+export function addClusterRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
+  addMembershipRoutes(router, api);
+  addKeyRoutes(router, api.control);
+  if (api.access !== undefined) addAccessRoutes(router, api.access);
+}
+
+/** Changing the membership requires more than the writer role. */
+function addMembershipRoutes(router: Router, { control, limits }: RouteContext & ClusterRoutesOptions): void {
+  const local = { POST: "local" } as const;
+  router.route("/cluster/leave", local, async ({ parameters }) => {
+    const { warning } = await control.leave(parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"));
+    return json({ left: true, warning });
+  });
+  router.route("/cluster/lead", local, async () => {
+    await control.lead();
+    return json({ leads: true });
+  });
+  router.route("/cluster/remove", local, async ({ parameters }) => {
+    const node = parameters.text("node");
+    if (!node)
+      throw new TrivetError(
+        "bad-parameter",
+        "Specify the node by name or id, for example /cluster/remove?node=shop-3",
+      );
+    const { nodeId: id, name, warning } = await control.remove(node, { isForced: parameters.flag("force") });
+    return json({ removed: { id, name }, warning });
+  });
+  router.route("/cluster/recover", local, async ({ parameters }) => {
+    const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
+    const { clusterId, backup } = await control.recover(kept);
+    return json({ recovered: { cluster: clusterId, backup } });
+  });
+}
+
+/** Keys and tokens grant access to the cluster, so they require the admin role. */
+function addKeyRoutes(router: Router, control: ClusterControl): void {
+  router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
+    json({ replacing: await requireKeys(control).rotate() }),
+  );
+  router.route("/cluster/tokens", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
+    const keys = requireKeys(control);
+    if (incoming.method !== "POST") {
+      const tokens = await keys.tokens.list();
+      return json({
+        tokens: tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs })),
+      });
+    }
+    const uses = parameters.integer("uses", 1) ?? 1;
+    if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
+    return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
+  });
+  router.route("/cluster/tokens/:id", { DELETE: "admin" }, async ({ target }) =>
+    json({ revoked: await requireKeys(control).tokens.revoke(target.segments.at(-1) ?? "") }),
+  );
+}
+
+function addAccessRoutes(router: Router, access: AccessTokens): void {
+  router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
+    if (incoming.method !== "POST")
+      return json({
+        tokens: (await access.list()).map(({ name, role, topics }) => ({ name, role, topics })),
+      });
+    const name = parameters.text("name") ?? "";
+    const role = parameters.choice("role", ROLES, "reader");
+    return json({
+      name,
+      role,
+      token: await access.create(name, role, parameters.text("topics")?.split(",")),
+    });
+  });
+  router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
+    const name = target.segments.at(-1) ?? "";
+    await access.revoke(name);
+    return json({ revoked: name });
+  });
+}
+
+function requireKeys({ keys }: ClusterControl): KeyControl {
+  if (keys !== null) return keys;
+  throw new TrivetError(
+    "no-cluster-key",
+    "This cluster has no cluster key, so key rotation and join tokens are unavailable. Start its nodes with --key FILE.",
+  );
+}

@@ -1,0 +1,159 @@
+import type { Socket } from "node:net";
+import { writeJson } from "../../../platform/json/write-json.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { areReads } from "../../replica/split-script.ts";
+import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
+import { encodeResults } from "../../store/sql/encode-results.ts";
+import { parseStatements } from "../../store/sql/parse-statements.ts";
+import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
+import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
+import type { QueryString } from "../http/query-string.ts";
+import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
+
+/** The SQL routes, which are compatible with rqlite. */
+
+/** Handles `/db/execute`, `/db/query` and `/db/request`. A `/db/request` that only reads is run as a query. Only `/db/query` allows GET. */
+export function run(
+  api: RouteContext,
+  { incoming, parameters }: ApiRequest,
+  route: "execute" | "query" | "request",
+): Promise<ApiResponse> {
+  const { sql, limits, budget, unsent, clock } = api;
+  refuseUnsupported(parameters);
+  if (route === "execute" && parameters.flag("queue")) return enqueue(api, incoming, parameters);
+  const startMs = clock.nowMs();
+  const transaction = route !== "query" && isTransaction(parameters);
+  const session = route === "query" ? null : parameters.session();
+  const level = parseLevel(parameters);
+  const timeoutMs = Math.min(
+    parseTimeoutMs(parameters, limits, route === "query" ? "queryTimeoutMs" : "requestTimeoutMs"),
+    parseDbTimeoutMs(parameters),
+  );
+  const format = {
+    associative: parameters.flag("associative"),
+    blobArray: parameters.flag("blob_array"),
+    pretty: parameters.flag("pretty"),
+  };
+  const timings = parameters.flag("timings");
+  return budget.run(async (claim) => {
+    // `runRead` checks this too, but checking before the body is read means that a rejected request uses no memory.
+    if (route === "query") unsent.assertCapacityForRead();
+    const json =
+      incoming.method === "POST"
+        ? decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim))
+        : queryInUrl(parameters);
+    const statements = route === "query" ? null : parseStatements(json);
+    // Normally the store encodes a query's results. With `timings` they are encoded here, because the store does not know the total time.
+    const query = { json, format: timings ? null : format };
+    const results = await (statements === null || (route === "request" && areReads(statements))
+      ? runRead(api, () => sql.query(query, { level, timeoutMs, signal: disconnectSignal(incoming.socket) }))
+      : sql.execute(statements, { transaction, session, timeoutMs }));
+    const seconds = timings ? (clock.nowMs() - startMs) / 1000 : undefined;
+    const text = typeof results === "string" ? results : await encodeResults(results, format, clock, seconds);
+    if (typeof text !== "string") unsent.assertCapacityForResult(text.bytes);
+    return jsonText(text);
+  });
+}
+
+/** `POST /db/session` */
+export function openSession(
+  { sql, limits, budget }: RouteContext,
+  { parameters }: ApiRequest,
+): Promise<ApiResponse> {
+  const timeoutMs = parseTimeoutMs(parameters, limits, "requestTimeoutMs");
+  return budget.run(async () => json({ session: await sql.openSession({ timeoutMs }) }));
+}
+
+const UTF8 = new TextDecoder("utf-8", { fatal: true });
+
+function decodeUtf8(body: Uint8Array): string {
+  try {
+    return UTF8.decode(body);
+  } catch (cause) {
+    throw new TrivetError("malformed-json", "The request body is not valid UTF-8.", { cause });
+  }
+}
+
+function queryInUrl(parameters: QueryString): string {
+  const sql = parameters.text("q");
+  if (sql) return JSON.stringify([sql]);
+  throw new TrivetError(
+    "bad-parameter",
+    "A GET query requires the SQL in the q parameter, for example ?q=SELECT+1",
+  );
+}
+
+/** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
+export function catchUp(api: RouteContext, parameters: QueryString): Promise<string | null> {
+  const timeoutMs = parseTimeoutMs(parameters, api.limits, "queryTimeoutMs");
+  const query = { json: '["SELECT 1"]', format: null };
+  return runRead(api, () => api.sql.query(query, { level: "linearizable", timeoutMs })).then(
+    () => null,
+    messageOf,
+  );
+}
+
+/** Caches one disconnect signal per connection, because creating a signal costs more than running a small query. */
+const disconnectSignals = new WeakMap<Socket, AbortSignal>();
+
+function disconnectSignal(client: Socket): AbortSignal {
+  const known = disconnectSignals.get(client);
+  if (known !== undefined) return known;
+  const gone = new AbortController();
+  client.once("close", () => gone.abort());
+  disconnectSignals.set(client, gone.signal);
+  return gone.signal;
+}
+
+/** Queues a write. With `wait`, responds only once the write has been executed or dropped, so an empty write flushes the queue. */
+function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<ApiResponse> {
+  const timeoutMs = parseTimeoutMs(parameters, api.limits, "requestTimeoutMs");
+  parameters.refuse("session", "sessions cannot be combined with the queue parameter");
+  const mustWait = parameters.flag("wait");
+  const transaction = isTransaction(parameters);
+  return api.budget.run(async (claim) => {
+    const body = await readBody(incoming, api.limits.bodyBytesMax, claim);
+    const statements = parseStatements(decodeUtf8(body), mustWait ? 0 : 1);
+    if (statements.some(({ expect }) => expect !== undefined)) {
+      const message =
+        'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';
+      throw new TrivetError("bad-parameter", message);
+    }
+    const { number, done } = api.queue.add(statements, body.byteLength, { transaction });
+    if (mustWait) await withDeadline(api.clock, timeoutMs, done);
+    return jsonText(writeJson({ results: [], sequence_number: number }));
+  });
+}
+
+/**
+ * Rejects the unimplemented rqlite parameters that would change the response. These other rqlite parameters have no effect in Trivet and
+ * are ignored: `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
+ */
+function refuseUnsupported(parameters: QueryString): void {
+  parameters.refuse("qualify_columns", "name the columns with AS");
+  parameters.refuse("raft_index", "use a session, or the default read level, to see your own writes");
+  parameters.refuse("vtypes", "use typeof(column) to get the type of each value");
+  parameters.choice("errors", ["v1"], "v1");
+}
+
+/** Parses `db_timeout`, where zero means no limit. rqlite applies it to the time in the database; here it bounds the whole request. */
+function parseDbTimeoutMs(parameters: QueryString): number {
+  const none = Number.MAX_SAFE_INTEGER;
+  const given = parameters.text("db_timeout");
+  return given === undefined || /^0[a-z]*$/.test(given)
+    ? none
+    : parameters.durationMs("db_timeout", none, none);
+}
+
+/** Parses the read consistency level. The default is linearizable, whereas rqlite's default is weak. */
+function parseLevel(parameters: QueryString): ReadLevel {
+  const level = parameters.choice("level", [...READ_LEVELS, "auto"], "linearizable");
+  // A weak read goes to the leader, so it satisfies any `freshness` bound.
+  const isWeak = level === "auto" || (level === "none" && parameters.text("freshness") !== undefined);
+  return isWeak ? "weak" : level;
+}
+
+/** `atomic` is rqlite's old name for `transaction`, and some clients still send it. */
+function isTransaction(parameters: QueryString): boolean {
+  return parameters.flag("transaction") || parameters.flag("atomic");
+}

@@ -1,0 +1,155 @@
+import {
+  createCipheriv,
+  createDecipheriv,
+  createPrivateKey,
+  createPublicKey,
+  createSecretKey,
+  diffieHellman,
+  generateKeyPairSync,
+  type KeyObject,
+} from "node:crypto";
+import { derive, importPublicKey } from "../../../platform/identity-key.ts";
+import { invariant } from "../../../platform/invariant.ts";
+
+export const CLUSTER_KEY_BYTES = 32;
+const ID_BYTES = 16;
+
+/** A secret that only the nodes of a cluster share. */
+export interface ClusterKey {
+  /** Increases with each key rotation. */
+  readonly number: number;
+  /** 32 random bytes. */
+  readonly secret: Uint8Array;
+}
+
+/** The currently valid cluster keys. During a rotation, both the old and the new key are valid. */
+export interface KeyRing {
+  /** The keys accepted for decryption. */
+  readonly keys: readonly ClusterKey[];
+  /** The number of the key used for encryption. It must be in `keys`. */
+  readonly inUse: number;
+  /** The IDs of revoked nodes, which are ignored even if they have a valid key. */
+  readonly revoked: readonly string[];
+}
+
+export function ringOf(secret: Uint8Array): KeyRing {
+  return { keys: [{ number: 1, secret }], inUse: 1, revoked: [] };
+}
+
+/**
+ * The key ring of an agent that has no cluster key. It exists so that all agents can use the same protocol. Its key is publicly known and
+ * protects nothing, so the settings confine such an agent to loopback. A node with a cluster key never accepts this key.
+ */
+export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
+
+/** Returns a 16-byte ID that identifies a key without revealing anything about it. */
+export function keyIdOf(secret: Uint8Array): Buffer {
+  return derive(secret, [], ["key id"], ID_BYTES);
+}
+
+/** The prefixes that turn a raw 32-byte X25519 key (RFC 7748) into DER. Two processes use such keys to agree on a shared secret. */
+const SPKI_HEAD = Buffer.from("302a300506032b656e032100", "hex");
+const PKCS8_HEAD = Buffer.from("302e020100300506032b656e04220420", "hex");
+
+export interface AgreementKey {
+  readonly privateKey: KeyObject;
+  readonly publicKey: Buffer;
+}
+
+/** Generates a key from the operating system's randomness. The key is never stored. */
+export function newAgreementKey(): AgreementKey {
+  return withPublicKey(generateKeyPairSync("x25519").privateKey);
+}
+
+export function agreementKeyOf(scalar: Uint8Array): AgreementKey {
+  const key = Buffer.concat([PKCS8_HEAD, scalar]);
+  return withPublicKey(createPrivateKey({ key, type: "pkcs8", format: "der" }));
+}
+
+/** Returns the shared secret. Returns null if `other` is not a valid key, or is a weak key that would make the secret predictable. */
+export function agree(own: AgreementKey, other: Uint8Array): Buffer | null {
+  if (other.length !== own.publicKey.length) return null;
+  try {
+    return diffieHellman({ privateKey: own.privateKey, publicKey: importPublicKey("X25519", other) });
+  } catch {
+    // OpenSSL rejects an all-zero secret, and reports that only by throwing (RFC 7748, 6.1).
+    return null;
+  }
+}
+
+function withPublicKey(privateKey: KeyObject): AgreementKey {
+  const spki = createPublicKey(privateKey).export({ type: "spki", format: "der" });
+  return { privateKey, publicKey: spki.subarray(SPKI_HEAD.length) };
+}
+
+const CIPHER = "aes-256-gcm";
+export const CIPHER_KEY_BYTES = 32;
+const NONCE_BYTES = 12;
+/** The size of the counter at the end of the nonce. The bytes before it are zero. */
+const NUMBER_BYTES = 6;
+const TAG_BYTES = 16;
+
+/**
+ * The only place that encrypts. Reusing a nonce with the same key would reveal both plaintexts and allow forgery (NIST SP 800-38D, 8). Two
+ * rules prevent that:
+ * - Each encryptor's owner generates a fresh `AgreementKey`, and derives all encryption keys from it. So no other process encrypts with
+ *   those keys, even if the agent restarts, the data directory is cloned, the clock changes or a backup is restored.
+ * - The nonce is a counter over all packets that the encryptor encrypts, regardless of the key.
+ *
+ * An `AgreementKey` must therefore not come from the injected `Random`, whose output can be replayed. The two rules fail only if a virtual
+ * machine is rolled back together with its memory, because the counter then repeats.
+ */
+export class Encryptor {
+  #number = 0;
+
+  /** Returns `[header, nonce, ciphertext, tag]`. `key` must be derived from everything in the header. */
+  encrypt(key: KeyObject, header: Uint8Array, plain: Uint8Array): Buffer {
+    const number = ++this.#number;
+    invariant(number < 2 ** (8 * NUMBER_BYTES), "no number is left to encrypt with");
+    const start = header.length + NONCE_BYTES;
+    const end = start + plain.length;
+    const packet = Buffer.allocUnsafe(end + TAG_BYTES);
+    packet.set(header);
+    packet.fill(0, header.length, start - NUMBER_BYTES);
+    packet.writeUIntBE(number, start - NUMBER_BYTES, NUMBER_BYTES);
+    const cipher = createCipheriv(CIPHER, key, packet.subarray(header.length, start));
+    packet.set(cipher.update(plain), start);
+    cipher.final();
+    packet.set(cipher.getAuthTag(), end);
+    return packet;
+  }
+}
+
+/** Decrypts a packet whose header has `headerBytes` bytes. Returns null if authentication fails. */
+export function decrypt(key: KeyObject, headerBytes: number, packet: Buffer): Buffer | null {
+  const start = headerBytes + NONCE_BYTES;
+  const end = packet.length - TAG_BYTES;
+  if (end < start) return null;
+  // Require the full tag length, because a shorter tag would be easier to guess.
+  const decipher = createDecipheriv(CIPHER, key, packet.subarray(headerBytes, start), {
+    authTagLength: TAG_BYTES,
+  });
+  decipher.setAuthTag(packet.subarray(end));
+  const plain = decipher.update(packet.subarray(start, end));
+  // Turn off stack traces, because anyone can make `final` throw, and capturing a trace takes several times as long as decrypting.
+  const { stackTraceLimit } = Error;
+  Error.stackTraceLimit = 0;
+  try {
+    decipher.final();
+    return plain;
+  } catch {
+    // The only possible error is a tag mismatch.
+    return null;
+  } finally {
+    Error.stackTraceLimit = stackTraceLimit;
+  }
+}
+
+/** Like `derive`, but returns a key for `Encryptor.encrypt` and `decrypt`. */
+export function deriveKey(
+  secret: Uint8Array,
+  salts: readonly Uint8Array[],
+  purpose: readonly string[],
+): KeyObject {
+  return createSecretKey(derive(secret, salts, purpose, CIPHER_KEY_BYTES));
+}

@@ -1,0 +1,163 @@
+import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import type { Clock } from "../../../platform/clock.ts";
+import { bool } from "../../../platform/codec.ts";
+import type { ErrorCode } from "../../../platform/errors.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Peer } from "../../bus/mesh/peer-table.ts";
+import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
+import { neverVotes, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
+import { retryConflict } from "../../replica/objects-service.ts";
+import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
+import type { AgentStatus } from "../view/agent-status.ts";
+import { peersIn } from "../view/presence.ts";
+import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
+import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
+
+/**
+ * A node leaves its cluster permanently in three steps:
+ * 1. It sends `cluster/leave`. The leader marks it as leaving, and the planner moves its roles to other nodes.
+ * 2. It repeats the request until the leader responds that the cluster no longer relies on it.
+ * 3. It quarantines its data and exits.
+ *
+ * If the node is interrupted, it stays marked as leaving. It can then repeat the request to finish, or join again to clear the mark.
+ */
+export const LEAVE = "cluster/leave";
+
+const RETRY_MS = 500;
+
+interface LeaverOptions extends MemberRequester {
+  /** This node's planner, which is used while this node is the leader. */
+  readonly planner: ClusterPlanner | null;
+  /** False if this member has stopped while it was waiting to leave. */
+  readonly isPresent: () => boolean;
+  readonly clock: Clock;
+}
+
+/**
+ * Repeats the leave request until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot
+ * leave, and with `no-cluster` if it is no longer a member. Also rejects when the signal aborts.
+ */
+export function untilReleased(options: LeaverOptions): Promise<void> {
+  return retry(options, RETRY_MS, async () => {
+    if (!options.isPresent())
+      throw new TrivetError("no-cluster", "This node's membership changed while it was leaving. Try again.");
+    return (await (options.leadership.isLeader ? releaseHere : requestLeave)(options)) ? undefined : AGAIN;
+  });
+}
+
+/** Handles this node's own leave request while it is the leader. The node remains the leader until another node takes over. */
+async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
+  try {
+    return await requirePlanner(planner).release(nodeId);
+  } catch (error) {
+    if (!isTrivetError(error) || isFinal(error.code)) throw error;
+    return false;
+  }
+}
+
+async function requestLeave(options: LeaverOptions): Promise<boolean> {
+  const response = await sendToLeader(options, LEAVE, options.memberId);
+  if (response.kind === "refused") {
+    const { code, reason } = response;
+    if (code !== null && isFinal(code)) throw new TrivetError(code, reason);
+    return false;
+  }
+  return bool.decode(response.body);
+}
+
+/** True if the leader will never release this node. Any other refusal may be temporary. */
+function isFinal(code: ErrorCode): boolean {
+  return code === "last-node" || code === "members-fixed";
+}
+
+/** A node that has left or was removed. */
+export interface Departure {
+  readonly nodeId: string;
+  readonly name: string;
+  /** See `warnOfDeparture`. */
+  readonly warning: string | null;
+}
+
+/** Returns a warning for the operator if the cluster has only one voter without the node `nodeId`. Otherwise returns null. */
+export function warnOfDeparture(
+  nodeId: string,
+  { node, cluster, members }: AgentStatus,
+  ownNote: ScoreNote,
+  peers: ReadonlyMap<string, Peer>,
+): string | null {
+  const voters = members.filter(({ role }) => role !== "learner");
+  // A standby that is ineligible can still be the third voter, but an ineligible spare gets no replica.
+  const couldVote = (id: string, note: ScoreNote): boolean =>
+    members.some((each) => each.nodeId === id) ? !neverVotes(note) : note.ineligible.length === 0;
+  const others = peersIn(peers, cluster.id ?? "").filter((peer) =>
+    couldVote(peer.nodeId, parseScoreNote(peer.presence.extra?.["placement"])),
+  );
+  const remaining = new Set([...voters, ...others].map((each) => each.nodeId));
+  if (couldVote(node.id, ownNote)) remaining.add(node.id);
+  remaining.delete(nodeId);
+  if (remaining.size >= HA_VOTERS) return null;
+  return "Fewer than three boxes can vote now, so the cluster continues with one voter, and stops if that box fails. High availability returns with the third box.";
+}
+
+/** The shortest ID prefix that selects a node. A shorter one could match by accident. */
+const PREFIX_MIN = 4;
+
+/**
+ * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
+ * node returns, it joins as a new node, and needs the new cluster key if the cluster has one.
+ *
+ * A node that is still running, such as a compromised one, can only be removed by force. That requires a cluster key, and works without the
+ * node's cooperation.
+ *
+ * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
+ */
+export async function removeNode(
+  wanted: string,
+  cluster: {
+    readonly nodes: Pick<ClusterNodes, "list" | "get" | "expel">;
+    readonly peers: ReadonlyMap<string, Pick<Peer, "up">>;
+    readonly ownNodeId: string;
+    /** Makes the cluster ignore the node's messages, and resolves with false if that is impossible. Set only for a forced removal. */
+    readonly silence: ((nodeId: string) => Promise<boolean>) | null;
+  },
+): Promise<ClusterNode> {
+  const { nodes, peers, ownNodeId, silence } = cluster;
+  const known = await nodes.list();
+  const found = known.filter(({ nodeId, name }) => nodeId === wanted || name === wanted);
+  const isPrefix = found.length === 0 && wanted.length >= PREFIX_MIN;
+  if (isPrefix) found.push(...known.filter(({ nodeId }) => nodeId.startsWith(wanted)));
+  const [node] = found;
+  if (node === undefined) throw unknownNode(wanted, known);
+  if (found.length > 1) throw ambiguousNode(wanted, found);
+  const isOwn = node.nodeId === ownNodeId;
+  const isThere = isOwn || peers.get(node.nodeId)?.up === true;
+  if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
+  // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.
+  await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
+  return node;
+}
+
+function unknownNode(wanted: string, known: readonly ClusterNode[]): TrivetError {
+  return new TrivetError(
+    "unknown-node",
+    `The cluster has no node named ${JSON.stringify(wanted)}. Known nodes: ${known.map(describe).join(", ") || "none"}.`,
+  );
+}
+
+function ambiguousNode(wanted: string, found: readonly ClusterNode[]): TrivetError {
+  return new TrivetError(
+    "ambiguous-node",
+    `${JSON.stringify(wanted)} is ambiguous: it matches ${found.map(describe).join(" and ")}. Use a longer id prefix.`,
+  );
+}
+
+function nodeAlive(node: ClusterNode): TrivetError {
+  return new TrivetError(
+    "node-alive",
+    `${describe(node)} is running and would rejoin immediately. Run \`trivet leave\` on it instead. If it is compromised, add --force (requires a cluster key).`,
+  );
+}
+
+function describe({ name, nodeId }: ClusterNode): string {
+  return name === "" ? nodeId : `${name} (${nodeId.slice(0, 8)})`;
+}

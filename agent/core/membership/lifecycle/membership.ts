@@ -1,0 +1,412 @@
+import { Waiters } from "../../../platform/async/waiters.ts";
+import { pause } from "../../../platform/clock.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { ScoreCard } from "../../placement/score-note.ts";
+import { routedDatastore, type Servers } from "../../replica/datastore.ts";
+import { Deadline } from "../../replica/deadline.ts";
+import type { KvService } from "../../replica/kv-service.ts";
+import type { ObjectsService } from "../../replica/objects-service.ts";
+import { clusterDatabase } from "../../replica/services/cluster-database.ts";
+import { createServices } from "../../replica/services/services.ts";
+import { stopping } from "../../replica/sql-errors.ts";
+import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
+import type { StreamService } from "../../replica/stream-service.ts";
+import type { JoinToken } from "../../security/keys/join-tokens.ts";
+import { KeyManager } from "../../security/keys/key-manager.ts";
+import { changeFilter } from "../change-filter.ts";
+import { announcedSize, isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
+import { ClusterNodes } from "../controller/cluster-nodes.ts";
+import { requirePlanner } from "../controller/cluster-planner.ts";
+import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../controller/leave.ts";
+import { takeLead } from "../controller/membership-controller.ts";
+import type { Damage } from "../data/open-storage.ts";
+import { allMembers, findIncarnations } from "../member-sets.ts";
+import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
+import { type Condition, findConditions } from "../view/conditions.ts";
+import { describeHealth } from "../view/health.ts";
+import { announcedResources, buildPresence } from "../view/presence.ts";
+import type { Services } from "../view/service.ts";
+import { buildStatus } from "../view/status.ts";
+import type { Member } from "./member.ts";
+import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
+import { type History, type Recovered, Recovery } from "./recovery.ts";
+
+/** The interval at which this node checks its state for changes. Conditions such as a stuck database arise without any event. */
+const TICK_MS = 1_000;
+
+/** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
+const DISCOVERY_MS = 10_000;
+
+/** The longest that a forced removal waits for this node to start ignoring the removed node. Only a slow disk causes a wait. */
+const SILENCE_MS_MAX = 5_000;
+const SILENCE_POLL_MS = 50;
+
+interface MembershipOptions extends NodeLifecycleOptions {
+  readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
+  readonly clusterName: string;
+  /** The join token that this node was started with, if any. */
+  readonly token: JoinToken | null;
+  readonly scoreCard: Pick<ScoreCard, "report" | "note">;
+  /** URLs at which others reach the broker of this node. */
+  readonly brokers: () => readonly string[];
+  /** Called when the node has left its cluster permanently, so the agent can exit. */
+  readonly onLeft: () => void;
+  /** Services may be added until `start`. */
+  readonly services: Services;
+}
+
+/** This node's interface to its cluster: the status, the data services, and the operator's membership commands. */
+export class Membership {
+  /** The data services below use the local replica or another node's. Without a cluster, a request waits for one until its deadline. */
+  readonly sql: SqlService;
+  readonly objects: ObjectsService;
+  readonly kv: KvService;
+  readonly stream: StreamService;
+  readonly database: DatabaseService;
+  readonly #options: MembershipOptions;
+  readonly #lifecycle: NodeLifecycle;
+  readonly #recovery: Recovery;
+  readonly #waiters: Waiters;
+  /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
+  readonly #otherClustersMs = new Map<string, number | null>();
+  /** Null without a cluster key. */
+  readonly keys: KeyManager | null;
+  /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
+  names: ReadonlyMap<string, string> = new Map();
+  #leaving: Promise<Departure> | null = null;
+  #isCheckingSuccessor = false;
+  #hasLeader = false;
+
+  constructor(options: MembershipOptions) {
+    this.#options = options;
+    const { scope, clock, diskWatch } = options;
+    this.#waiters = new Waiters(clock);
+    scope.defer(() => this.#waiters.fail(stopping()));
+    const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
+    ({
+      sql: this.sql,
+      objects: this.objects,
+      kv: this.kv,
+      stream: this.stream,
+    } = createServices(datastore, clock));
+    const others = () => announcedResources(options.bus.peers().values(), options.data.clusterId);
+    this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
+    this.#lifecycle = new NodeLifecycle(options, () => {
+      this.#waiters.changed();
+      this.#announce();
+    });
+    this.#recovery = new Recovery({ ...options, lifecycle: this.#lifecycle });
+    const { keys, clusterName: cluster, data } = options;
+    this.keys =
+      keys &&
+      new KeyManager({
+        ...options,
+        keys,
+        cluster,
+        objects: this.objects,
+        clusterId: () => data.clusterId,
+        onChange: () => this.#announce(),
+      });
+  }
+
+  /** Resumes, founds or joins a cluster. Resolves once the node is a member. Rejects with `stopping` if the scope closes first. */
+  async start(): Promise<void> {
+    await this.#followHost();
+    const begun = this.#lifecycle.begin();
+    // Start ticking only after calling `begin`, because a tick may cancel the attempt that `begin` starts.
+    const hasWork = changeFilter(this.#options.clock);
+    this.#options.scope.every(TICK_MS, () => this.#tick(hasWork), "now");
+    await begun;
+  }
+
+  /** The running member. Null if there is none, or if it is about to stop because its data is damaged. */
+  get #present(): Member | null {
+    const { member, damage } = this.#lifecycle;
+    return damage === null ? member : null;
+  }
+
+  /** Builds the status from local knowledge, without waiting. */
+  status(conditions = this.#conditions()): AgentStatus {
+    const { node, clusterName, expect, data, bus, services } = this.#options;
+    return buildStatus({
+      node: { ...node, ...services.urls },
+      identity: { id: data.identity.nodeId, memberId: data.memberId },
+      uptimeMs: this.#lifecycle.upMs,
+      clusterName,
+      clusterId: data.clusterId,
+      expect,
+      size: this.#present?.openCluster?.size ?? announcedSize(bus.peers(), data.clusterId),
+      conditions,
+      etcdSize: this.#lifecycle.member?.etcdSize,
+      replica: this.#present?.replica.status() ?? null,
+      peers: bus.peers(),
+      names: this.names,
+      awayMs: (nodeId) => bus.awayMs(nodeId),
+      decision: this.#present?.planner?.decision ?? [],
+      links: bus.links(),
+      keyMismatches: bus.keyMismatches(),
+      keys: this.keys?.status ?? null,
+    });
+  }
+
+  /** Builds the score report from local knowledge, without waiting. */
+  score(): AgentScore {
+    const { node, data, scoreCard } = this.#options;
+    return { node: { id: data.identity.nodeId, name: node.name }, ...scoreCard.report };
+  }
+
+  /** Transfers leadership before the API closes, so that no write has to wait for an election. */
+  async handOver(): Promise<void> {
+    await this.#lifecycle.member?.handOver();
+  }
+
+  /**
+   * Leaves the cluster permanently. Once other nodes have taken over and the data is quarantined, calls `onLeft` and resolves. Rejects with
+   * `last-node`, `members-fixed`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
+   * keeps trying in the background.
+   */
+  leave(timeoutMs: number): Promise<Departure> {
+    this.#leaving ??= this.#leave().catch((error: unknown) => {
+      this.#leaving = null;
+      throw error;
+    });
+    return new Deadline(this.#options.clock, timeoutMs).race(this.#leaving, stillLeaving);
+  }
+
+  /** Makes this node the leader. Rejects with `not-elected` or `no-cluster`. */
+  async lead(): Promise<void> {
+    await takeLead(this.#asRequester());
+  }
+
+  /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
+  async remove(node: string, { isForced }: { readonly isForced: boolean }): Promise<Departure> {
+    const { bus, data, clock } = this.#options;
+    if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
+    const nodes = new ClusterNodes(this.objects);
+    const silence = async (nodeId: string): Promise<boolean> => {
+      if (!(await nodes.silence(nodeId))) return false;
+      // Wait until the silenced node appears to be down. Otherwise the planner would recreate its record after the removal.
+      const deadline = new Deadline(clock, SILENCE_MS_MAX);
+      while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
+        await pause(clock, SILENCE_POLL_MS, this.#options.scope.signal);
+      return true;
+    };
+    const ownNodeId = data.identity.nodeId;
+    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isForced ? silence : null };
+    const { nodeId, name } = await removeNode(node, cluster);
+    return { nodeId, name, warning: this.#warnOfDeparture(nodeId) };
+  }
+
+  /**
+   * Recovers from a lost quorum: the cluster continues with this node's data and no other member. Returning nodes join as new members. The
+   * data is backed up first. Rejects with `not-lost` while a majority of the voters is online. May also reject with `no-cluster`, `damaged`
+   * or an error from `Recovery.run`.
+   *
+   * If this node's log conflicts with the leader's, `kept` must select the history to keep, or the call rejects with `two-histories`.
+   */
+  async recover(kept: History | null): Promise<Recovered> {
+    const { clusterId } = this.#options.data;
+    const { damage } = this.#lifecycle;
+    if (damage !== null) throw damaged(damage);
+    if (clusterId === null || this.#present === null) throw noCluster();
+    if (this.#present.replica.state.fault === "forked") {
+      if (kept === null) throw await this.#recovery.twoHistories();
+      return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.adoptOthers(clusterId);
+    }
+    const { failuresTolerated, health } = this.status().cluster;
+    if (failuresTolerated >= 0 || kept === "others") throw notLost(health);
+    return this.#recovery.run(clusterId, false);
+  }
+
+  async #leave(): Promise<Departure> {
+    const { data, keys, clock, random, logger, services, onLeft } = this.#options;
+    const requester = this.#asRequester();
+    const { member, clusterId } = requester;
+    // With manual placement a node cannot leave. Throw `members-fixed` now, before the services move any pod.
+    const planner = requirePlanner(member.planner);
+    const isPresent = (): boolean => this.#present === member;
+    const release = () => untilReleased({ ...requester, planner, isPresent, clock });
+    const quarantineData = async (): Promise<void> => {
+      await keys?.forgetHost();
+      const quarantine = await data.beginIncarnation(random, { leavesCluster: true });
+      const message = "This node has left its cluster. Stopping the agent.";
+      logger.log("info", message, { cluster: clusterId, quarantine });
+    };
+    const warning = this.#warnOfDeparture(requester.nodeId);
+    await services.leaveWith(() => this.#lifecycle.leave(release, quarantineData));
+    onLeft();
+    return { nodeId: requester.nodeId, name: this.#options.node.name, warning };
+  }
+
+  #warnOfDeparture(nodeId: string): string | null {
+    const { bus, scoreCard } = this.#options;
+    return warnOfDeparture(nodeId, this.status(), scoreCard.note, bus.peers());
+  }
+
+  /** Returns the options for sending a request to this member's leader. Throws `no-cluster` if no member is running. */
+  #asRequester() {
+    const { data, bus, scope } = this.#options;
+    const { clusterId, memberId, identity } = data;
+    const member = this.#present;
+    if (clusterId === null || member === null) throw noCluster();
+    const { leadership } = member.replica;
+    return { bus, nodeId: identity.nodeId, clusterId, memberId, member, leadership, signal: scope.signal };
+  }
+
+  /** Moves this node to the cluster that issued its join token, and quarantines the node's old data. */
+  async #followHost(): Promise<void> {
+    const { data, keys, random, logger } = this.#options;
+    const host = keys?.host ?? null;
+    if (host === null || !isOtherThan(data.clusterId, host)) return;
+    const left = data.clusterId;
+    const quarantine = await data.beginIncarnation(random, { leavesCluster: true, follows: host });
+    const message =
+      "Switching to the cluster that issued the join token. This node's old data was quarantined.";
+    logger.log("warn", message, { cluster: host, left, quarantine });
+  }
+
+  /** Moves this node to another cluster if a recovery has replaced its current cluster, or if `NodeLifecycle.isOrphan` is true. */
+  async #maybeFollow(): Promise<void> {
+    const { data, bus, random, logger } = this.#options;
+    if (data.clusterId === null || this.#isCheckingSuccessor) return;
+    const successor = reachableSuccessor(bus.peers(), data.clusterId);
+    if (successor !== null) {
+      // Presence may be stale, so wait for a quorum of the recovered cluster to respond before this node quarantines its data.
+      this.#isCheckingSuccessor = true;
+      const hasQuorum = await this.#lifecycle.isExpendable(successor).finally(() => {
+        this.#isCheckingSuccessor = false;
+      });
+      if (!hasQuorum) return;
+      const why = "The cluster was recovered on another node. Joining the recovered cluster.";
+      await this.#lifecycle.change(why, async () => {
+        const quarantine = await data.beginIncarnation(random, { leavesCluster: true, follows: successor });
+        logger.log("warn", "Quarantined this node's old data.", { successor, quarantine });
+      });
+    } else if (this.#lifecycle.isOrphan) await this.#lifecycle.clusterEnded();
+  }
+
+  /** Null while this node cannot serve requests. */
+  get #servers(): Servers | null {
+    return this.#lifecycle.damage === null && !this.#options.scope.isClosed ? this.#lifecycle.servers : null;
+  }
+
+  /** Resolves once the node belongs to a cluster. */
+  async #whenServed(deadline: Deadline): Promise<Servers> {
+    const { damage } = this.#lifecycle;
+    if (damage !== null) throw damaged(damage);
+    await this.#waiters.until(
+      () => this.#lifecycle.member !== null,
+      deadline.remainingMs,
+      () =>
+        new TrivetError(
+          "no-leader",
+          `The request was not executed: ${describeHealth(this.status().cluster)}`,
+        ),
+    );
+    const { servers } = this.#lifecycle;
+    if (servers === null) throw stopping();
+    return servers;
+  }
+
+  /** Announces this node's state, and reacts to the other nodes' state. Skips most ticks while there is a leader and nothing changes. */
+  #tick(hasWork: (inputs: string) => boolean): void {
+    const { bus, data, scope, logger } = this.#options;
+    const own = this.#ownState();
+    if (!hasWork(JSON.stringify([this.#present?.version, own])) && this.#hasLeader) return;
+    this.#announce(own);
+    this.keys?.tick(this.#hasLeader);
+    warnOfOtherClusters(this.#options, bus.peers(), data.clusterId, this.#otherClustersMs);
+    this.#recordMembers().catch((error: unknown) => {
+      // The disk may be full. The next tick retries.
+      logger.log("debug", "Failed to save the membership state.", { reason: error });
+    });
+    scope.spawn(this.#maybeFollow());
+  }
+
+  /** Saves whether the cluster has other members, because the next start may be unable to read the log. Also prunes quarantined data. */
+  async #recordMembers(): Promise<void> {
+    const { data } = this.#options;
+    const { member } = this.#lifecycle;
+    const status = member?.replica.status();
+    if (status === undefined) return;
+    const members = allMembers(status);
+    if (members.length > 0) await data.recordOtherMembers(members.some((each) => each !== data.memberId));
+    // The rejoin is complete once this node's previous member ID has left the configuration.
+    const ours = findIncarnations(status, data.identity.nodeId);
+    if (ours.length === 1 && ours[0] === data.memberId) await data.finishRejoin();
+    if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.pruneQuarantine();
+  }
+
+  /** Builds the status, passes it to the services, and announces this node's presence. */
+  #announce({ conditions, ...announced } = this.#ownState()): void {
+    const { bus, services } = this.#options;
+    const status = this.status(conditions);
+    this.#hasLeader = status.raft.leader !== null;
+    services.onStatus(status, conditions);
+    bus.announce(buildPresence(status, conditions, announced));
+  }
+
+  #ownState() {
+    const { scoreCard, data, keys, services } = this.#options;
+    return {
+      placement: scoreCard.note,
+      cluster: this.#present?.openCluster ?? null,
+      isAbsent: data.clusterId !== null && this.#present === null,
+      keys: keys?.report ?? null,
+      founding: this.#lifecycle.foundingIntent,
+      services: services.presence(),
+      conditions: this.#conditions(),
+    };
+  }
+
+  #conditions(): readonly Condition[] {
+    const { data, diskWatch, bus, services } = this.#options;
+    const { member, damage } = this.#lifecycle;
+    const own = findConditions({
+      duplicate: bus.duplicate,
+      damage,
+      isRejoining: data.isRejoining,
+      disk: diskWatch,
+      replica: member?.replica.status() ?? null,
+      time: member?.time ?? null,
+      exceededQuota: member?.exceededQuota ?? null,
+    });
+    return [...own, ...services.conditions()];
+  }
+}
+
+function damaged({ error, waitsFor }: Damage): TrivetError {
+  return new TrivetError(
+    "damaged",
+    `The request was not executed: this node has corrupt data and is waiting for a snapshot (${waitsFor}). Use another node.`,
+    { cause: error },
+  );
+}
+
+function justStarted(): TrivetError {
+  return new TrivetError(
+    "busy",
+    "This node has just started and is still discovering the others. Nothing was changed. Try again in a few seconds.",
+  );
+}
+
+function noCluster(): TrivetError {
+  return new TrivetError(
+    "no-cluster",
+    "This node is not active in a cluster. Nothing was changed. See `trivet status`.",
+  );
+}
+
+function notLost(health: string): TrivetError {
+  return new TrivetError(
+    "not-lost",
+    `No recovery is needed: a majority of the voters is online (${health}). Nothing was changed.`,
+  );
+}
+
+function stillLeaving(): TrivetError {
+  return new TrivetError(
+    "leaving",
+    "The node is still handing over its data, and will stop automatically when done. Run the command again to keep waiting.",
+  );
+}

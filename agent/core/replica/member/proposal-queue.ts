@@ -1,0 +1,98 @@
+import type { Clock, Timer } from "../../../platform/clock.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { Deadline } from "../deadline.ts";
+
+/** Requests are rejected this long before their deadline, so that the caller gets a definite error before its own timeout fires. */
+const MARGIN_MS = 3;
+
+/** How long a request with this deadline may still wait in the queue. */
+export function msToEnter(deadline: Deadline): number {
+  return Math.max(0, deadline.remainingMs - MARGIN_MS);
+}
+
+/** The reasons why the log cannot take more writes. */
+const BRAKES = {
+  snapshot: "The Raft log is full until another node has received a snapshot",
+  database: "The leader's database is still applying earlier writes",
+  majority: "A quorum has not yet stored earlier writes",
+};
+export type Brake = keyof typeof BRAKES;
+
+interface ProposalQueueOptions {
+  readonly clock: Clock;
+  /** Returns why the log cannot take more writes, or null. Used for the error message when a request times out. */
+  readonly brake: () => Brake | null;
+}
+
+interface Waiting<Result> {
+  readonly sinceMs: number;
+  readonly timer: Timer;
+  readonly resolve: (result: Result) => void;
+  readonly reject: (error: unknown) => void;
+}
+
+/** Requests that wait to enter the leader's log, in order of arrival. A request is rejected if it is still waiting at its deadline. */
+export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
+  readonly #options: ProposalQueueOptions;
+  readonly #waiting = new Map<Request, Waiting<Result>>();
+
+  constructor(options: ProposalQueueOptions) {
+    this.#options = options;
+  }
+
+  get size(): number {
+    return this.#waiting.size;
+  }
+
+  /** Iterates over the waiting requests, oldest first. The iterator also yields requests that are added during the iteration. */
+  requests(): IterableIterator<Request> {
+    return this.#waiting.keys();
+  }
+
+  /** How long the oldest request other than `except` has waited, in milliseconds. 0 if there is none. */
+  waitedMs(except: Request): number {
+    for (const [request, { sinceMs }] of this.#waiting)
+      if (request !== except) return this.#options.clock.nowMs() - sinceMs;
+    return 0;
+  }
+
+  /** Queues a request. The promise settles when `settle` or `reject` is called for it, or rejects with `store-busy` at its deadline. */
+  add(request: Request): Promise<Result> {
+    const { clock, brake } = this.#options;
+    return new Promise((resolve, reject) => {
+      const timer = clock.setTimer(msToEnter(request.deadline), () =>
+        this.reject(request, timedOut(brake())),
+      );
+      this.#waiting.set(request, { sinceMs: clock.nowMs(), timer, resolve, reject });
+    });
+  }
+
+  /** Dequeues the request and settles it with the outcome of `enter`. Returns false if `enter` throws or the request was not queued. */
+  settle(request: Request, enter: () => Result): boolean {
+    const waiting = this.#take(request);
+    try {
+      waiting?.resolve(enter());
+      return waiting !== undefined;
+    } catch (error) {
+      waiting?.reject(error);
+      return false;
+    }
+  }
+
+  reject(request: Request, error: unknown): void {
+    this.#take(request)?.reject(error);
+  }
+
+  #take(request: Request): Waiting<Result> | undefined {
+    const waiting = this.#waiting.get(request);
+    waiting?.timer.cancel();
+    this.#waiting.delete(request);
+    return waiting;
+  }
+}
+
+export function timedOut(brake: Brake | null): TrivetError {
+  const advice =
+    brake === null ? "Increase the timeout, or try again later" : `${BRAKES[brake]}. Try again later`;
+  return new TrivetError("store-busy", `The write timed out and was not applied. ${advice}.`);
+}

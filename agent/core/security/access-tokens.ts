@@ -1,0 +1,202 @@
+import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
+import type { Context } from "../../platform/async/context.ts";
+import { type Codec, json, list, object, optional, text } from "../../platform/codec.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { ObjectMirror } from "../replica/object-mirror.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import { isTopicFilter } from "../replica/topic-filter.ts";
+
+/** Each valid access token is stored as an object of this kind, under the token's name, with an empty namespace and a JSON body. */
+const KIND = "access";
+const NAMESPACE = "";
+const TIMEOUT_MS = 5_000;
+/** The number of tokens is limited because every node keeps them all in memory. */
+const TOKENS_MAX = 200;
+/** The limit for listing tokens. It exceeds `TOKENS_MAX`, because concurrent requests can create a few tokens too many. */
+const LISTED_MAX = 2 * TOKENS_MAX;
+
+/** The stored form of a token. It does not contain the secret. */
+interface RecordedAccess {
+  readonly name: string;
+  readonly role: TokenRole;
+  /** See `hashAccessToken`. */
+  readonly hash: string;
+  /** If present, the token works only for MQTT, and only on the topics that match one of these filters. */
+  readonly topics?: readonly string[] | undefined;
+}
+
+/** The role is not validated, since a later release may add roles. See `includesRole`. */
+const ACCESS_BODY = json(
+  object({ role: text as Codec<TokenRole>, hash: text, topics: optional(list(text)) }),
+);
+
+type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
+type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
+
+interface AccessTokensOptions extends Pick<Context, "scope" | "logger"> {
+  readonly objects: Pick<ObjectsService, "list" | "write" | "changes">;
+  /** Returns the id of this node's current cluster. */
+  readonly clusterId: () => string | null;
+}
+
+/** The cluster's access tokens. They are mirrored in memory, so authorizing a request needs no other node. */
+export class AccessTokens {
+  readonly #options: AccessTokensOptions;
+  readonly #mirror: ObjectMirror<RecordedAccess>;
+
+  constructor(options: AccessTokensOptions) {
+    this.#options = options;
+    this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: readAccess });
+  }
+
+  /** Returns the token's role in the HTTP API, or null if it has none. Throws like `find`. */
+  findRole(token: string): TokenRole | null {
+    const record = this.find(token);
+    return record && !record.topics ? record.role : null;
+  }
+
+  /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
+  find(token: string): RecordedAccess | null {
+    const name = parseTokenName(token);
+    if (name === undefined) return null;
+    const known = this.#mirror.all;
+    if (known === null) {
+      throw new TrivetError(
+        "busy",
+        "This node has not loaded the access tokens yet. Try again, or use another node.",
+      );
+    }
+    const record = known.get(name);
+    return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
+  }
+
+  /** Calls `listener` whenever the result of `findRole` may have changed. Spurious calls are possible. */
+  onChanged(listener: () => void): void {
+    this.#mirror.onChanged(listener);
+  }
+
+  async list(): Promise<readonly RecordedAccess[]> {
+    const where = { kind: KIND, namespace: NAMESPACE, limit: LISTED_MAX };
+    const found = await this.#options.objects.list({ ...where, level: "weak", timeoutMs: TIMEOUT_MS });
+    return found.objects.map(readAccess);
+  }
+
+  /** Resolves with the token. Only its hash is stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
+  async create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
+    const token = newAccessToken(name);
+    if (parseTokenName(token) !== name) {
+      const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
+      throw new TrivetError("bad-parameter", `The token name must be ${allowed}.`);
+    }
+    if (topics?.every(isTopicFilter) === false)
+      throw new TrivetError("bad-parameter", "The topics must be MQTT filters, such as fridge/#.");
+    if ((await this.list()).length >= TOKENS_MAX)
+      throw new TrivetError(
+        "too-many-tokens",
+        `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
+      );
+    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token), topics });
+    const taken = new TrivetError(
+      "name-taken",
+      `An access token named ${name} already exists. Revoke it first.`,
+    );
+    await this.#write({ kind: "put", key: objectKey(name), body, revision: 0 }, taken);
+    return token;
+  }
+
+  /** Rejects with `unknown-token` or a write error. */
+  async revoke(name: string): Promise<void> {
+    const unknown = new TrivetError(
+      "unknown-token",
+      `There is no access token named ${JSON.stringify(name)}.`,
+    );
+    await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
+  }
+
+  async #write(write: ObjectWrite, conflict: TrivetError): Promise<void> {
+    try {
+      await this.#options.objects.write([write], { timeoutMs: TIMEOUT_MS });
+    } catch (error) {
+      throw isTrivetError(error, "conflict") ? conflict : error;
+    }
+  }
+}
+
+function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
+  return { kind: KIND, namespace: NAMESPACE, name };
+}
+
+/** Decodes a stored token. An unreadable record gets an empty hash, so it matches no token but can still be listed and revoked. */
+function readAccess({ name, body }: StoredObject): RecordedAccess {
+  return { name, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
+}
+
+/**
+ * An access token, `access.NAME.SECRET`, grants access to the API. It is unrelated to a join token, which admits a node to the cluster.
+ *
+ * The secret has 256 random bits, so it cannot be guessed or recovered from its hash. A single SHA-256 is therefore as safe as a slow
+ * password hash, and cheap enough for a small CPU to compute on every request.
+ */
+const SHAPE = /^access\.([A-Za-z0-9][A-Za-z0-9._-]{0,62})\.[A-Za-z0-9_-]{43}$/;
+const SECRET_BYTES = 32;
+
+export function newAccessToken(name: string): string {
+  return `access.${name}.${randomBytes(SECRET_BYTES).toString("base64url")}`;
+}
+
+/** Returns undefined if the text is not an access token. */
+export function parseTokenName(text: string): string | undefined {
+  return SHAPE.exec(text)?.[1];
+}
+
+/** Returns the token's SHA-256 in hex. The cluster stores only this hash. */
+export function hashAccessToken(text: string): string {
+  return createHash("sha256").update(text).digest("hex");
+}
+
+/** Compares two secrets in constant time. */
+export function isSameSecret(one: string, other: string): boolean {
+  const [first, second] = [Buffer.from(one), Buffer.from(other)];
+  return first.length === second.length && timingSafeEqual(first, second);
+}
+
+/** The roles of access tokens. Each includes the rights of those before it. A `monitor` can read status and metrics, but no data. */
+export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
+type TokenRole = (typeof ROLES)[number];
+
+/**
+ * The role that a route requires or that a caller has. `local` allows everything except managing keys and tokens. No token has that role:
+ * callers on the loopback port get it if the setting `http-admin` is `on`.
+ */
+export type Role = "anyone" | TokenRole | "local";
+
+const LEVELS: Readonly<Record<Role, number>> = {
+  anyone: 0,
+  monitor: 1,
+  reader: 2,
+  writer: 3,
+  local: 4,
+  admin: 5,
+};
+
+/** True if the role `has` includes the rights of `needed`. False for an unknown role, which a later version may have created. */
+export function includesRole(has: Role, needed: Role): boolean {
+  return LEVELS[has] >= LEVELS[needed];
+}
+
+const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
+const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
+
+/**
+ * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
+ * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients use Basic authentication.
+ */
+export function parseAuthorization(authorization: string | undefined): string | null {
+  if (authorization === undefined) return null;
+  const bearer = BEARER.exec(authorization)?.[1];
+  if (bearer !== undefined) return bearer;
+  const basic = BASIC.exec(authorization)?.[1];
+  const login = basic === undefined ? "" : Buffer.from(basic, "base64").toString("utf8");
+  const colon = login.indexOf(":");
+  return colon < 0 ? null : login.slice(colon + 1);
+}

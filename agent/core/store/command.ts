@@ -1,0 +1,80 @@
+import {
+  bool,
+  bytes,
+  checked,
+  int,
+  list,
+  nullable,
+  oneOf,
+  optional,
+  struct,
+  uint,
+  union,
+  type Variants,
+  where,
+} from "../../platform/codec.ts";
+import { FORMAT } from "../../platform/format.ts";
+import { OBJECT_KEY, STATEMENTS } from "./data/codecs.ts";
+import { KV_METHODS } from "./data/kv.ts";
+import type { ObjectWrite } from "./data/objects.ts";
+import { STREAM_REQUEST } from "./data/stream-request.ts";
+import type { Command, LoadCommand, SessionGuard } from "./data/types.ts";
+
+export const SEED_BYTES = 16;
+
+/** A command without the fields that the leader adds. */
+export type UnstampedCommand<Each = Command> = Each extends Command ? Omit<Each, "timeMs" | "seed"> : never;
+
+const positive = where(uint, "a number from 1", (value) => value > 0);
+const guard = struct<SessionGuard>({ id: positive, sequence: positive });
+const session = nullable(guard);
+const revision = checked<number | "any">(
+  "a revision",
+  (value) => value === "any" || (Number.isSafeInteger(value) && Number(value) >= 0),
+);
+const objectWrite = union<ObjectWrite>({
+  put: { key: OBJECT_KEY, revision: nullable(revision), body: bytes },
+  delete: { key: OBJECT_KEY, revision: nullable(revision) },
+  require: { key: OBJECT_KEY, revision },
+  compact: { revision: uint },
+});
+
+const UNSTAMPED: Variants<UnstampedCommand> = {
+  load: {
+    session: guard,
+    chunk: nullable(bytes),
+    adds: optional(oneOf([true])),
+    keysChunk: optional(nullable(bytes)),
+  },
+  sql: { session, transaction: bool, statements: STATEMENTS },
+  objects: { session, writes: list(objectWrite) },
+  kv: { session, method: oneOf(KV_METHODS), request: bytes },
+  "open-session": {},
+  "clock-leap": { leapMs: int },
+  upgrade: { format: where(uint, "a format that this release knows", (format) => format <= FORMAT) },
+  stream: { session, request: STREAM_REQUEST },
+};
+
+/** The codec for a command that is forwarded to the leader. */
+export const UNSTAMPED_COMMAND = union<UnstampedCommand>(UNSTAMPED);
+
+const seed = where(bytes, `a seed of ${SEED_BYTES} bytes`, ({ length }) => length === SEED_BYTES);
+
+/** The codec for a command in the Raft log. */
+export const COMMAND = union<Command>({
+  load: { timeMs: uint, ...UNSTAMPED.load },
+  sql: { timeMs: uint, seed, ...UNSTAMPED.sql },
+  objects: { timeMs: uint, ...UNSTAMPED.objects },
+  kv: { timeMs: uint, ...UNSTAMPED.kv },
+  "open-session": { timeMs: uint },
+  "clock-leap": { timeMs: uint, ...UNSTAMPED["clock-leap"] },
+  upgrade: { timeMs: uint, ...UNSTAMPED.upgrade },
+  stream: { timeMs: uint, ...UNSTAMPED.stream },
+});
+
+/** Returns the decoded command if it ends a load, and null otherwise. */
+export function endOfLoad(encoded: Uint8Array): LoadCommand | null {
+  // This function runs for every entry, so it decodes only loads. The second byte encodes the command's kind, and 0 means `load`.
+  const command = encoded[1] === 0 ? COMMAND.decode(encoded) : null;
+  return command?.kind === "load" && command.chunk === null ? command : null;
+}

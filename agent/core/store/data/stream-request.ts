@@ -1,0 +1,33 @@
+import { bool, bytes, list, nullable, optional, struct, text, uint, union } from "../../../platform/codec.ts";
+import { ROW } from "./codecs.ts";
+import type { NewMessage, ReaderUpdate, StreamStep } from "./stream.ts";
+import type { StreamRequest } from "./types.ts";
+
+const READER = { name: text, position: uint, lifeMs: nullable(uint), state: optional(bytes) };
+
+const STEP = union<StreamStep>({
+  open: { isFresh: bool, ...READER },
+  commit: {
+    reader: nullable(struct<ReaderUpdate>({ owner: uint, ...READER })),
+    messages: list(struct<NewMessage>({ topic: text, payload: bytes, details: bytes, isRetained: bool })),
+  },
+});
+
+export const STREAM_REQUEST = union<StreamRequest>({
+  capture: { table: text, isOn: bool },
+  configure: { tables: nullable(list(text)), limitBytes: uint },
+  resend: { table: text, after: ROW },
+  steps: { steps: list(STEP) },
+});
+
+/** True if the request carries messages from a publisher. */
+export function publishes(request: StreamRequest): boolean {
+  return (
+    request.kind === "steps" && request.steps.some((step) => "messages" in step && step.messages.length > 0)
+  );
+}
+
+/** True if the request may change which tables are captured. Capturing uses triggers, so this counts as a schema change. */
+export function changesTriggers(request: StreamRequest): boolean {
+  return request.kind === "capture" || (request.kind === "configure" && request.tables !== null);
+}

@@ -1,0 +1,175 @@
+import type { Clock } from "../../../platform/clock.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import {
+  READ_BLOCKING_MS_MIN,
+  READ_BLOCKING_SHARE,
+  SLOW_CALL_MS,
+  WRITE_WAIT_MS_MAX,
+} from "../data/limits.ts";
+import type { StoreQueryOptions } from "../store.ts";
+import { isRead } from "../worker-protocol.ts";
+import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
+
+/** A batch of entries or a dry run that is waiting for the worker. */
+interface Write {
+  readonly call: Call;
+  readonly sinceMs: number;
+  /** See `DryRunOptions`. */
+  readonly blockedMs: () => number;
+}
+
+/** The deadline of a read or dry run that has not ended. */
+interface Limit {
+  readonly options: StoreQueryOptions;
+  dueMs: number;
+}
+
+/**
+ * Cancels reads and dry runs that time out or block writes for too long. Nearly all calls end within a millisecond, so they get no timers
+ * of their own. Instead, one check of all calls runs every `SLOW_CALL_MS` while any are pending.
+ */
+export class CallTimeouts {
+  readonly #clock: Clock;
+  readonly #worker: WorkerSupervisor;
+  readonly #allowance: BlockingAllowance;
+  readonly #writes = new Set<Write>();
+  readonly #limits = new Map<Call, Limit>();
+  #isCheckDue = false;
+
+  constructor(clock: Clock, worker: WorkerSupervisor) {
+    this.#clock = clock;
+    this.#worker = worker;
+    this.#allowance = new BlockingAllowance(clock.nowMs());
+  }
+
+  /** The number of reads and dry runs that have not ended. */
+  get pending(): number {
+    return this.#limits.size;
+  }
+
+  /** Awaits a cancellable call. Cancels it shortly after `timeoutMs` has passed or `signal` is aborted. */
+  async limit<Result>(call: Call<Result>, options: StoreQueryOptions): Promise<Result> {
+    this.#limits.set(call, { options, dueMs: this.#clock.nowMs() + options.timeoutMs });
+    this.#checkSoon();
+    try {
+      return await call.result;
+    } finally {
+      this.#limits.delete(call);
+      if (call.ranMs >= SLOW_CALL_MS && isRead(call.method)) this.#charge(this.#blockedMs(call, call.ranMs));
+    }
+  }
+
+  /**
+   * Protects a write, or its dry run, from slow calls: a read or another dry run that delays `call` for too long is cancelled.
+   * If `call` is a dry run, `blockedMs` returns how long other writes have been waiting behind it.
+   */
+  prioritize(call: Call, blockedMs: () => number = () => 0): void {
+    const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
+    const end = (): unknown => this.#writes.delete(write);
+    this.#writes.add(write);
+    call.result.then(end, end);
+    this.#checkSoon();
+  }
+
+  #checkSoon(): void {
+    if (!this.#isCheckDue) this.#clock.setTimer(SLOW_CALL_MS, () => this.#check());
+    this.#isCheckDue = true;
+  }
+
+  #check(): void {
+    const nowMs = this.#clock.nowMs();
+    for (const [call, limit] of this.#limits) {
+      const { timeoutMs, signal } = limit.options;
+      if (nowMs >= limit.dueMs)
+        this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
+      // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
+      else if (signal?.aborted === true) limit.dueMs = nowMs;
+    }
+    if (this.#writes.size > 0) this.#makeWay(nowMs);
+    this.#isCheckDue = false;
+    if (this.#limits.size + this.#writes.size > 0) this.#checkSoon();
+  }
+
+  /** Lets a waiting write overtake queued reads, and cancels the running call if it has blocked writes for long enough. */
+  #makeWay(nowMs: number): void {
+    const { running } = this.#worker;
+    if (running === null) return;
+    const { call, ms } = running;
+    if (isRead(call.method) && this.#blockedMs(call, SLOW_CALL_MS) === SLOW_CALL_MS)
+      this.#worker.recallReads();
+    const blockedMs = this.#blockedMs(call, ms);
+    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(nowMs) : WRITE_WAIT_MS_MAX;
+    if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return;
+    if (isRead(call.method)) this.#charge(blockedMs);
+    this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
+  }
+
+  /** Returns how long `call` has kept writes waiting. The result is at most `ranMs`, the time for which the call has run. */
+  #blockedMs(call: Call, ranMs: number): number {
+    const waitedMs = (write: Write): number =>
+      write.call === call ? write.blockedMs() : this.#clock.nowMs() - write.sinceMs;
+    return Math.min(ranMs, Math.max(0, ...[...this.#writes].map(waitedMs)));
+  }
+
+  /** Deducts `blockedMs` from the time for which reads may block writes, and pauses reads if too little is left. */
+  #charge(blockedMs: number): void {
+    const nowMs = this.#clock.nowMs();
+    this.#allowance.take(blockedMs, nowMs);
+    const pauseMs = this.#allowance.pauseMs(nowMs);
+    if (pauseMs === 0 || this.#worker.areReadsPaused) return;
+    this.#worker.pauseReads(true);
+    this.#clock.setTimer(pauseMs, () => this.#worker.pauseReads(false));
+  }
+}
+
+/** A token bucket that lets reads block writes for `WRITE_WAIT_MS_MAX` at a stretch, and for `READ_BLOCKING_SHARE` of the time overall. */
+export class BlockingAllowance {
+  #leftMs = WRITE_WAIT_MS_MAX;
+  #asOfMs: number;
+
+  constructor(nowMs: number) {
+    this.#asOfMs = nowMs;
+  }
+
+  leftMs(nowMs: number): number {
+    const gainedMs = (nowMs - this.#asOfMs) * READ_BLOCKING_SHARE;
+    this.#leftMs = Math.min(WRITE_WAIT_MS_MAX, this.#leftMs + gainedMs);
+    this.#asOfMs = nowMs;
+    return this.#leftMs;
+  }
+
+  take(ms: number, nowMs: number): void {
+    this.#leftMs = Math.max(0, this.leftMs(nowMs) - ms);
+  }
+
+  /** The time until a read may start; 0 if one may start now. */
+  pauseMs(nowMs: number): number {
+    return Math.max(0, READ_BLOCKING_MS_MIN - this.leftMs(nowMs)) / READ_BLOCKING_SHARE;
+  }
+}
+
+const SPLIT_IT = "Simplify it, or split it into smaller writes.";
+
+function timedOut({ method }: Call, timeoutMs: number, wasRunning: boolean): TrivetError {
+  const after = `timed out after ${Math.round(timeoutMs)} ms`;
+  if (isRead(method)) {
+    const rest = wasRunning ? ". Simplify it" : " in the queue. Try again";
+    return new TrivetError("query-timeout", `The query ${after}${rest}, or increase the timeout.`);
+  }
+  return wasRunning
+    ? new TrivetError("too-expensive", `The write ${after} and was not applied. ${SPLIT_IT}`)
+    : new TrivetError(
+        "store-busy",
+        `The write ${after} waiting to start and was not applied. Try again later.`,
+      );
+}
+
+function blockedWrites({ method }: Call, blockedMs: number): TrivetError {
+  const reason = `was cancelled after blocking other writes for ${Math.round(blockedMs)} ms`;
+  return isRead(method)
+    ? new TrivetError(
+        "query-timeout",
+        `The query ${reason}. Simplify it, or retry when there are fewer writes.`,
+      )
+    : new TrivetError("too-expensive", `The write was not applied: it ${reason}. ${SPLIT_IT}`);
+}

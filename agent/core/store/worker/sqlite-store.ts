@@ -1,0 +1,321 @@
+import { access } from "node:fs/promises";
+import { join } from "node:path";
+import type { Context } from "../../../platform/async/context.ts";
+import { Scope } from "../../../platform/async/scope.ts";
+import type { Directory } from "../../../platform/files/directory.ts";
+import { NodeDirectory } from "../../../platform/files/node-directory.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { writeBackup } from "../backup/write-backup.ts";
+import { endOfLoad } from "../command.ts";
+import { QUERIES_MAX, VACUUM_STEP_PAGES } from "../data/limits.ts";
+import type { SnapshotManifest, SnapshotReceiver, StoreSnapshot } from "../data/snapshot.ts";
+import type {
+  CommandResult,
+  LogPosition,
+  Query,
+  QueryResponse,
+  ResponseTo,
+  SessionGuard,
+  SqlCommand,
+  StateRequest,
+  StoreEntry,
+} from "../data/types.ts";
+import { SnapshotInstaller } from "../files/snapshot-installer.ts";
+import { SnapshotSource } from "../files/snapshot-source.ts";
+import { recoverInstall } from "../files/swap-databases.ts";
+import {
+  type BackupOptions,
+  type DryRunOptions,
+  type DryRunResult,
+  type Store,
+  type StoreQueryOptions,
+  storeFailed,
+} from "../store.ts";
+import {
+  type Method,
+  packEntries,
+  type ReadMethod,
+  type WorkerEvent,
+  type WorkerMethods,
+} from "../worker-protocol.ts";
+import { CallTimeouts } from "./call-timeouts.ts";
+import { DamageAlarm, scrubForever } from "./damage.ts";
+import { StoreView } from "./store-view.ts";
+import { type Call, WorkerSupervisor } from "./worker-supervisor.ts";
+import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
+
+interface SqliteStoreOptions extends Pick<Context, "clock" | "logger"> {
+  /** Must exist, and the caller must hold its lock. */
+  readonly directory: string;
+  /** The worker's entry point; `storeWorkerUrl()` by default. */
+  readonly workerUrl?: URL;
+  /** Access to `directory` for snapshots; the file system by default. */
+  readonly files?: Directory;
+  /** Called if the store fails after it has opened. The failure is permanent: all calls then reject with the error. */
+  readonly onFailed?: ((error: TrivetError) => void) | undefined;
+}
+
+/**
+ * Opens or creates `app.db` and `state.db`. If a crash interrupted the installation of a snapshot, completes the installation first.
+ * Rejects with `store-failed`, or with `store-damaged` if the files are corrupt.
+ */
+export async function openSqliteStore(options: SqliteStoreOptions): Promise<Store> {
+  const { directory, workerUrl = storeWorkerUrl(), onFailed } = options;
+  let store: SqliteStore;
+  try {
+    // Do not create a missing directory. If its disk is merely not mounted, this node would mistake itself for a new one.
+    await access(directory);
+    const files = options.files ?? (await NodeDirectory.open(directory));
+    store = new SqliteStore({ ...options, workerUrl, onFailed, files }, await recoverInstall(files));
+  } catch (error) {
+    if (error instanceof TrivetError) throw error;
+    throw storeFailed("store-failed", `unable to open ${directory}: ${messageOf(error)}`);
+  }
+  await store.open();
+  return store;
+}
+
+const ignore = (): void => undefined;
+
+/** Implements `Store` on SQLite. It enforces limits on callers and delegates the work to the worker thread. */
+class SqliteStore extends StoreView implements Store {
+  readonly #options: Required<SqliteStoreOptions>;
+  /** Closes when the store closes or fails. */
+  readonly #scope: Scope;
+  readonly #worker: WorkerSupervisor;
+  readonly #timeouts: CallTimeouts;
+  readonly #alarm: DamageAlarm;
+  readonly #source: SnapshotSource;
+  readonly #installer: SnapshotInstaller;
+  #scrubbing: Scope | undefined;
+  #closed: Promise<void> | undefined;
+
+  constructor(options: Required<SqliteStoreOptions>, pendingInstall: LogPosition | null) {
+    super();
+    const { files, logger, clock, workerUrl, onFailed } = options;
+    this.#options = options;
+    // Ignore errors of the scrub task. It fails only if the store has stopped, and the next call to the store reports that.
+    this.#scope = new Scope(clock, ignore);
+    this.#alarm = new DamageAlarm({ scope: this.#scope, logger });
+    this.#worker = new WorkerSupervisor({
+      ...options,
+      recovery: () => this.recovery,
+      onEvent: (event) => this.#onEvent(event),
+      onFailed: (error) => {
+        void this.#scope.close();
+        onFailed?.(error);
+      },
+    });
+    this.#timeouts = new CallTimeouts(clock, this.#worker);
+    this.#source = new SnapshotSource({
+      directory: files,
+      clock,
+      pin: () => this.#worker.call("pin").result,
+      unpin: () => this.#worker.call("unpin").result.catch(ignore),
+      reportDamage: (found) => this.#alarm.found(found, 1),
+    });
+    this.#installer = new SnapshotInstaller({
+      directory: files,
+      check: (paths) => runFileThread(workerUrl, clock, { kind: "check", paths }),
+      pendingInstall,
+      replaceFiles: (swap) => this.#replaceFiles(swap),
+    });
+  }
+
+  async open(): Promise<void> {
+    await this.#worker.call("ping").result;
+    this.#restartScrubbing();
+  }
+
+  get silentMs(): number {
+    return this.#worker.silentMs;
+  }
+
+  get hungMs(): number {
+    return this.#worker.hungMs;
+  }
+
+  get toleratedDamage(): string | null {
+    return this.#alarm.damage;
+  }
+
+  async acceptDamage(): Promise<void> {
+    await this.#call("acceptDamage").result;
+    this.#alarm.clear();
+    this.#source.end("the node resumed with a corrupt replica");
+    this.#restartScrubbing();
+  }
+
+  async apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
+    this.#requireOpen();
+    for (const { command } of entries) {
+      const load = command && endOfLoad(command);
+      if (load && !load.adds) this.#source.end("a database is being restored");
+    }
+    this.addUncommitted(entries);
+    const call = this.#worker.call("apply", packEntries(entries));
+    this.#timeouts.prioritize(call);
+    await call.result;
+    return this.takeResults(entries.length);
+  }
+
+  readState<Request extends StateRequest>(
+    request: Request,
+    options: StoreQueryOptions,
+  ): Promise<ResponseTo<Request>> {
+    return this.#read(options, "readState", request) as Promise<ResponseTo<Request>>;
+  }
+
+  query(query: Query, options: StoreQueryOptions): Promise<QueryResponse> {
+    return this.#read(options, "query", query);
+  }
+
+  hasResponse(session: SessionGuard, timeMs: number, options: StoreQueryOptions): Promise<boolean> {
+    return this.#read(options, "hasResponse", session, timeMs);
+  }
+
+  async dryRun(commands: readonly SqlCommand[], options: DryRunOptions): Promise<DryRunResult> {
+    const started = new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
+    try {
+      const call = this.#call("dryRun", { commands, limit: options.limit, started });
+      this.#timeouts.prioritize(call, options.blockedMs);
+      await this.#timeouts.limit(call, options);
+      return { passed: Atomics.load(started, 0) + 1, error: null };
+    } catch (error) {
+      return { passed: Atomics.load(started, 0), error };
+    }
+  }
+
+  async checkpoint(): Promise<LogPosition> {
+    return this.#call("checkpoint", 0).result;
+  }
+
+  async vacuum(): Promise<boolean> {
+    for (;;) {
+      this.#requireOpen();
+      const { fileBytes, usedBytes } = this.size;
+      if (usedBytes === fileBytes) return true;
+      await this.#call("checkpoint", VACUUM_STEP_PAGES).result;
+      if (this.size.fileBytes === fileBytes) return false;
+    }
+  }
+
+  async openSnapshot(onProgress: () => void = ignore): Promise<StoreSnapshot> {
+    this.#requireOpen();
+    return await this.#source.open(onProgress);
+  }
+
+  async receiveSnapshot(manifest: SnapshotManifest): Promise<SnapshotReceiver> {
+    this.#requireOpen();
+    return await this.#installer.receive(manifest);
+  }
+
+  async openCurrentSnapshot(): Promise<StoreSnapshot> {
+    const { index } = this.applied;
+    const snapshot = await this.openSnapshot();
+    if (snapshot.position.index >= index) return snapshot;
+    await snapshot.close();
+    throw new TrivetError(
+      "store-busy",
+      "An older snapshot is still being sent to another node. Try again later, or use another node.",
+    );
+  }
+
+  async backUp(path: string, { format, only, leaveBytes }: BackupOptions): Promise<void> {
+    const snapshot = await this.openCurrentSnapshot();
+    const keysBytes = this.kv.bytes;
+    const hasSql = only !== "etcd";
+    const hasKeys = format === "database" && (only === "etcd" || (only === undefined && keysBytes > 0));
+    // An SQL export, or merging a full-text index, needs a temporary copy of the database.
+    const isCopiedTwice = format === "sql" || this.schema.hasVirtualTable;
+    // The open snapshot keeps both databases from changing, so the backup thread can read the live files.
+    const options = {
+      path,
+      format,
+      leaveBytes,
+      sqlPath: hasSql ? join(this.#options.directory, "app.db") : null,
+      keysPath: hasKeys ? join(this.#options.directory, "state.db") : null,
+      bytes: (hasSql ? (isCopiedTwice ? 2 : 1) * this.dataBytes : 0) + (hasKeys ? keysBytes : 0),
+    };
+    await writeBackup(options, async (job) => {
+      const problem = await runFileThread(this.#options.workerUrl, this.#options.clock, job);
+      // Read one byte to check that the snapshot is still open. If it has ended, the files may have changed during the export.
+      await snapshot.read("app.db", 0, 1);
+      return problem;
+    }).finally(() => snapshot.close());
+  }
+
+  get pendingInstall(): LogPosition | null {
+    return this.#installer.pendingInstall;
+  }
+
+  async finishInstall(): Promise<void> {
+    this.#requireOpen();
+    await this.#installer.finishInstall();
+  }
+
+  close(): Promise<void> {
+    this.#closed ??= this.#close();
+    return this.#closed;
+  }
+
+  async #close(): Promise<void> {
+    this.#source.end("the database was closed");
+    void this.#scope.close();
+    const received = this.#installer.close().catch((error: unknown) => {
+      const message = "Failed to remove a partial snapshot. It will be removed at the next start.";
+      this.#options.logger.log("warn", message, { reason: messageOf(error) });
+    });
+    await Promise.all([received, this.#worker.close()]);
+  }
+
+  #onEvent(event: WorkerEvent): void {
+    this.update(event);
+    if (event.kind === "found") this.#alarm.recordFindings(event.findings);
+    if (event.kind === "committed" && event.hasOutgrownPin)
+      this.#source.end("too much data was written during the transfer");
+  }
+
+  /** Restarts scrubbing with a fast first pass, because the findings of earlier passes no longer apply. */
+  #restartScrubbing(): void {
+    void this.#scrubbing?.close();
+    const scope = this.#scope.child();
+    scope.spawn(scrubForever(scope, (name, page) => this.#worker.call("scrub", name, page).result));
+    this.#scrubbing = scope;
+  }
+
+  async #replaceFiles(swap: () => Promise<void>): Promise<void> {
+    this.#requireOpen();
+    this.#source.end("the source node installed a snapshot of its own");
+    await this.#worker.replaceFiles(async () => {
+      this.forgetFiles();
+      await swap();
+      this.#alarm.clear();
+    });
+  }
+
+  #call<Name extends Method>(
+    method: Name,
+    ...args: Parameters<WorkerMethods[Name]>
+  ): Call<ReturnType<WorkerMethods[Name]>> {
+    this.#requireOpen();
+    return this.#worker.call(method, ...args);
+  }
+
+  async #read<Name extends ReadMethod>(
+    options: StoreQueryOptions,
+    method: Name,
+    ...args: Parameters<WorkerMethods[Name]>
+  ): Promise<ReturnType<WorkerMethods[Name]>> {
+    if (this.#timeouts.pending >= QUERIES_MAX)
+      throw new TrivetError(
+        "store-busy",
+        `Too many pending queries (limit: ${QUERIES_MAX}). Try again later.`,
+      );
+    return await this.#timeouts.limit(this.#call(method, ...args), options);
+  }
+
+  #requireOpen(): void {
+    if (this.#closed !== undefined) throw new TrivetError("store-closed", "The database is closed.");
+  }
+}

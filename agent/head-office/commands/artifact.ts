@@ -1,0 +1,131 @@
+import { generateKeyPairSync } from "node:crypto";
+import { createReadStream } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import {
+  type Command,
+  type CommandGroup,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+} from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
+import {
+  type OpenArtifact,
+  openArtifact,
+  verifyFiles,
+  writeArtifact,
+} from "../../services/fleet/artifact.ts";
+import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
+import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
+import { operatorKey } from "../fleet/with-broker.ts";
+
+const keygen: Command = {
+  name: "keygen",
+  summary: "create a key pair for signing artifacts",
+  operands: "KEY",
+  flags: [JSON_FLAG],
+  examples: {
+    "trivet artifact keygen shop.key": "writes the private key shop.key and the public key shop.key.pem",
+  },
+  async run(args) {
+    const path = args.operand;
+    const keyId = await makeKey(path);
+    const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem into /etc/trivet/artifact-keys/ on the boxes.`;
+    printResult(args, { keyId }, text);
+  },
+};
+
+const build: Command = {
+  name: "build",
+  summary: "pack files into an artifact",
+  operands: "ARTIFACT FILE...",
+  flags: [
+    ...BUILD_FLAGS,
+    { name: "key", placeholder: "FILE", doc: "sign the artifact with this private key" },
+    JSON_FLAG,
+  ],
+  examples: {
+    "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key":
+      "packs and signs a Debian package",
+    "trivet artifact build menu-31.tvt menu.yaml images.tar --name menu --version 31 --key shop.key":
+      "packs Kubernetes manifests and their images as a workload",
+  },
+  async run(args) {
+    const [path = "", ...files] = args.operands;
+    await buildFromFiles(path, files, describeBuild(files, args), args.has("key") ? operatorKey(args) : null);
+    return printManifest(args);
+  },
+};
+
+const sign: Command = {
+  name: "sign",
+  summary: "add a signature to an artifact",
+  operands: "ARTIFACT",
+  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the private key" }, JSON_FLAG],
+  examples: {
+    "trivet artifact sign app-12.tvt --key shop.key": "signs it, and keeps signatures made with other keys",
+  },
+  async run(args) {
+    await writeArtifact(args.operand, signed(await open(args.operand), operatorKey(args)));
+    return printManifest(args);
+  },
+};
+
+const verify: Command = {
+  name: "verify",
+  summary: "check an artifact's signature and checksums",
+  operands: "ARTIFACT",
+  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the public key" }, JSON_FLAG],
+  examples: {
+    "trivet artifact verify app-12.tvt --key shop.key.pem":
+      "fails if the artifact is corrupt, or not signed with this key",
+  },
+  async run(args) {
+    const artifact = await open(args.operand);
+    const keyPath = args.text("key") ?? "";
+    verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
+      parseTrustedKey(readTextFile(keyPath), keyPath),
+    ]);
+    await verifyFiles(artifact);
+    return printManifest(args);
+  },
+};
+
+const inspect: Command = {
+  name: "inspect",
+  summary: "list an artifact's files and signatures without verifying them",
+  operands: "ARTIFACT",
+  flags: [JSON_FLAG],
+  run: printManifest,
+};
+
+export const artifactCommand: CommandGroup = {
+  name: "artifact",
+  summary: "pack, sign and inspect updates for boxes",
+  subcommands: [keygen, build, sign, verify, inspect],
+};
+
+async function printManifest(args: ParsedArguments): Promise<void> {
+  const { manifest, signatures } = await open(args.operand);
+  const signedBy = signatures.map(({ keyId }) => keyId);
+  const lines = [
+    `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
+    `  kind ${manifest.kind}, number ${manifest.number}${manifest.after ? `, only over ${manifest.after} or later` : ""}${manifest.drain ? ", drains the box" : ""}`,
+    ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
+    `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
+  ];
+  printResult(args, { ...manifest, signedBy }, lines.join("\n"));
+}
+
+function open(path: string): Promise<OpenArtifact> {
+  return openArtifact(createReadStream(path));
+}
+
+/** Creates a signing key pair and resolves with its id. Never overwrites an existing private key. */
+export async function makeKey(path: string): Promise<string> {
+  const { privateKey, publicKey } = generateKeyPairSync("ed25519");
+  await writeFile(path, privateKey.export({ type: "pkcs8", format: "pem" }), { flag: "wx", mode: 0o600 });
+  await writeFile(`${path}.pem`, publicKey.export({ type: "spki", format: "pem" }));
+  return nodeIdOfKey(publicKeyOf(publicKey));
+}

@@ -1,0 +1,367 @@
+import { callAgent } from "../../cli/api-client.ts";
+import { API_FLAG } from "../../cli/api-flags.ts";
+import {
+  type CommandGroup,
+  EXIT_CODE,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+} from "../../cli/command.ts";
+import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { printable } from "../../platform/text-table.ts";
+import { collect } from "../collector/collect.ts";
+import { ask } from "../fleet/ask.ts";
+import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
+import { enrol, rekey } from "../fleet/enrol.ts";
+import { exclusively } from "../fleet/fleet-file.ts";
+import { add, ENTRY_FLAGS, install } from "../fleet/install.ts";
+import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
+import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
+import { showOwn, showSites } from "../fleet/show-sites.ts";
+import { makeKey } from "./artifact.ts";
+
+const CLIENT_KEY: FlagSpec = {
+  name: "client-key",
+  placeholder: "FILE",
+  doc: "the private key of --client-cert (PEM)",
+};
+const BROKER_CA: FlagSpec = {
+  name: "broker-ca",
+  placeholder: "FILE",
+  doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
+};
+
+/** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
+const SITE_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "broker",
+    placeholder: "MQTT-URL",
+    doc: "the broker that the site connects to (default: the one in fleet.json)",
+  },
+  BROKER_CA,
+  {
+    name: "password-file",
+    placeholder: "FILE",
+    doc: "a file with the site's broker password; the user name is the site's id",
+  },
+  { name: "client-cert", placeholder: "FILE", doc: "the site's TLS client certificate (PEM)" },
+  CLIENT_KEY,
+  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy that the site connects through" },
+  JSON_FLAG,
+];
+
+/** The flags of commands that connect to the broker as the operator. */
+const BROKER_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "broker",
+    placeholder: "MQTT-URL",
+    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json)",
+  },
+  BROKER_CA,
+  { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
+  CLIENT_KEY,
+  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
+  JSON_FLAG,
+];
+
+const KEY: FlagSpec = { name: "key", placeholder: "FILE", isRequired: true, doc: "the fleet's signing key" };
+const SKIP: FlagSpec = {
+  name: "skip",
+  placeholder: "SITES",
+  doc: "ignore the reports of these sites (comma-separated)",
+};
+
+const STEP_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "pilots",
+    placeholder: "SITES",
+    doc: "the sites that get the document first (comma-separated)",
+  },
+  {
+    name: "steps",
+    placeholder: "PERCENTAGES",
+    doc: "the percentage of sites to update by each step after the pilots (default 10,50)",
+  },
+];
+const RUN_FLAGS: readonly FlagSpec[] = [
+  SOAK,
+  {
+    name: "stop-at",
+    placeholder: "PERCENT",
+    doc: "roll back if more than this percentage of sites fail (default 2)",
+  },
+  DEADLINE,
+];
+
+export const fleetCommand: CommandGroup = {
+  name: "fleet",
+  summary: "configure and update many sites through an MQTT broker",
+  subcommands: [
+    {
+      name: "keygen",
+      summary: "create the key that signs a fleet's documents",
+      operands: "KEY",
+      flags: [JSON_FLAG],
+      examples: {
+        "trivet fleet keygen fleet.key": "writes the private key fleet.key and the public key fleet.key.pem",
+      },
+      async run(args) {
+        const keyId = await makeKey(args.operand);
+        printResult(args, { keyId }, `Wrote ${args.operand}, the fleet's signing key. Keep it secret.`);
+      },
+    },
+    {
+      name: "enrol",
+      summary: "add sites to fleet.json, and write a credentials file (SITE.site) for each",
+      operands: "SITE...",
+      flags: [
+        {
+          name: "fleet",
+          placeholder: "NAME",
+          doc: "the fleet's name; the first enrolment needs --fleet, --key and --broker",
+        },
+        { ...KEY, isRequired: false },
+        {
+          name: "generate-password",
+          doc: "give each site a random broker password, and write it to SITE.password",
+        },
+        ...SITE_FLAGS,
+      ],
+      examples: {
+        "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key":
+          "creates fleet.json, and writes 0421.site",
+        "trivet fleet enrol $(cat sites.txt) --generate-password":
+          "enrols all of these sites, or none if one is invalid",
+      },
+      run: exclusively(enrol),
+    },
+    {
+      name: "join",
+      summary: "make this cluster a site of a fleet; run it on one of the site's boxes",
+      operands: "FILE",
+      flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+      examples: {
+        "trivet fleet join 0421.site": "exits with 3 if the site cannot connect to the broker yet",
+      },
+      run: join,
+    },
+    {
+      name: "show",
+      summary: "show this site's fleet status; run it on one of the site's boxes",
+      flags: [JSON_FLAG, API_FLAG],
+      run: showOwn,
+    },
+    {
+      name: "status",
+      summary: "show the health of all sites, or the details of one",
+      operands: "[SITE]",
+      flags: [
+        { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet status":
+          "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
+        "trivet fleet status 0421": "lists all problems of site 0421",
+      },
+      run: showSites,
+    },
+    {
+      name: "ask",
+      summary: "run a read-only command at a site: status, doctor, log, pods, log POD or sql STATEMENT",
+      operands: "SITE COMMAND [ARGUMENT]",
+      flags: [
+        KEY,
+        { name: "node", placeholder: "NAME", doc: "the box to ask (default: the one that holds the uplink)" },
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet ask 0421 log --node till-2 --key fleet.key":
+          "prints the last 500 lines of that agent's log",
+        "trivet fleet ask 0421 log shop/menu-0 --key fleet.key":
+          "prints a pod's log; name it as [NAMESPACE/]POD[:CONTAINER]",
+      },
+      run: ask,
+    },
+    {
+      name: "collect",
+      summary: "receive the sites' messages and reports at head office, until it is stopped",
+      flags: [
+        { ...KEY, doc: "the collector's own key, from trivet fleet keygen" },
+        {
+          ...API_FLAG,
+          name: "into",
+          isRequired: true,
+          doc: "the Trivet or rqlite to write to; repeat for failover. With -, prints JSON lines",
+        },
+        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
+        {
+          name: "metrics",
+          placeholder: "HOST:PORT",
+          doc: "serve Prometheus metrics about all sites at this address",
+        },
+        ...BROKER_FLAGS.filter((flag) => flag !== JSON_FLAG),
+      ],
+      examples: {
+        "trivet fleet collect --key office.key --into http://127.0.0.1:4001":
+          "fills the tables `message` and `site`",
+      },
+      run: collect,
+    },
+    {
+      name: "get",
+      summary: "print the published document of the fleet, or of one site",
+      operands: "[SITE]",
+      flags: BROKER_FLAGS,
+      examples: { "trivet fleet get > fleet.yaml": "saves the current document for editing" },
+      run: get,
+    },
+    {
+      name: "plan",
+      summary: "show what publishing a document would change",
+      operands: "FILE",
+      flags: BROKER_FLAGS,
+      examples: {
+        "trivet fleet plan fleet.yaml": "lists the changes and the affected sites, and publishes nothing",
+      },
+      run: plan,
+    },
+    {
+      name: "publish",
+      summary: "validate, sign and publish a document",
+      operands: "FILE",
+      flags: [
+        KEY,
+        {
+          name: "new-key",
+          placeholder: "FILE",
+          doc: "rotate to this signing key; pass both keys until every site has the new one",
+        },
+        { name: "replace", doc: "publish even if the file is not based on the published version" },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet publish fleet.yaml --key fleet.key": "sends the document to all sites at once",
+      },
+      run: exclusively(publish),
+    },
+    {
+      name: "prepare",
+      summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
+      operands: "FILE",
+      flags: [KEY, ...STEP_FLAGS, SKIP, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key":
+          "prepares four steps: site 0007, 10% of the sites, 50%, and all",
+      },
+      run: exclusively(prepare),
+    },
+    {
+      name: "rollout",
+      summary: "publish a prepared rollout step by step, and roll back if sites fail",
+      operands: "FILE",
+      flags: [...RUN_FLAGS, SKIP, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet rollout fleet.yaml.rollout --soak 30m":
+          "needs no key; if it is interrupted, run it again to resume",
+      },
+      run: rollOut,
+    },
+    {
+      name: "undo",
+      summary: "roll back a running or finished rollout",
+      operands: "[FILE]",
+      flags: [
+        { ...DEADLINE, doc: "how long to wait for the sites to report (default and maximum 30s)" },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet undo fleet.yaml.rollout":
+          "you can omit the file if it is the only rollout in this directory",
+      },
+      run: undo,
+    },
+    {
+      name: "install",
+      summary: "roll out software: build and sign an artifact, publish it in steps, and watch the sites",
+      operands: "FILE...",
+      flags: [
+        ...ENTRY_FLAGS,
+        {
+          name: "to",
+          placeholder: "DIR",
+          doc: "build the artifact in this directory, such as the one that the web server serves (default: the current one)",
+        },
+        KEY,
+        {
+          name: "artifact-key",
+          placeholder: "FILE",
+          doc: "the key that signs the artifact, unless FILE already is one (.tvt)",
+        },
+        {
+          name: "window",
+          placeholder: "WINDOW",
+          doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
+        },
+        ...STEP_FLAGS,
+        ...RUN_FLAGS,
+        SKIP,
+        ...BUILD_FLAGS,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet install trivet_0.4.0_all.deb --at https://files.example/ --pilots 0007 --key fleet.key --artifact-key shop.key":
+          "updates site 0007 first, and stops if a box has to roll back",
+      },
+      run: install,
+    },
+    {
+      name: "add",
+      summary: "write an artifact's entry into a document",
+      operands: "ARTIFACT",
+      flags: [
+        ...ENTRY_FLAGS,
+        { name: "document", placeholder: "FILE", doc: "the document to edit (default fleet.yaml)" },
+        JSON_FLAG,
+      ],
+      examples: {
+        "trivet fleet add menu-31.tvt --at https://files.example/": "edits fleet.yaml, and publishes nothing",
+      },
+      run: exclusively(add),
+    },
+    {
+      name: "seal",
+      summary: "encrypt a secret from standard input so that only one site can read it",
+      operands: "SITE",
+      flags: [JSON_FLAG],
+      examples: { "trivet fleet seal 0421 <pin.txt": "prints a value to put into a document" },
+      run: seal,
+    },
+    {
+      name: "rekey",
+      summary: "replace a site's key and broker password, for example after a theft",
+      operands: "SITE",
+      flags: SITE_FLAGS,
+      examples: {
+        "trivet fleet rekey 0421": "writes a new 0421.site, and 0421.password if the site uses a password",
+      },
+      run: exclusively(rekey),
+    },
+  ],
+};
+
+async function join(args: ParsedArguments): Promise<number> {
+  const path = args.operand;
+  const response = await callAgent(apisForAdmin(args), "/fleet/join", undefined, readTextFile(path));
+  const { fault } = response;
+  const text =
+    fault === null
+      ? "This site has joined the fleet and is connected to the broker."
+      : `Saved ${path}, but this site cannot connect to the broker: ${printable(String(fault))}\nThe site will keep retrying. Check with trivet fleet show.`;
+  printResult(args, response, text);
+  return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
+}

@@ -1,0 +1,329 @@
+import { isUtf8 } from "node:buffer";
+import { buffer } from "node:stream/consumers";
+import { isDeepStrictEqual } from "node:util";
+import {
+  CORE_SCHEMA,
+  dump,
+  EVENT_ID,
+  getScalarValue,
+  load,
+  mergeTag,
+  parseEvents,
+  SCALAR_STYLE,
+} from "js-yaml";
+import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { didYouMean } from "../../core/config/config-error.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { connectToBroker } from "../../services/fleet/broker-stream.ts";
+import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
+import {
+  checkDocument,
+  type FleetDocument,
+  sealValue,
+  signDocument,
+} from "../../services/fleet/document/fleet-document.ts";
+import { parseTrustedKey } from "../../services/fleet/signature.ts";
+import type { FleetBroker } from "./fleet-broker.ts";
+import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
+import { describeChanges, planChange } from "./plan-change.ts";
+import { assertFinished, entriesOf, prepareRollout, type RolloutOptions, withoutRollout } from "./rollout.ts";
+import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
+import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
+import { parseSitesFlag, publicPem, readConnectionOptions, withBroker } from "./with-broker.ts";
+
+/** The version assumed for a file that has no `version` field. */
+const UNPUBLISHED = 1;
+const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
+
+export async function get(args: ParsedArguments): Promise<void> {
+  const site = args.operand;
+  const published = (await withBroker(args, (broker) => broker.documents([site]))).get(site);
+  if (published === undefined)
+    throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
+  // The output is the base of the next edit, which must not make the rules for the pilots permanent.
+  const content = withoutRollout(published);
+  if (published.rollout)
+    process.stderr.write(
+      `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.\n`,
+    );
+  printResult(args, content, formatYaml(content).trimEnd());
+}
+
+export async function plan(args: ParsedArguments): Promise<void> {
+  const { changes, shown } = await withBroker(args, (broker) => compare(args.operand, broker));
+  printResult(args, changes, shown);
+}
+
+/** Publishes the document in a file. Resolves with exit code 3 if a site has already refused the new document or failed to apply it. */
+export async function publish(args: ParsedArguments): Promise<number> {
+  const path = args.operand;
+  return withBroker(args, async (broker, fleet) => {
+    const { text, wanted, before, changes, shown } = await compare(path, broker);
+    const signers = readSigners(args, fleet, wanted);
+    const { key, newKey, isRotation } = signers;
+    const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
+    const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
+    if (!args.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
+    const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
+    const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
+    const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
+    assertAcceptable(content, signers, await pollSites(broker, wanted, args));
+    await broker.publish(wanted.site ?? "", bytes);
+    // Append the new key to `fleet.json`. Later commands, and sites that are enrolled later, trust only the last key in that list.
+    if (newKey !== null && isRotation)
+      await writeFleet({ ...fleet, operators: [...fleet.operators, publicPem(newKey)] });
+    // Record the version, because the next edit of this file will be based on it.
+    await recordVersion(path, text, version);
+    const trust = await followAuthorities(wanted, args);
+    const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
+    const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
+    const sites = (await pollSites(broker, wanted, args)).map(([site, polled]) =>
+      progressOf(site, polled, sent),
+    );
+    const summary = `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`;
+    printResult(args, { version, changes, sites }, summary);
+    return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+  });
+}
+
+/** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
+export async function seal(args: ParsedArguments): Promise<void> {
+  const site = args.operand;
+  const { fleet, sites } = knownFleet();
+  const key = sites[site]?.key;
+  if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
+  const bytes = await buffer(process.stdin);
+  if (!isUtf8(bytes))
+    throw new UsageError("The input is not valid UTF-8. Convert it, or encode it with base64");
+  const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");
+  if (text === "") throw new UsageError(`No secret on standard input. Run trivet fleet seal ${site} <FILE`);
+  const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
+  printResult(args, value, `{ sealed: ${value.sealed} }`);
+}
+
+/** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet fleet rollout` can publish them without the key. */
+export async function prepare(args: ParsedArguments): Promise<void> {
+  const path = args.operand;
+  const shares = parseShares(args);
+  return withBroker(args, async (broker) => {
+    const { text, wanted, before, shown } = await compare(path, broker);
+    if (before === null || wanted.site !== undefined)
+      throw new UsageError(
+        "A rollout can only update an existing fleet-wide document. Use trivet fleet publish instead",
+      );
+    const file = `${path}.rollout`;
+    assertFinished(before);
+    assertBased(path, wanted, before);
+    const { version, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
+    await recordVersion(path, text, version);
+    printResult(
+      args,
+      { file },
+      `${shown}\n${summary}\nTo start, run trivet fleet rollout ${file} on any machine.`,
+    );
+  });
+}
+
+export function parseShares(args: ParsedArguments): readonly number[] {
+  const shares = (args.text("steps") ?? "10,50").split(",").map(Number);
+  if (shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100)) return shares;
+  throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
+}
+
+/** Signs a rollout and writes it to `file`. Resolves with the version of its last step and a summary for the operator. */
+export async function writeRollout(
+  file: string,
+  change: Pick<RolloutOptions, "before" | "after" | "shares">,
+  broker: FleetBroker,
+  args: ParsedArguments,
+): Promise<{ readonly version: number; readonly summary: string }> {
+  const { before, after } = change;
+  const signers = readSigners(args, broker.fleet, after);
+  const version = nextVersion(after.version, before.version, false);
+  assertAcceptable({ version }, signers, await pollSites(broker, after, args));
+  const pilots = parseSitesFlag(args, "pilots", broker.fleet);
+  const rollout = prepareRollout({ ...change, file, pilots, key: signers.key, version });
+  await replaceFileAt(file, toText(rollout));
+  const warnings = Object.keys(rollout.software)
+    .filter((name) => entriesOf(before, name).length === 0)
+    .map(
+      (name) =>
+        `The published document has no release of ${name}. An undo removes a workload, but leaves packages installed.`,
+    );
+  const steps = rollout.steps.map(({ label }) => label).join("; ");
+  return {
+    version: rollout.steps.at(-1)?.version ?? 0,
+    summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n"),
+  };
+}
+
+/** Changes the document in a file. Top-level fields that stay the same keep their comments. */
+export async function editDocument(
+  path: string,
+  change: (document: FleetDocument) => FleetDocument,
+): Promise<void> {
+  const text = readTextFile(path);
+  const before = parseDocument(path, text);
+  const changed = Object.entries(checkDocument(change(before)).content).filter(
+    ([name, value]) => value !== Object(before)[name],
+  );
+  await replaceFileAt(path, withFields(text, Object.fromEntries(changed)));
+}
+
+/** Polls the sites to which a document applies, and returns their reports. The sites in `--skip` are left out. */
+async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
+  const skipped = parseSitesFlag(args, "skip", broker.fleet);
+  return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
+}
+
+/** Writes the version into the file. Throws `conflict` if the file has been edited since `text` was read. */
+async function recordVersion(path: string, text: string, version: number): Promise<void> {
+  if (readTextFile(path) === text) return replaceFileAt(path, withFields(text, { version }));
+  throw new TrivetError(
+    "conflict",
+    `${path} was edited while this command ran. Version ${version} does not include those edits. Set \`version: ${version}\` in the file.`,
+  );
+}
+
+/** Reads the document in a file and compares it with the published documents. */
+async function compare(path: string, broker: FleetBroker) {
+  const { fleet } = broker;
+  const text = readTextFile(path);
+  const wanted = parseDocument(path, text);
+  const { site } = wanted;
+  assertKnown(path, wanted, fleet);
+  const sites = site === undefined ? broker.sites : [site];
+  const present = await broker.documents(["", ...sites]);
+  const before = present.get(site ?? "") ?? null;
+  const changes = planChange(fleet.fleet, sites, (each) => {
+    const now = { fleet: present.get("") ?? null, site: present.get(each) ?? null };
+    return { before: now, after: site === undefined ? { ...now, fleet: wanted } : { ...now, site: wanted } };
+  });
+  return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
+}
+
+/** Throws if the document is for an unknown fleet or site. No site would accept it, but the broker could retain it over a valid one. */
+function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
+  if (wanted.fleet !== fleet)
+    throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);
+  if (wanted.site !== undefined && !Object.hasOwn(sites, wanted.site))
+    throw new UsageError(
+      `${path}: fleet.json has no site ${wanted.site}${didYouMean(wanted.site, Object.keys(sites))}`,
+    );
+}
+
+/** Requires the file to be based on the published version, so that two operators do not overwrite each other's changes. */
+function assertBased(path: string, { version, site }: FleetDocument, before: FleetDocument | null): void {
+  if (before === null || before.version === version) return;
+  const based = version === UNPUBLISHED ? "has no base version" : `is based on version ${version}`;
+  const get = `trivet fleet get${site === undefined ? "" : ` ${site}`}`;
+  throw new TrivetError(
+    "conflict",
+    `${path} ${based}, but the broker has version ${before.version}. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
+  );
+}
+
+/** Sets top-level fields in YAML text. Edits only their lines, to keep the comments. If that fails, reformats the whole text. */
+function withFields(text: string, fields: object): string {
+  let edited = text.replace(/\n?$/, "\n");
+  for (const [name, value] of Object.entries(fields)) {
+    const [block, lines] = [new RegExp(`^${name}:.*\\n(?:[ -].*\\n)*`, "m"), dump({ [name]: value })];
+    const isFirst = name === "version";
+    edited = block.test(edited)
+      ? edited.replace(block, () => lines)
+      : isFirst
+        ? edited.replace(/^fleet:/m, `${lines}$&`)
+        : edited + lines;
+  }
+  const content = { ...(parseYaml(text) as object), ...fields };
+  if (isYamlOf(content, edited)) return edited;
+  return parseJsonObject(text) ? toText(content) : formatYaml(content);
+}
+
+/** Parses a document. Throws `document-refused` if it is invalid or has unknown fields. (A site only warns about unknown fields.) */
+function parseDocument(path: string, text: string): FleetDocument {
+  let found: unknown;
+  try {
+    found = parseYaml(text);
+  } catch (error) {
+    throw new UsageError(`${path} is invalid. Nothing was published.\n${messageOf(error)}`);
+  }
+  const { content, notes } = checkDocument({ version: UNPUBLISHED, ...(found as object) });
+  if ("rollout" in content)
+    throw new UsageError(`${path}: only a rollout may set \`rollout\`. Start from trivet fleet get`);
+  if (notes.length > 0)
+    throw new TrivetError("document-refused", `${path}: ${notes.join("; ")}. Nothing was published.`);
+  return content;
+}
+
+/**
+ * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them. Tests the
+ * certificates first by connecting to the broker, as a site does. Resolves with a message for the operator, or "".
+ */
+async function followAuthorities(document: FleetDocument, args: ParsedArguments): Promise<string> {
+  const fleet = knownFleet();
+  const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
+  if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
+  try {
+    (await connectToBroker({ broker: url, authorities, ...readConnectionOptions(args) })).destroy();
+  } catch (error) {
+    return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
+  }
+  await writeFleet({ ...fleet, authorities });
+  return "\nSaved the broker's new CA certificates in fleet.json.";
+}
+
+/** The YAML 1.2 core schema, plus the merge key `<<` from YAML 1.1. */
+const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
+const FAULTS_SHOWN = 20;
+
+/**
+ * Parses an operator's YAML. An unquoted number, boolean or null must be spelled exactly as in JSON, because YAML would silently change
+ * values such as 00421, 1.10 or +4912345. Throws an `Error` that lists the lines to correct.
+ */
+function parseYaml(text: string): unknown {
+  const value = load(text, { schema: SCHEMA });
+  const faults: string[] = [];
+  // An empty scalar has no position, so the position of its key is used.
+  let at = 0;
+  for (const event of parseEvents(text, {})) {
+    if (event.type !== EVENT_ID.SCALAR) continue;
+    at = Math.max(at, event.valueStart);
+    const tag = text.slice(event.tagStart, event.tagEnd);
+    if (tag === "" ? event.style !== SCALAR_STYLE.PLAIN : tag === "!!str") continue;
+    const fault =
+      tag === ""
+        ? findScalarProblem(getScalarValue(text, event))
+        : `the YAML tag ${tag} is not allowed. Remove it, or quote the value`;
+    if (fault !== null) faults.push(`line ${text.slice(0, at).split("\n").length}: ${fault}`);
+  }
+  if (faults.length > 0) throw new Error(faults.slice(0, FAULTS_SHOWN).join("\n"));
+  return value;
+}
+
+function findScalarProblem(source: string): string | null {
+  if (source === "")
+    return "missing value (# starts a comment). Quote the value, or write null to remove the key";
+  const { value, tag } = SCHEMA.resolveImplicitScalarTag(source);
+  const json = JSON.stringify(value);
+  if (typeof value === "string" || tag === mergeTag || json === source) return null;
+  return `${source} would be read as ${json}. Quote it, or write ${json}`;
+}
+
+/** True if `parseYaml` reads `text` as `value`. */
+function isYamlOf(value: unknown, text: string): boolean {
+  try {
+    return isDeepStrictEqual(parseYaml(text), value);
+  } catch {
+    return false;
+  }
+}
+
+/** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
+function formatYaml(value: object): string {
+  const text = dump(value);
+  return isYamlOf(value, text) ? text : toText(value);
+}

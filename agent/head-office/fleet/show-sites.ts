@@ -1,0 +1,170 @@
+import { getApi, parseResponse } from "../../cli/api-client.ts";
+import { resolveApis } from "../../cli/api-flags.ts";
+import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
+import { drawTable, printable } from "../../platform/text-table.ts";
+import { describeNote } from "../../services/fleet/site/fleet-note.ts";
+import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
+import { describeSoftware, fleetLines } from "../../services/format-status.ts";
+import type { PolledSite } from "./fleet-broker.ts";
+import { keyIdsOf, knownSite } from "./fleet-file.ts";
+import { withBroker } from "./with-broker.ts";
+
+const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
+
+/** A site's health, worst first. An unresponsive site is shown as `no uplink`, or as `no quorum` if its last report said so. */
+const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
+/** A site's document state, worst first. A site is `behind` if its documents differ from the broker's or are signed with a revoked key. */
+const STATES = [
+  "hijacked",
+  "failed",
+  "refused",
+  "behind",
+  "applying",
+  "waiting",
+  "incomplete",
+  "unknown",
+  "applied",
+] as const;
+
+export interface SiteStatus extends PolledSite {
+  readonly site: string;
+  readonly health: (typeof CONDITIONS)[number];
+  readonly state: (typeof STATES)[number];
+  /** One sentence per problem, worst first. */
+  readonly problems: readonly string[];
+}
+
+/** Shows all sites, or the details of one. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
+export async function showSites(args: ParsedArguments): Promise<number> {
+  const only = args.operand || undefined;
+  return withBroker(args, async (broker, fleet) => {
+    const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
+    const documents = await broker.documents(["", ...names]);
+    const newest = documents.get("")?.version;
+    const keys = keyIdsOf(fleet);
+    const sites = [
+      ...(await broker.reports({ only, onProgress: process.stderr.isTTY ? showProgress : undefined })),
+    ]
+      .map(([site, polled]) =>
+        summarizeSite(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
+      )
+      .sort((one, other) => rankOf(one) - rankOf(other));
+    const unhealthy = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
+    const shown = args.has("behind") ? unhealthy : sites;
+    if (only === undefined)
+      printResult(args, shown, [...formatTable(shown), formatSummary(sites, newest)].join("\n"));
+    else printResult(args, sites[0], sites.flatMap(formatDetails).join("\n"));
+    if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
+      return EXIT_CODE.noQuorum;
+    return unhealthy.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+  });
+}
+
+/** Rates one site. `published` has the versions of the two documents on the broker, and `keys` has the IDs of the keys in fleet.json. */
+export function summarizeSite(
+  site: string,
+  polled: PolledSite,
+  published: Record<"fleet" | "site", number | undefined>,
+  keys: readonly string[],
+): SiteStatus {
+  const { report, hasAnswered } = polled;
+  if (report === null) {
+    const problem = hasAnswered
+      ? "the site's report is unreadable, or is not signed with the site's key in fleet.json"
+      : "the broker has no report from this site";
+    return { site, health: "never seen", state: "unknown", problems: [problem], ...polled };
+  }
+  const { seen, notes } = report;
+  const isBehind =
+    (published.fleet ?? seen.fleet) !== seen.fleet ||
+    (published.site ?? seen.site) !== seen.site ||
+    notes.some(({ is }) => is === "revoked");
+  const isHijacked = report.trusts.some((key) => !keys.includes(key));
+  const progress = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
+  const state = isHijacked ? "hijacked" : progress;
+  const health = hasAnswered || report.health === "no quorum" ? report.health : "no uplink";
+  const [cluster, documents] = [report.problems, notes.map(describeNote)];
+  const problems = [
+    ...(isHijacked ? [HIJACKED] : []),
+    ...(health === "no uplink" ? ["the site is not responding: check its network and power"] : []),
+    ...(health === "degraded" && hasFailed(state) ? [...documents, ...cluster] : [...cluster, ...documents]),
+  ];
+  return { site, health, state, problems, ...polled };
+}
+
+function hasFailed(state: SiteStatus["state"]): boolean {
+  return state === "hijacked" || state === "failed" || state === "refused";
+}
+
+/** Returns a sort key, worst first. A site with a failed document ranks after `no quorum` and `no writes`, but before all other sites. */
+export function rankOf({ health, state }: SiteStatus): number {
+  const rank = CONDITIONS.indexOf(health);
+  const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;
+  return 2 * STATES.length * worst + STATES.indexOf(state);
+}
+
+const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGENT", "SOFTWARE", "LAST SEEN"];
+
+/** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
+function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
+  const lastSeen = report && (hasAnswered ? "now" : formatTime(report.at));
+  const { seen, nodes, agent, software = {} } = report ?? {};
+  const cells = [
+    site,
+    health,
+    state,
+    seen?.fleet,
+    seen?.site,
+    nodes,
+    agent,
+    describeSoftware(software) || "-",
+    lastSeen,
+  ];
+  return cells.map((cell) => printable(String(cell ?? "-")));
+}
+
+function formatTable(sites: readonly SiteStatus[]): readonly string[] {
+  const rows = sites.map((site) => {
+    const [first = "", ...rest] = site.problems;
+    return [...formatCells(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
+  });
+  return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
+}
+
+function formatTime(unixS: number): string {
+  return new Date(1_000 * unixS).toJSON()?.replace(".000", "") ?? "-";
+}
+
+function formatDetails(site: SiteStatus): readonly string[] {
+  const { backupAt, unsentSince, lost } = site.report ?? {};
+  const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
+  return [
+    ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
+    ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
+    ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
+    ...site.problems.map((problem) => line("problem", printable(problem))),
+  ];
+}
+
+function formatSummary(sites: readonly SiteStatus[], newest: number | undefined): string {
+  const count = (member: "health" | "state", values: readonly string[]): string =>
+    values
+      .map((value) => `${sites.filter((site) => site[member] === value).length} ${value}`)
+      .filter((text) => !text.startsWith("0 "))
+      .join(", ");
+  const total = `${sites.length} ${sites.length === 1 ? "site" : "sites"}`;
+  return `${total}: ${count("health", CONDITIONS)}. Version ${newest ?? "-"}: ${count("state", STATES)}.`;
+}
+
+function showProgress(responded: number, online: number): void {
+  const text = responded === online ? "" : `${responded} of ${online} sites have responded`;
+  process.stderr.write(`\r\x1b[K${text}`);
+}
+
+export async function showOwn(args: ParsedArguments): Promise<void> {
+  const response = await getApi(resolveApis(args), "/fleet");
+  const { report = null } = parseResponse<{ readonly report?: FleetReport | null }>(response);
+  const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
+  printResult(args, report, lines.join("\n"));
+}

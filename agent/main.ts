@@ -1,0 +1,63 @@
+#!/usr/bin/env node
+import {
+  assertKnownCommand,
+  EXIT_CODE,
+  exitCodeOf,
+  findCommand,
+  type Invocation,
+  parseArguments,
+  UsageError,
+} from "./cli/command.ts";
+import { agentCommand } from "./cli/commands/agent.ts";
+import { commandHelpText, helpText } from "./cli/help-text.ts";
+import { printable } from "./platform/text-table.ts";
+import { messageOf } from "./platform/trivet-error.ts";
+
+const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
+
+async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
+  const [first = ""] = argv;
+  // For `trivet agent`, do not load the other commands. They would occupy memory for as long as the agent runs, which may be years.
+  const subcommands = first === agentCommand.name ? [agentCommand] : (await import("./commands.ts")).COMMANDS;
+  const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
+  return findCommand({ name: "trivet", summary: "", subcommands }, words);
+}
+
+async function run(invocation: Invocation): Promise<number> {
+  assertKnownCommand(invocation);
+  const { command, path, rest, isHelp } = invocation;
+  if ("run" in command && !isHelp) {
+    const args = parseArguments(command, rest, path);
+    if (!args.has("help")) return (await command.run(args)) ?? EXIT_CODE.done;
+  }
+  const text = path === "trivet" ? helpText(command.subcommands ?? []) : commandHelpText(command, path);
+  const isRequested = isHelp || "run" in command;
+  (isRequested ? process.stdout : process.stderr).write(text);
+  return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;
+}
+
+/** Exits once stdout is flushed, because `process.exit` drops output that is still buffered. The listener below handles write errors. */
+function exitWhenFlushed(code: number): void {
+  if (process.stdout.writableLength === 0) process.exit(code);
+  process.stdout.write("", (error) => error || process.exit(code));
+}
+
+/** `trivet ... | head` closes the pipe early. That is not a failure, so exit quietly. */
+process.stdout.on("error", (error: NodeJS.ErrnoException) => {
+  process.exit(error.code === "EPIPE" ? EXIT_CODE.done : EXIT_CODE.failed);
+});
+
+/** The longest delay that Node's timers support. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+// Keep the process alive until the command finishes. The clock's timers are unref'd, so Node would exit silently during a wait.
+setInterval(() => undefined, TIMER_MS_MAX);
+
+const invocation = resolveInvocation(process.argv.slice(2));
+invocation.then(run).then(exitWhenFlushed, async (error: unknown) => {
+  // The text may come from an agent, so escape any terminal control characters.
+  const lines = messageOf(error).split("\n");
+  process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
+  if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
+  exitWhenFlushed(exitCodeOf(error));
+});

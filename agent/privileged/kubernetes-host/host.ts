@@ -1,0 +1,264 @@
+import { createHash } from "node:crypto";
+import { existsSync } from "node:fs";
+import { chmod, mkdir, readFile, rm, stat } from "node:fs/promises";
+import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
+import { totalmem } from "node:os";
+import { join } from "node:path";
+import { json } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import { setTimeout as delay } from "node:timers/promises";
+import { Semaphore } from "../../platform/async/semaphore.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
+import type { Logger } from "../../platform/logger.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  buildKubeconfig,
+  deriveServiceAccountKey,
+  KubernetesAuthority,
+} from "../../services/kubernetes/authority.ts";
+import {
+  apiServerUrls,
+  type BoxSpec,
+  CONTROLLERS,
+  IMAGES_DIRECTORY,
+  PORTS,
+  PROGRAMS,
+  type ProgramName,
+  parseBoxSpec,
+  parseVolumeName,
+  RUN_DIRECTORY,
+  VOLUMES_DIRECTORY,
+} from "../../services/kubernetes/box-spec.ts";
+import { type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
+import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
+import {
+  CONTAINERD_SOCKET,
+  ctr,
+  exportImage,
+  importImages,
+  keepArchives,
+  keepImages,
+  listBlobs,
+  receiveImage,
+  storeArchive,
+  tryImage,
+} from "./images.ts";
+import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
+import {
+  DATASTORE_FLAGS,
+  describePrograms,
+  directoryOf,
+  type HostFacts,
+  type Program,
+  type ProgramFile,
+} from "./programs.ts";
+import { requireTool } from "./run-tool.ts";
+import { type Supervisor, SYSTEMD } from "./supervisor.ts";
+
+/** Holds the current `BoxSpec`, which `trivet kubeconfig` reads. */
+export const SPEC_FILE = `${RUN_DIRECTORY}/box.json`;
+/** The kubeconfig that `trivet kubectl` uses by default. */
+export const ADMIN_KUBECONFIG = `${RUN_DIRECTORY}/kubeconfig`;
+const DATASTORE_DIRECTORY = "/etc/trivet/kubernetes-datastore";
+const KILL_ROUNDS_MAX = 40;
+const KILL_ROUND_MS = 250;
+/** The CNI plugin directories of Debian and of upstream. */
+export const CNI_DIRECTORIES = ["/usr/lib/cni", "/opt/cni/bin"] as const;
+
+/** The root program keeps no state in memory, so the next process can continue where this one stopped. */
+interface Host {
+  readonly supervisor: Supervisor;
+  readonly logger: Logger;
+}
+
+/** See `HostVerbs`. If the network setup or a program fails, the other programs are still started, and the first error is then thrown. */
+async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
+  const { supervisor } = host;
+  for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
+  await mkdir(IMAGES_DIRECTORY, { recursive: true });
+  await replaceFileAt(SPEC_FILE, JSON.stringify(spec), 0o600);
+  const admin = new KubernetesAuthority(spec.secret).issue({ user: "root", group: "system:masters" });
+  const kubeconfig = buildKubeconfig(apiServerUrls(spec), spec.certificates.root, admin);
+  await replaceFileAt(ADMIN_KUBECONFIG, JSON.stringify(kubeconfig), 0o600);
+
+  const failures: unknown[] = [];
+  await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
+  const programs = describePrograms(spec, await findFacts(host, spec));
+  const disabled: ProgramName[] = spec.runsControllers ? [] : [...CONTROLLERS];
+  if (spec.addons.length === 0) disabled.push("addons");
+  if (disabled.length > 0) await supervisor.stop(disabled);
+  const wanted = PROGRAMS.filter((name) => !disabled.includes(name));
+  await Promise.all(
+    wanted.map((name) =>
+      runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
+    ),
+  );
+  // Delete the policy table only now, when the add-on that writes it has stopped and cannot recreate it.
+  if (!spec.addons.includes("network-policy")) await replaceTable(POLICY_TABLE, []);
+  if (failures.length > 0) throw failures[0];
+  await requireMemoryCgroup();
+}
+
+/** See `HostVerbs`. */
+export async function stopKubernetes({ supervisor, logger }: Host): Promise<void> {
+  if (!existsSync(SPEC_FILE)) return;
+  await supervisor.stop(PROGRAMS.filter((name) => name !== "containerd"));
+  if (existsSync(CONTAINERD_SOCKET)) await killContainers();
+  await supervisor.stop(["containerd"]);
+  await tearDownPodNetwork();
+  for (const path of [ADMIN_KUBECONFIG, SPEC_FILE]) await rm(path, { force: true });
+  logger.log("info", "Kubernetes has stopped on this box.");
+}
+
+/** The volume is world-writable, as in k3s, because the pod's user is unknown. Only root can enter its parent directory. */
+async function createVolume(name: string): Promise<void> {
+  const path = join(VOLUMES_DIRECTORY, name);
+  await mkdir(path, { recursive: true });
+  await chmod(path, 0o777);
+  // The directory must survive a power cut before the volume is registered with Kubernetes.
+  for (const each of [path, VOLUMES_DIRECTORY, STATE_DIRECTORY]) await syncDirectory(each);
+}
+
+async function deleteVolume({ logger }: Host, name: string): Promise<void> {
+  await rm(join(VOLUMES_DIRECTORY, name), { recursive: true, force: true });
+  logger.log("info", "Deleted a volume.", { name });
+}
+
+/** Configures and starts a program. A running one restarts only if its binary, settings or CA changed, not when the agent restarts. */
+async function runProgram(
+  { supervisor, logger }: Host,
+  name: ProgramName,
+  program: Program,
+  spec: BoxSpec,
+): Promise<void> {
+  const directory = directoryOf(name);
+  const { size, mtimeMs } = await stat(requireTool(name));
+  const hasKeys = Object.values(program.files).some((file) => typeof file !== "string");
+  const inputs = [program, size, mtimeMs, hasKeys && [spec.clusterId, spec.certificates]];
+  const digest = createHash("sha256").update(JSON.stringify(inputs)).digest("hex");
+  const digestFile = join(directory, "digest");
+  if ((await unlessMissing(readFile(digestFile, "utf8"))) !== digest) {
+    await rm(digestFile, { force: true });
+    await supervisor.stop([name]);
+    // Keep all of the program's files here, because most of the systemd units hide the rest of `RUN_DIRECTORY`.
+    await mkdir(directory, { recursive: true });
+    for (const [file, content] of Object.entries(program.files))
+      await replaceFileAt(join(directory, file), renderFile(content, spec), 0o644);
+    await replaceFileAt(digestFile, digest);
+    logger.log("info", "Updated the configuration of a Kubernetes component.", { name });
+  }
+  if (!spec.hasApiServed && "kubeconfig" in program.files) return;
+  const args = Object.entries(program.flags).map(([flag, value]) => `--${flag}=${value}`);
+  await supervisor.start(name, args);
+}
+
+async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<HostFacts> {
+  const datastoreFiles: Record<string, string> = {};
+  const usesTls = datastore.some((url) => url.startsWith("https:"));
+  for (const name of usesTls ? Object.keys(DATASTORE_FLAGS) : []) {
+    const text = await unlessMissing(readFile(join(DATASTORE_DIRECTORY, name), "utf8"));
+    if (text !== null) datastoreFiles[name] = text;
+  }
+  const cniDirectory = CNI_DIRECTORIES.find((path) => existsSync(path)) ?? CNI_DIRECTORIES[0];
+  return { hasSystemd: supervisor === SYSTEMD, cniDirectory, memoryBytes: totalmem(), datastoreFiles };
+}
+
+/** Kills all tasks and waits for containerd to delete them. `ctr tasks delete --force` would race with containerd, and may hang. */
+async function killContainers(): Promise<void> {
+  let failure: unknown = "still running";
+  for (let round = 0; round < KILL_ROUNDS_MAX; round++) {
+    const tasks = await ctr(["tasks", "list", "--quiet"]);
+    if (tasks.length === 0) return;
+    // Keep going after a failed kill, since the task may have just exited. The next round lists the tasks again.
+    for (const task of tasks)
+      await ctr(["tasks", "kill", "--signal", "KILL", task]).catch((error: unknown) => {
+        failure = error;
+      });
+    await delay(KILL_ROUND_MS);
+  }
+  throw new TrivetError("kubernetes-host", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
+}
+
+function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): string {
+  if (typeof file === "string") return file;
+  const authority = new KubernetesAuthority(secret);
+  if ("secret" in file)
+    return file.secret === "authority key" ? authority.privateKey : deriveServiceAccountKey(secret);
+  if ("kubeconfig" in file) {
+    const server = new Map([["local", `https://127.0.0.1:${PORTS.api}`]]);
+    return JSON.stringify(buildKubeconfig(server, certificates.root, authority.issue(file.kubeconfig)));
+  }
+  const signer = file.isFrontProxy ? new KubernetesAuthority(secret, "front proxy authority") : authority;
+  const { cert, key } = signer.issue(file.certificate);
+  return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
+}
+
+/** Rejects with `kubernetes-host` if the memory cgroup, which the kubelet needs, is off. A Raspberry Pi's firmware turns it off. */
+export async function requireMemoryCgroup(): Promise<void> {
+  const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
+  if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;
+  throw new TrivetError(
+    "kubernetes-host",
+    "The kernel's memory cgroup is disabled. Add cgroup_enable=memory to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi), and reboot.",
+  );
+}
+
+/** The largest argument is a list of blobs, with 67 bytes for each. */
+const BODY_BYTES_MAX = 4 * 1024 * 1024;
+/** A box runs 110 pods at most, and each may wait for its volume. */
+const CONNECTIONS_MAX = 128;
+
+/** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
+export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
+  // Use separate locks, so that a long image import or volume deletion does not delay `apply`, which updates the routes.
+  const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
+  type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
+  const withLock =
+    (lock: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
+    async (request) => {
+      const argument = await readArgument(request);
+      return lock.run(() => work(argument));
+    };
+  const verbs: Readonly<Record<keyof HostVerbs, Handler>> = {
+    apply: withLock(box, (spec) => applySpec(host, parseBoxSpec(spec))),
+    stop: withLock(box, () => stopKubernetes(host)),
+    "import-images": withLock(images, importImages),
+    "try-image": withLock(images, tryImage),
+    "keep-images": withLock(images, keepImages),
+    "list-blobs": withLock(images, listBlobs),
+    // Export without a lock. With one, two boxes that fetch images from each other would deadlock.
+    "export-image": async (request, response) =>
+      pipeline(await exportImage(await readArgument(request)), response, { end: false }),
+    "receive-image": (request) => images.run(() => receiveImage(request)),
+    "store-image-archive": (request) => images.run(() => storeArchive(request)),
+    "keep-image-archives": withLock(images, keepArchives),
+    "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
+    "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
+  };
+  let running = 0;
+  const server = createServer({ requestTimeout: IMPORT_MS }, async (request, response) => {
+    const [, verb] = Object.entries(verbs).find(([name]) => request.url === `/${name}`) ?? [];
+    running++;
+    try {
+      if (verb === undefined || request.method !== "POST" || running > CONNECTIONS_MAX) throw refusal();
+      response.end(JSON.stringify(await verb(request, response)));
+    } catch (reason) {
+      host.logger.log("warn", "A request failed.", { request: request.url, reason });
+      if (response.headersSent) response.destroy();
+      else response.writeHead(isTrivetError(reason, "bad-request") ? 400 : 500).end(messageOf(reason));
+    }
+    running--;
+  });
+  server.maxConnections = CONNECTIONS_MAX;
+  return { server, isBusy: () => running > 0 };
+}
+
+async function readArgument(request: IncomingMessage): Promise<unknown> {
+  if (!(Number(request.headers["content-length"]) <= BODY_BYTES_MAX)) throw refusal();
+  return json(request);
+}
+
+function refusal(): TrivetError {
+  return new TrivetError("bad-request", "The trivet-kubernetes service rejected the request.");
+}

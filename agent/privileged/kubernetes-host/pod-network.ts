@@ -1,0 +1,188 @@
+import { existsSync } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
+import {
+  type BoxSpec,
+  bridgeAddressOf,
+  POD_NETWORK,
+  podNetworkOf,
+  SERVICE_NETWORK,
+} from "../../services/kubernetes/box-spec.ts";
+import { runTool } from "./run-tool.ts";
+
+/**
+ * The pods of a box are attached to a bridge. A packet for another box's pod is routed to that box unchanged, without a tunnel or NAT. Only
+ * traffic that leaves the cluster is masqueraded. Other hosts reach pods only through node ports, load balancers and host ports.
+ */
+
+/** The protocol number that marks our routes (rtnetlink(7)). No routing daemon uses it. */
+const PROTOCOL = "84";
+const TABLE = "ip trivet";
+/** The table of the add-on `network-policy`. */
+export const POLICY_TABLE = "inet trivet-policy";
+const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+/** kube-proxy sets this bit in the mark of the packets that it wants masqueraded. */
+const MASQUERADE_MARK = "0x4000";
+
+/** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
+export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
+  const { subnet, others, reservedPorts, addons } = spec;
+  const address = bridgeAddressOf(subnet);
+  // The firewall comes first, so that the box never forwards without it, even if a later step fails.
+  await replaceTable(TABLE, [
+    dropStrangers(spec),
+    sendAsThisBox(spec),
+    masquerade(`ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`),
+    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, address, reservedPorts)),
+  ]);
+  // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
+  if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
+  for (const path of [
+    BRIDGE_FILTER,
+    BRIDGE_FILTER.replace("iptables", "ip6tables"),
+    "/proc/sys/net/ipv4/ip_forward",
+  ])
+    await writeFile(path, "1");
+
+  const bridge = await findBridge();
+  // A missing bridge means a fresh start. Block the pods' traffic until the add-on replaces this table with their policies.
+  if (!bridge && addons.includes("network-policy"))
+    await replaceTable(POLICY_TABLE, [
+      chain("boot", [
+        "type filter hook forward priority 0",
+        `iifname ${POD_BRIDGE} drop`,
+        `oifname ${POD_BRIDGE} drop`,
+      ]),
+    ]);
+  const staleAddresses = (bridge?.addr_info ?? []).filter(
+    (each) => each.family === "inet" && each.local !== address,
+  );
+  const routes = new Map(others.map((box) => [podNetworkOf(box.subnet), `via ${box.address}`]));
+  // Route Services to the bridge. Otherwise a box without a default route could not send packets to a Service.
+  routes.set(SERVICE_NETWORK, `dev ${POD_BRIDGE}`);
+  const present: { dst: string }[] = JSON.parse(
+    await runTool("ip", ["-json", "route", "show", "proto", PROTOCOL]),
+  );
+  await runIp([
+    // Set a fixed MAC address. Otherwise the bridge would change its MAC address as pods are added and removed.
+    ...(bridge ? [] : [`link add ${POD_BRIDGE} address ${bridgeMacAddress(subnet)} type bridge`]),
+    ...present
+      .filter(({ dst }) => !routes.has(dst))
+      .map(({ dst }) => `route delete ${dst} proto ${PROTOCOL}`),
+    ...staleAddresses.map(({ local }) => `address delete ${local}/24 dev ${POD_BRIDGE}`),
+    `address replace ${address}/24 dev ${POD_BRIDGE}`,
+    `link set ${POD_BRIDGE} up`,
+    ...[...routes].map(([network, nextHop]) => `route replace ${network} ${nextHop} proto ${PROTOCOL}`),
+  ]);
+  await setForwarding(POD_BRIDGE, true);
+}
+
+/**
+ * Adds or removes iptables rules that allow forwarding on `link`. Docker and ufw make iptables drop forwarded packets, and a rule in our
+ * nftables table cannot override that. The rules are appended last, so that an operator's own rules take precedence.
+ */
+export async function setForwarding(link: string, isAllowed: boolean): Promise<void> {
+  const present = await runTool("iptables", ["--wait", "--list-rules", "FORWARD"]);
+  for (const side of ["-i", "-o"]) {
+    const rule = ["FORWARD", side, link, "-j", "ACCEPT"];
+    if (present.includes(`-A ${rule.join(" ")}\n`) !== isAllowed)
+      await runTool("iptables", ["--wait", isAllowed ? "-A" : "-D", ...rule]);
+  }
+}
+
+export async function tearDownPodNetwork(): Promise<void> {
+  const bridge = await findBridge();
+  await runIp([`route flush proto ${PROTOCOL}`, ...(bridge ? [`link delete ${POD_BRIDGE}`] : [])]);
+  for (const table of [TABLE, POLICY_TABLE, "ip kube-proxy"]) await replaceTable(table, []);
+  await setForwarding(POD_BRIDGE, false);
+}
+
+interface Link {
+  readonly ifname: string;
+  readonly addr_info: readonly { readonly family: string; readonly local: string }[];
+}
+
+async function findBridge(): Promise<Link | undefined> {
+  const links: Link[] = JSON.parse(await runTool("ip", ["-json", "address", "show", "type", "bridge"]));
+  return links.find(({ ifname }) => ifname === POD_BRIDGE);
+}
+
+/** Returns a locally administered MAC address. */
+function bridgeMacAddress(subnet: number): string {
+  return `0a:58:0a:2a:${subnet.toString(16).padStart(2, "0")}:01`;
+}
+
+/** Runs all commands, even after one has failed. */
+export async function runIp(commands: readonly string[], flags: readonly string[] = []): Promise<void> {
+  await runTool("ip", [...flags, "-force", "-batch", "-"], `${commands.join("\n")}\n`);
+}
+
+/** Returns an nft chain that masquerades the packets that satisfy the expression `match`, except multicasts. */
+export function masquerade(match: string): string {
+  return chain("postrouting", [
+    "type nat hook postrouting priority srcnat",
+    `${match} ip daddr != 224.0.0.0/4 masquerade`,
+  ]);
+}
+
+/**
+ * Returns an nft chain that lets only the boxes and their pods send to the addresses of pods and Services. The chain runs before DNAT, where
+ * a packet for a node port or a load balancer still has a box's address, as does the reply to a masqueraded connection.
+ */
+function dropStrangers({ others }: BoxSpec): string {
+  return chain("strangers", [
+    "type filter hook prerouting priority raw",
+    `ip daddr != { ${POD_NETWORK}, ${SERVICE_NETWORK} } accept`,
+    `iifname { lo, ${POD_BRIDGE} } accept`,
+    ...others.map(({ address, subnet }) => `ip saddr { ${address}, ${podNetworkOf(subnet)} } accept`),
+    // A box whose LAN overlaps these ranges must stay reachable, so that it can report the mistake.
+    "fib daddr . iif type local accept",
+    "counter drop",
+  ]);
+}
+
+/**
+ * Returns an nft chain that makes this box use its Node's address towards the pods of other boxes, because `dropStrangers` knows only that
+ * address. On a box with several addresses, the kernel might choose another one, both for its own packets and when it masquerades.
+ */
+function sendAsThisBox({ address, subnet }: BoxSpec): string {
+  const toOtherBox = `ip daddr ${POD_NETWORK} ip daddr != ${podNetworkOf(subnet)}`;
+  return chain("to_other_boxes", [
+    "type nat hook postrouting priority srcnat - 10",
+    ...[`ip saddr != ${POD_NETWORK}`, `meta mark & ${MASQUERADE_MARK} != 0`].map(
+      (match) => `${toOtherBox} ${match} snat to ${address} fully-random`,
+    ),
+  ]);
+}
+
+/**
+ * Returns an nft chain that keeps host ports and Services from capturing the box's own traffic. The kernel applies only the first DNAT to a
+ * connection. So this chain runs before the rules for host ports and Services (priority -100), and maps the destination to itself.
+ */
+function exemptFromDnat(hook: string, bridgeAddress: string, ports: readonly number[]): string {
+  return chain(hook, [
+    `type nat hook ${hook} priority -110`,
+    `ip daddr != ${SERVICE_NETWORK} tcp dport { ${ports.join()} } dnat to ip daddr`,
+    `ip daddr ${bridgeAddress} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
+  ]);
+}
+
+/** Returns an nft chain. The first line of a base chain has its type, hook and priority. */
+export function chain(name: string, lines: readonly string[]): string {
+  return [`chain ${name} {`, ...lines, "}"].join("\n");
+}
+
+/** Replaces an nft table atomically, or deletes it if there are no chains. `name` begins with the address family. */
+export async function replaceTable(
+  name: string,
+  chains: readonly string[],
+  { isDryRun = false } = {},
+): Promise<void> {
+  // Create the table first, so that the delete cannot fail.
+  const lines = [
+    `table ${name}`,
+    `delete table ${name}`,
+    ...(chains.length > 0 ? [`table ${name} {`, ...chains, "}"] : []),
+  ];
+  await runTool("nft", [...(isDryRun ? ["--check"] : []), "-f", "-"], `${lines.join("\n")}\n`);
+}

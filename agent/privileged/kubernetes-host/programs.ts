@@ -1,0 +1,414 @@
+import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
+import { type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
+import {
+  API_SERVICE_ADDRESS,
+  type BoxSpec,
+  bridgeAddressOf,
+  POD_NETWORK,
+  PORTS,
+  type ProgramName,
+  podNetworkOf,
+  RUN_DIRECTORY,
+  SERVICE_NETWORK,
+} from "../../services/kubernetes/box-spec.ts";
+import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
+import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
+
+/** A program's file. Keys and certificates are described rather than generated, so the same input always gives an equal `Program`. */
+export type ProgramFile =
+  | string
+  /** A certificate, followed by its chain and its key. */
+  | { readonly certificate: Subject; readonly isFrontProxy?: true }
+  /** A kubeconfig for the box's own API server. */
+  | { readonly kubeconfig: Subject }
+  | { readonly secret: "authority key" | "service account key" };
+
+/** The flags and files of one program. The program is restarted whenever they change. */
+export interface Program {
+  /** Each is passed as `--name=value`. No value has a space. */
+  readonly flags: Readonly<Record<string, string | number | boolean>>;
+  /** The files in the program's directory (`directoryOf`), by name. */
+  readonly files: Readonly<Record<string, ProgramFile>>;
+}
+
+/** The facts that the root program has detected about its box. */
+export interface HostFacts {
+  readonly hasSystemd: boolean;
+  readonly cniDirectory: string;
+  readonly memoryBytes: number;
+  /** The contents of `ca.crt`, `client.crt` and `client.key` for an external datastore, if they exist. */
+  readonly datastoreFiles: Readonly<Record<string, string>>;
+}
+
+export const DATASTORE_FLAGS = {
+  "ca.crt": "etcd-cafile",
+  "client.crt": "etcd-certfile",
+  "client.key": "etcd-keyfile",
+} as const;
+
+export function directoryOf(name: ProgramName): string {
+  return `${RUN_DIRECTORY}/${name}`;
+}
+
+export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Record<ProgramName, Program>> {
+  return {
+    "kube-apiserver": apiServer(spec, host),
+    containerd: containerd(spec, host),
+    kubelet: kubelet(spec, host),
+    "kube-proxy": proxy(spec),
+    coredns: dns(spec),
+    addons: addons(spec),
+    "kube-controller-manager": controllerManager(spec),
+    "kube-scheduler": controller("kube-scheduler", spec),
+  };
+}
+
+const CIPHERS = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305"].map(
+  (name) => `TLS_ECDHE_ECDSA_WITH_${name}`,
+);
+const SERVER_CONFIG = "apiserver.config.k8s.io/v1";
+
+/** The Pod Security defaults, which a namespace's labels override. `warn` alerts a user whose Deployment's pods will be rejected. */
+const POD_SECURITY = {
+  apiVersion: SERVER_CONFIG,
+  kind: "AdmissionConfiguration",
+  plugins: [
+    {
+      name: "PodSecurity",
+      configuration: {
+        apiVersion: "pod-security.admission.config.k8s.io/v1",
+        kind: "PodSecurityConfiguration",
+        defaults: { enforce: "baseline", warn: "baseline" },
+        exemptions: { namespaces: ["kube-system"] },
+      },
+    },
+  ],
+};
+
+/** Logs request metadata, but no bodies. Skips the routine requests of Trivet and Kubernetes, since logging them would wear the SD card. */
+const AUDIT_POLICY = {
+  apiVersion: "audit.k8s.io/v1",
+  kind: "Policy",
+  omitStages: ["RequestReceived"],
+  rules: [
+    { level: "None", users: ["trivet-agent", "system:apiserver"] },
+    { level: "None", userGroups: ["trivet", "system:nodes"] },
+    { level: "Metadata" },
+  ],
+};
+
+/** Returns the encryption configuration. The `identity` provider reads Secrets that were stored unencrypted, for example by k3s. */
+function encryption(secretKeys: readonly string[]): string {
+  const keys = secretKeys.map((key) => ({
+    name: secretKeyId(key),
+    secret: Buffer.from(key, "hex").toString("base64"),
+  }));
+  const resources = [{ resources: ["secrets"], providers: [{ secretbox: { keys } }, { identity: {} }] }];
+  return JSON.stringify({ apiVersion: SERVER_CONFIG, kind: "EncryptionConfiguration", resources });
+}
+
+function apiServer(spec: BoxSpec, host: HostFacts): Program {
+  const { name, address, siteAddress, subnet, certificates, datastore } = spec;
+  const at = (file: string): string => `${directoryOf("kube-apiserver")}/${file}`;
+  const inCluster = ["", ".default", ".default.svc", ".default.svc.cluster.local"];
+  const addresses = [
+    address,
+    siteAddress ?? address,
+    "127.0.0.1",
+    bridgeAddressOf(subnet),
+    API_SERVICE_ADDRESS,
+  ];
+  const names = [
+    name,
+    `${name}.local`,
+    "localhost",
+    "api.trivet",
+    ...spec.apiNames,
+    ...addresses,
+    ...inCluster.map((end) => `kubernetes${end}`),
+  ];
+  const datastoreFlags = Object.entries(DATASTORE_FLAGS)
+    .filter(([file]) => file in host.datastoreFiles)
+    .map(([file, flag]) => [flag, at(file)]);
+  return {
+    files: {
+      ...host.datastoreFiles,
+      "authority.pem": certificates.root,
+      "server.pem": { certificate: { user: "kube-apiserver", names: [...new Set(names)] } },
+      "kubelet-client.pem": { certificate: { user: "kube-apiserver-kubelet-client" } },
+      "front-proxy.pem": { certificate: { user: "front-proxy-client" }, isFrontProxy: true },
+      "front-proxy-authority.pem": certificates.frontProxy,
+      "service-accounts.pem": { secret: "service account key" },
+      "encryption.json": encryption(spec.secretKeys),
+      "admission.json": JSON.stringify(POD_SECURITY),
+      "audit.json": JSON.stringify(AUDIT_POLICY),
+    },
+    flags: {
+      "encryption-provider-config": at("encryption.json"),
+      "admission-control-config-file": at("admission.json"),
+      ...(spec.hasAuditLog && { "audit-policy-file": at("audit.json"), "audit-log-path": "-" }),
+      "tls-cipher-suites": CIPHERS.join(),
+      "etcd-servers": datastore.join(),
+      ...Object.fromEntries(datastoreFlags),
+      "secure-port": PORTS.api,
+      "advertise-address": address,
+      "tls-cert-file": at("server.pem"),
+      "tls-private-key-file": at("server.pem"),
+      "client-ca-file": at("authority.pem"),
+      "anonymous-auth": false,
+      "authorization-mode": "Node,RBAC",
+      // Deny `externalIPs`, which would let a Service capture the boxes' traffic to any address (CVE-2020-8554).
+      "enable-admission-plugins": "NodeRestriction,DenyServiceExternalIPs",
+      "allow-privileged": true,
+      "service-cluster-ip-range": SERVICE_NETWORK,
+      "service-account-issuer": "https://kubernetes.default.svc.cluster.local",
+      "service-account-key-file": at("service-accounts.pem"),
+      "service-account-signing-key-file": at("service-accounts.pem"),
+      "kubelet-client-certificate": at("kubelet-client.pem"),
+      "kubelet-client-key": at("kubelet-client.pem"),
+      "kubelet-certificate-authority": at("authority.pem"),
+      "kubelet-preferred-address-types": "InternalIP",
+      // For aggregated APIs, such as metrics-server.
+      "proxy-client-cert-file": at("front-proxy.pem"),
+      "proxy-client-key-file": at("front-proxy.pem"),
+      "requestheader-client-ca-file": at("front-proxy-authority.pem"),
+      "requestheader-allowed-names": "front-proxy-client",
+      "requestheader-username-headers": "X-Remote-User",
+      "requestheader-group-headers": "X-Remote-Group",
+      "requestheader-extra-headers-prefix": "X-Remote-Extra-",
+      // The endpoint reconciler and APIServerIdentity are turned off, because each would renew a lease every 10 s. The agent writes the API
+      // servers' endpoints itself, and only when they change.
+      "endpoint-reconciler-type": "none",
+      "feature-gates": "APIServerIdentity=false",
+      // Without this limit, open watches would delay a restart by a minute.
+      "shutdown-watch-termination-grace-period": "1s",
+      profiling: false,
+    },
+  };
+}
+
+/** Returns the configuration shared by the controller manager and the scheduler. */
+function controller(name: "kube-controller-manager" | "kube-scheduler", { datastore }: BoxSpec): Program {
+  const at = (file: string): string => `${directoryOf(name)}/${file}`;
+  return {
+    files: {
+      kubeconfig: { kubeconfig: { user: `system:${name}` } },
+      "server.pem": { certificate: { user: name, names: ["127.0.0.1"] } },
+    },
+    flags: {
+      kubeconfig: at("kubeconfig"),
+      "authentication-kubeconfig": at("kubeconfig"),
+      "authorization-kubeconfig": at("kubeconfig"),
+      "bind-address": "127.0.0.1",
+      "tls-cert-file": at("server.pem"),
+      "tls-private-key-file": at("server.pem"),
+      // The agents choose which box runs the controllers. After a partition, two boxes may run them briefly, until the old box learns of
+      // the new one. Kubernetes' leader election would prevent that, but every restart and failover would wait for its lease to expire. So
+      // it is used only with an external datastore, where a box's controllers can still write after its agent has been cut off.
+      "leader-elect": !datastore.every((url) => url.startsWith("unix:")),
+      profiling: false,
+    },
+  };
+}
+
+function controllerManager(spec: BoxSpec): Program {
+  const at = (file: string): string => `${directoryOf("kube-controller-manager")}/${file}`;
+  const { files, flags } = controller("kube-controller-manager", spec);
+  return {
+    files: {
+      ...files,
+      "authority.pem": spec.certificates.root,
+      "authority-key.pem": { secret: "authority key" },
+      "service-accounts.pem": { secret: "service account key" },
+    },
+    flags: {
+      ...flags,
+      "use-service-account-credentials": true,
+      "service-account-private-key-file": at("service-accounts.pem"),
+      "root-ca-file": at("authority.pem"),
+      "cluster-signing-cert-file": at("authority.pem"),
+      "cluster-signing-key-file": at("authority-key.pem"),
+      "flex-volume-plugin-dir": directoryOf("kube-controller-manager"),
+      // This allows for several missed renewals: with our settings, a kubelet renews its lease only every 40 s.
+      "node-monitor-grace-period": "200s",
+      // Keep evicting pods when a large share of the nodes is down. By default eviction then slows or stops, and in a small cluster one box
+      // is already a large share.
+      "node-eviction-rate": 10,
+      "unhealthy-zone-threshold": 1,
+      // Keep few terminated pods. With the default of 12,500, they would fill the datastore over the years.
+      "terminated-pod-gc-threshold": 200,
+    },
+  };
+}
+
+function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFacts): Program {
+  const at = (file: string): string => `${directoryOf("kubelet")}/${file}`;
+  const node = { user: `system:node:${name}`, group: "system:nodes" };
+  const configuration = {
+    apiVersion: "kubelet.config.k8s.io/v1beta1",
+    kind: "KubeletConfiguration",
+    authentication: { anonymous: { enabled: false }, x509: { clientCAFile: at("authority.pem") } },
+    authorization: { mode: "Webhook" },
+    tlsCipherSuites: CIPHERS,
+    tlsCertFile: at("server.pem"),
+    tlsPrivateKeyFile: at("server.pem"),
+    healthzPort: PORTS.kubeletHealth,
+    containerRuntimeEndpoint: `unix://${CONTAINERD_SOCKET}`,
+    cgroupDriver: host.hasSystemd ? "systemd" : "cgroupfs",
+    failCgroupV1: false,
+    // A Raspberry Pi comes with swap.
+    failSwapOn: false,
+    clusterDNS: [bridgeAddressOf(subnet)],
+    clusterDomain: "cluster.local",
+    resolvConf: at("resolv.conf"),
+    volumePluginDir: `${STATE_DIRECTORY}/volume-plugins`,
+    nodeLeaseDurationSeconds: 160,
+    // Every box gets every image, so the scheduler does not need the list of images in the Node's status.
+    nodeStatusMaxImages: 0,
+    // Use 5 % for the disk thresholds. The defaults of 10 and 15 % would leave gigabytes of a small SD card unused.
+    evictionHard: {
+      "memory.available": "100Mi",
+      "nodefs.available": "5%",
+      "nodefs.inodesFree": "5%",
+      "imagefs.available": "5%",
+    },
+    // With the default, the box would refuse pods and report a full disk for five minutes after space was freed.
+    evictionPressureTransitionPeriod: "1m",
+    // Trivet and Kubernetes take about 500 MB, and more as objects are added. Reserve that, so the pods can use only the rest.
+    kubeReserved: {
+      cpu: "200m",
+      memory: `${512 + Math.round(host.memoryBytes / 10 / 2 ** 20)}Mi`,
+      pid: "2000",
+    },
+    podPidsLimit: 4_096,
+    seccompDefault: true,
+    enableProfilingHandler: false,
+  };
+  return {
+    files: {
+      "config.json": JSON.stringify(configuration, null, 2),
+      // Point pods at the bridge's DNS server. The box's /etc/resolv.conf may name a server on loopback, which no pod can reach.
+      "resolv.conf": `nameserver ${bridgeAddressOf(subnet)}\n`,
+      kubeconfig: { kubeconfig: node },
+      "authority.pem": certificates.root,
+      "server.pem": { certificate: { user: name, names: [name, address] } },
+    },
+    flags: {
+      config: at("config.json"),
+      kubeconfig: at("kubeconfig"),
+      "hostname-override": name,
+      "node-ip": address,
+    },
+  };
+}
+
+function proxy({ name, address, siteAddress }: BoxSpec): Program {
+  return {
+    files: { kubeconfig: { kubeconfig: { user: "system:kube-proxy" } } },
+    flags: {
+      kubeconfig: `${directoryOf("kube-proxy")}/kubeconfig`,
+      "hostname-override": name,
+      "bind-address": address,
+      "proxy-mode": "nftables",
+      // With a site address, accept NodePort traffic on all local addresses, because kube-proxy misses addresses that are added later.
+      "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
+      "cluster-cidr": POD_NETWORK,
+      "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
+      "metrics-bind-address": `127.0.0.1:${PORTS.proxyMetrics}`,
+      // Leave the size of the conntrack table to the kernel, which scales it to the box's memory.
+      "conntrack-max-per-core": 0,
+      "oom-score-adj": 0,
+    },
+  };
+}
+
+function dns({ subnet, nameservers, hosts }: BoxSpec): Program {
+  const at = (file: string): string => `${directoryOf("coredns")}/${file}`;
+  const corefile = `.:53 {
+  bind ${bridgeAddressOf(subnet)}
+  errors
+  ready 127.0.0.1:${PORTS.dnsHealth}
+  hosts ${at("hosts")} {
+    reload 0
+    fallthrough
+  }
+  kubernetes cluster.local in-addr.arpa ip6.arpa {
+    kubeconfig ${at("kubeconfig")} local
+    pods insecure
+    fallthrough in-addr.arpa ip6.arpa
+  }
+  ${nameservers.length > 0 ? `forward . ${nameservers.join(" ")}` : ""}
+}
+`;
+  return {
+    files: {
+      Corefile: corefile,
+      hosts: hosts.map((entry) => `${entry.split("=").reverse().join(" ")}\n`).join(""),
+      kubeconfig: { kubeconfig: { user: "coredns" } },
+    },
+    flags: { conf: at("Corefile") },
+  };
+}
+
+/** The configuration of `addons/main.ts`. */
+export type AddonsConfig = Pick<BoxSpec, "name" | "subnet" | "addons" | "siteAddress" | "reservedPorts">;
+
+function addons({ name, subnet, addons, siteAddress, reservedPorts, certificates }: BoxSpec): Program {
+  const config: AddonsConfig = { name, subnet, addons, siteAddress, reservedPorts };
+  return {
+    files: {
+      "config.json": JSON.stringify(config, null, 2),
+      "authority.pem": certificates.root,
+      "front-proxy-authority.pem": certificates.frontProxy,
+      "client.pem": { certificate: { user: "trivet:addons" } },
+      "server.pem": { certificate: { user: "addons", names: ["127.0.0.1"] } },
+    },
+    flags: { directory: directoryOf("addons") },
+  };
+}
+
+/** Trivet runs its own containerd, so a Docker installation on the same box is unaffected. */
+function containerd({ subnet }: BoxSpec, host: HostFacts): Program {
+  const directory = directoryOf("containerd");
+  const cri = 'plugins."io.containerd.grpc.v1.cri"';
+  const unused = ["aufs", "btrfs", "zfs", "devmapper"].map((name) => `io.containerd.snapshotter.v1.${name}`);
+  const configuration = `version = 2
+root = "${STATE_DIRECTORY}/containerd"
+state = "${directory}/state"
+disabled_plugins = ${JSON.stringify([...unused, "io.containerd.internal.v1.opt"])}
+[grpc]
+address = "${CONTAINERD_SOCKET}"
+[${cri}]
+sandbox_image = "${PAUSE_IMAGE}"
+restrict_oom_score_adj = true
+image_pull_with_sync_fs = true
+enable_cdi = true
+device_ownership_from_security_context = true
+[${cri}.registry]
+config_path = "/etc/containerd/certs.d"
+[${cri}.containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+options = { SystemdCgroup = ${host.hasSystemd} }
+[${cri}.cni]
+bin_dir = "${host.cniDirectory}"
+conf_dir = "${directory}"
+`;
+  const ipam = {
+    type: "host-local",
+    ranges: [[{ subnet: podNetworkOf(subnet) }]],
+    routes: [{ dst: "0.0.0.0/0" }],
+    // `directory` is on a tmpfs. If the allocations were on disk, each power cut would leak the addresses of all pods.
+    dataDir: `${directory}/addresses`,
+  };
+  const plugins = [
+    { type: "bridge", bridge: POD_BRIDGE, isGateway: true, hairpinMode: true, ipam },
+    { type: "portmap", capabilities: { portMappings: true } },
+  ];
+  return {
+    files: {
+      "config.toml": configuration,
+      "pods.conflist": JSON.stringify({ cniVersion: "0.4.0", name: "pods", plugins }, null, 2),
+    },
+    flags: { config: `${directory}/config.toml`, "log-level": "warn" },
+  };
+}

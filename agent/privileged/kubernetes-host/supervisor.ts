@@ -1,0 +1,88 @@
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
+import { closeSync, openSync } from "node:fs";
+import { fileURLToPath } from "node:url";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import type { Logger } from "../../platform/logger.ts";
+import type { ProgramName } from "../../services/kubernetes/box-spec.ts";
+import { directoryOf } from "./programs.ts";
+import { requireTool, runTool } from "./run-tool.ts";
+
+/** Keeps programs running by restarting each one whenever it exits. No method waits until a program is ready. */
+export interface Supervisor {
+  /** Starts the program, unless it is already running. */
+  start(name: ProgramName, args: readonly string[]): Promise<void>;
+  /** Resolves when the programs have exited. Pods keep running. */
+  stop(names: readonly ProgramName[]): Promise<void>;
+}
+
+/** Each program is a unit, `trivet-kube@NAME.service`. */
+export const SYSTEMD: Supervisor = {
+  async start(name, args) {
+    // Replace the file atomically: systemd may read it at any time, and a kubelet without its flags has no authentication.
+    await replaceFileAt(`${directoryOf(name)}/environment`, `FLAGS=${args.join(" ")}\n`);
+    await runTool("systemctl", ["start", "--no-block", unitName(name)]);
+  },
+  async stop(names) {
+    await runTool("systemctl", ["stop", ...names.map(unitName)]);
+  },
+};
+
+function unitName(name: ProgramName): string {
+  return `trivet-kube@${name}.service`;
+}
+
+/** These values match those in the systemd units. */
+const RESTART_MS = 2_000;
+const STOP_MS = 10_000;
+const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
+const ENVIRONMENT = { GOGC: "50", MALLOC_ARENA_MAX: "1" };
+
+/** Runs the programs as child processes that log to `/var/log/NAME.log`. Used on boxes without systemd, such as those of `trivet dev`. */
+export class Children implements Supervisor {
+  readonly #logger: Logger;
+  /** Each program's process, or a timer while it waits to be restarted. */
+  readonly #wanted = new Map<ProgramName, ChildProcess | NodeJS.Timeout>();
+
+  constructor(logger: Logger) {
+    this.#logger = logger;
+  }
+
+  async start(name: ProgramName, args: readonly string[]): Promise<void> {
+    if (this.#wanted.has(name)) return;
+    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, requireTool(name), ...args]);
+    else this.#spawn(name, requireTool(name), args);
+  }
+
+  async stop(names: readonly ProgramName[]): Promise<void> {
+    await Promise.all(names.map((name) => this.#stop(name)));
+  }
+
+  #spawn(name: ProgramName, path: string, args: readonly string[]): void {
+    const log = openSync(`/var/log/${name}.log`, "a");
+    const child = spawn(path, args, { env: { ...process.env, ...ENVIRONMENT }, stdio: ["ignore", log, log] });
+    closeSync(log);
+    this.#wanted.set(name, child);
+    child.once("error", (reason) =>
+      this.#logger.log("error", "Cannot start a Kubernetes component.", { name, reason }),
+    );
+    child.once("close", (code, signal) => {
+      if (this.#wanted.get(name) !== child) return;
+      this.#logger.log("warn", "A Kubernetes component exited. Restarting it.", { name, code, signal });
+      this.#wanted.set(
+        name,
+        setTimeout(() => this.#spawn(name, path, args), RESTART_MS),
+      );
+    });
+  }
+
+  async #stop(name: ProgramName): Promise<void> {
+    const running = this.#wanted.get(name);
+    this.#wanted.delete(name);
+    if (running === undefined || !("kill" in running)) return clearTimeout(running);
+    const killer = setTimeout(() => running.kill("SIGKILL"), STOP_MS);
+    running.kill();
+    await once(running, "close");
+    clearTimeout(killer);
+  }
+}

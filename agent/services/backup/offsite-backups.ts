@@ -1,0 +1,202 @@
+import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { createReadStream } from "node:fs";
+import { request as requestPlainly } from "node:http";
+import { request as requestOverTls } from "node:https";
+import { pipeline } from "node:stream";
+import { text as readText } from "node:stream/consumers";
+import { createGzip } from "node:zlib";
+import { AwsV4Signer } from "aws4fetch";
+import type { Settings } from "../../core/config/settings.ts";
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { Condition } from "../../core/membership/view/conditions.ts";
+import type { Service } from "../../core/membership/view/service.ts";
+import type { ObjectsService } from "../../core/replica/objects-service.ts";
+import type { DatabaseService } from "../../core/replica/sql-service.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { responseTo } from "../../platform/async/http-response.ts";
+import { Backoff } from "../../platform/async/retry.ts";
+import { formatTimeStamp } from "../../platform/clock.ts";
+import { json, object, text, uint } from "../../platform/codec.ts";
+import type { Scratch } from "../../platform/files/scratch-directory.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { encryptAge } from "./age.ts";
+
+/** This object records the last upload, so that the schedule survives a leader change. Its `to` field is a hash of the bucket and the age key. */
+const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;
+const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, name: text }));
+const POLL_MS = 10_000;
+/** Retries back off, because each attempt may send the whole database over a metered link. */
+const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
+const TIMEOUT = { timeoutMs: 60_000 };
+/** An upload fails if the server neither reads more of it nor completes its response for this long. */
+const STALL_MS = 120_000;
+/** How long to wait for "100 Continue" before sending the body anyway. A proxy may ignore `Expect` (RFC 9110, section 10.1.1). */
+const CONTINUE_MS = 10_000;
+const RESPONSE_BYTES_MAX = 64 * 1024;
+
+interface OffsiteBackupsOptions extends Context {
+  /** These settings are read on each use, because they may change. */
+  readonly settings: Pick<Settings, "backupTo" | "backupRecipient" | "backupIntervalS" | "cluster">;
+  readonly database: Pick<DatabaseService, "backUp">;
+  readonly objects: Pick<ObjectsService, "get" | "write">;
+  readonly scratch: Scratch;
+  readonly status: () => AgentStatus;
+}
+
+/**
+ * On the leader, periodically uploads a compressed and encrypted backup to an S3 bucket. Each backup is a single PUT under a new name, so
+ * the credentials need no permission to list, read or delete. A stolen box therefore cannot remove backups. It cannot decrypt them either,
+ * because it has only the public key.
+ */
+export class OffsiteBackups implements Service {
+  /** The time of the last upload in milliseconds since 1970, or 0. */
+  newestMs = 0;
+  readonly #options: OffsiteBackupsOptions;
+  readonly #backoff: Backoff;
+  /** Set if the last attempt failed. The retry waits until `retryMs`, unless the settings have changed since that attempt. */
+  #failure: { readonly settings: string; readonly reason: string; readonly retryMs: number } | null = null;
+
+  constructor(options: OffsiteBackupsOptions) {
+    const { scope, logger, random } = options;
+    this.#options = options;
+    this.#backoff = new Backoff(RETRY_MS.min, RETRY_MS.max, random);
+    const onFailed = (reason: unknown) =>
+      logger.log("debug", "Cannot check the last upload yet.", { reason });
+    scope.every(POLL_MS, () => this.#reconcile().catch(onFailed));
+  }
+
+  conditions(): readonly Condition[] {
+    return this.#failure
+      ? [{ code: "backup-failed", text: `Cannot upload a backup: ${this.#failure.reason}` }]
+      : [];
+  }
+
+  metrics(text: MetricsText): void {
+    const help = "Unix time of the site's latest upload to `backup-to`, or 0 if there is none.";
+    text.gauge("trivet_backup_last_upload_timestamp_seconds", help, this.newestMs / 1_000);
+  }
+
+  async #reconcile(): Promise<void> {
+    const { settings, objects, status, clock, scope, logger } = this.#options;
+    const { backupTo, backupRecipient, backupIntervalS } = settings;
+    const found = await objects.get(LAST_UPLOAD, { level: "applied", ...TIMEOUT });
+    const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
+    this.newestMs = last?.atMs ?? 0;
+    const attempt = `${backupTo} ${backupRecipient}`;
+    // The URL is secret, and any client with the reader role can see the record. New credentials alone need no new upload.
+    const to = createHash("sha256")
+      .update(attempt.replace(/\/\/.*@/, "//"))
+      .digest("hex");
+    // Use the absolute difference, because a wrong clock may have dated the last upload far in the future.
+    const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
+    if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
+      this.#failure = null;
+      return this.#backoff.reset();
+    }
+    if (this.#failure?.settings === attempt && clock.nowMs() < this.#failure.retryMs) return;
+    try {
+      const atMs = clock.wallMs();
+      const name = await this.#upload(new URL(backupTo), backupRecipient, atMs);
+      const body = LAST_UPLOAD_BODY.encode({ atMs, to, name });
+      await objects.write([{ kind: "put", key: LAST_UPLOAD, body, revision: null }], TIMEOUT);
+      [this.newestMs, this.#failure] = [atMs, null];
+      logger.log("info", "Uploaded a backup.", { name });
+    } catch (error) {
+      if (scope.isClosed || isTrivetError(error, "not-serving", "no-leader")) return;
+      this.#failure = {
+        settings: attempt,
+        reason: messageOf(error),
+        retryMs: clock.nowMs() + this.#backoff.nextMs(),
+      };
+      logger.log("error", "Cannot upload a backup. Will retry.", { reason: error });
+    }
+  }
+
+  /** Creates, encrypts and uploads one backup. Resolves with the name of the new file. */
+  async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
+    const { database, scratch, settings, status, scope } = this.#options;
+    const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
+    // The name includes the cluster id, to distinguish sites that share a bucket prefix, and a rebuilt site from its predecessor.
+    const name = `${settings.cluster}-${formatTimeStamp(atMs)}-${status().cluster.id?.slice(0, 8)}.db.gz.age`;
+    const url = `${bucket.origin}${bucket.pathname.replace(/\/?$/, "/")}${name}`;
+    try {
+      await database.backUp(plain, { format: "database", level: "linearizable", ...TIMEOUT });
+      // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
+      const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
+      await scratch.remove(plain);
+      await putObject(url, bucket, { path: encrypted, bytes }, scope.signal);
+      return name;
+    } finally {
+      await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
+    }
+  }
+}
+
+/** Opens the file only when the first piece is requested. A stream that is never read would keep the deleted file's disk space in use. */
+async function* readGzipped(path: string): AsyncGenerator<Buffer> {
+  yield* pipeline(createReadStream(path), createGzip(), () => undefined);
+}
+
+/** Uploads a file with AWS Signature Version 4. The server checks the signed hash, so a success means that it has the whole file. */
+export async function putObject(
+  url: string,
+  login: URL,
+  file: { readonly path: string; readonly bytes: number },
+  signal: AbortSignal,
+): Promise<void> {
+  const hash = createHash("sha256");
+  for await (const piece of createReadStream(file.path)) hash.update(piece);
+  const region = login.searchParams.get("region");
+  const signed = await new AwsV4Signer({
+    method: "PUT",
+    url,
+    service: "s3",
+    headers: { "x-amz-content-sha256": hash.digest("hex") },
+    accessKeyId: decodeURIComponent(login.username),
+    secretAccessKey: decodeURIComponent(login.password),
+    ...(region !== null && { region }),
+  }).sign();
+  // Let the server reject the request before the body is sent. A later rejection resets the connection, so its error message is lost.
+  const expect = "100-continue";
+  const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes, expect };
+  const request = (login.protocol === "https:" ? requestOverTls : requestPlainly)(url, {
+    method: "PUT",
+    headers,
+    signal,
+    agent: false,
+  });
+  const stall = setTimeout(
+    () => request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),
+    STALL_MS,
+  );
+  const responded = responseTo(request, RESPONSE_BYTES_MAX);
+  const continued = once(request, "continue", { signal: AbortSignal.timeout(CONTINUE_MS) });
+  const content = createReadStream(file.path).on("error", (error) => request.destroy(error));
+  try {
+    const isRefused = await Promise.race([
+      responded.then(() => true),
+      continued.then(
+        () => false,
+        () => false,
+      ),
+    ]);
+    if (!isRefused) content.on("data", () => stall.refresh()).pipe(request);
+    const response = await responded;
+    // A captive portal or a web application may also respond with 200. S3 reads the whole body, and responds with a strong ETag.
+    const isS3 = content.bytesRead === file.bytes && /^(?!W\/)./.test(response.headers.etag ?? "");
+    if (response.statusCode === 200 && isS3) return;
+    // The status is worth reporting even if the body is unreadable.
+    const body = await readText(response).catch(() => "");
+    const [, code = "no S3 error"] = /<Code>(\w+)</.exec(body) ?? [];
+    throw new TrivetError(
+      "backup-failed",
+      `${login.host} responded with HTTP ${response.statusCode} (${code}). Check \`backup-to\`.`,
+    );
+  } finally {
+    clearTimeout(stall);
+    content.destroy();
+    request.destroy();
+  }
+}

@@ -1,0 +1,185 @@
+import type { Settings } from "../core/config/settings.ts";
+import type { AgentStatus } from "../core/membership/view/agent-status.ts";
+import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
+import { HEAD_OFFICE, type StreamService, type StreamState } from "../core/replica/stream-service.ts";
+import { ROW } from "../core/store/data/codecs.ts";
+import { asciiLowerCase } from "../core/store/sql/sql-tokens.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Task } from "../platform/async/scope.ts";
+import { parseJsonObject } from "../platform/codec.ts";
+import { invariant } from "../platform/invariant.ts";
+import type { MetricsText } from "../platform/metrics-text.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
+
+const POLL_MS = 10_000;
+const TIMEOUT = { timeoutMs: 10_000 };
+const BODY_BYTES_MAX = 1024 * 1024;
+
+interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
+  readonly stream: StreamService;
+  readonly settings: Pick<Settings, "capture" | "streamLimitBytes">;
+  readonly status: () => AgentStatus;
+}
+
+/** The stream's section of `/status`. */
+export interface StreamReport {
+  /** The ids of the oldest and the newest message. */
+  readonly first: number;
+  readonly last: number;
+  readonly bytes: number;
+  readonly limitBytes: number;
+  /** The topics of the captured tables. */
+  readonly captured: readonly string[];
+  /** The tables that should be captured, but do not exist or have no primary key. */
+  readonly missing: readonly string[];
+  /** A reader whose unread messages exceed half of `limitBytes`, if any. `lost` counts the messages deleted before it read them. */
+  readonly behind: { readonly reader: string; readonly lost: number } | null;
+}
+
+/** Reports the stream's state, serves `trivet capture`, and applies the leader's settings for the stream. */
+export class ClusterStream implements Service {
+  readonly routes: readonly ServiceRoute[] = [
+    {
+      path: "/stream/capture",
+      roles: { POST: "writer" },
+      bodyBytesMax: BODY_BYTES_MAX,
+      handle: (body) => this.#capture(body),
+    },
+    {
+      path: "/stream/resend",
+      roles: { POST: "writer" },
+      bodyBytesMax: BODY_BYTES_MAX,
+      handle: (body) => this.#resend(body),
+    },
+  ];
+  readonly #options: ClusterStreamOptions;
+  readonly #task: Task;
+  #state: StreamState | null = null;
+  #behind: StreamReport["behind"] = null;
+  /** The Raft role and the stream settings at the last `onStatus` call. When they change, `#reconcile` runs immediately. */
+  #seen = "";
+
+  constructor(options: ClusterStreamOptions) {
+    this.#options = options;
+    this.#task = options.scope.every(POLL_MS, () =>
+      this.#reconcile().catch((reason: unknown) =>
+        options.logger.log("debug", "Cannot check the stream yet.", { reason }),
+      ),
+    );
+  }
+
+  onStatus({ raft }: AgentStatus): void {
+    const { capture, streamLimitBytes } = this.#options.settings;
+    const seen = `${raft.role} ${capture} ${streamLimitBytes}`;
+    if (seen !== this.#seen) this.#task.wake();
+    this.#seen = seen;
+  }
+
+  /** Null while the stream is unused. The figures may be `POLL_MS` old. */
+  status(): StreamReport | null {
+    if (this.#state === null) return null;
+    const { compactedRevision: first, revision: last, bytes, limitBytes, tables } = this.#state;
+    if (last === 0 && tables.length === 0) return null;
+    const captured = tables.flatMap(([, topic]) => topic ?? []);
+    const missing = tables.flatMap(([name, topic]) => (topic === null ? name : []));
+    return { first, last, bytes, limitBytes, captured, missing, behind: this.#behind };
+  }
+
+  metrics(text: MetricsText): void {
+    const report = this.status();
+    if (report === null) return;
+    text.counter("trivet_stream_messages_total", "Messages that were appended to the stream.", report.last);
+    text.gauge("trivet_stream_bytes", "Size of the messages in the stream.", report.bytes);
+  }
+
+  problems(): readonly string[] {
+    const report = this.status();
+    return report === null ? [] : streamProblems(report);
+  }
+
+  async #reconcile(): Promise<void> {
+    const { stream, settings, status, logger } = this.#options;
+    const state = await this.#refresh("applied");
+    const { capture: tables, streamLimitBytes: limitBytes } = settings;
+    const hasTables =
+      tables === null ||
+      state.tables.map(([name]) => name).join() === [...new Set(tables.map(asciiLowerCase))].sort().join();
+    const isApplied = hasTables && state.limitBytes === limitBytes;
+    // Each command trims only a little, so after the limit is lowered, keep sending commands until the stream fits. Client writes would
+    // trim it too, but a full disk would reject them.
+    const isTrimmed = state.bytes <= limitBytes || state.compactedRevision === state.revision;
+    if (status().raft.role !== "leader" || (isApplied && isTrimmed)) return;
+    await stream.write({ kind: "configure", tables: hasTables ? null : tables, limitBytes }, TIMEOUT);
+    if (!isApplied) logger.log("info", "Applied the settings for the stream.", { tables, limitBytes });
+    this.#task.wake();
+  }
+
+  async #refresh(level: "applied" | "linearizable"): Promise<StreamState> {
+    const state = await this.#options.stream.state({ level, ...TIMEOUT });
+    this.#behind = (await this.#findBehind(HEAD_OFFICE, state)) ?? (await this.#findBehind(null, state));
+    this.#state = state;
+    return state;
+  }
+
+  /** Returns the named reader if its unread messages exceed half the size limit, or else null. A null `name` checks the slowest reader. */
+  async #findBehind(name: string | null, state: StreamState): Promise<StreamReport["behind"]> {
+    const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
+    const reader =
+      bytes > limitBytes / 2
+        ? await this.#options.stream.reader(name, { level: "applied", ...TIMEOUT })
+        : null;
+    if (reader === null || (bytes * (last - reader.position)) / (last - first + 1) <= limitBytes / 2)
+      return null;
+    return { reader: reader.name, lost: Math.max(0, first - 1 - reader.position) };
+  }
+
+  /** Turns capture of a table on or off. Takes `{"table", "off"}`, and responds with the topics of all captured tables. */
+  async #capture(body: Uint8Array): Promise<object> {
+    const { stream, settings } = this.#options;
+    const { table, off } = parseBody(body);
+    const isOn = off !== true;
+    if (
+      settings.capture !== null &&
+      settings.capture.map(asciiLowerCase).includes(asciiLowerCase(table)) !== isOn
+    )
+      throw new TrivetError(
+        "conflict",
+        "The setting `capture` decides which tables are captured. Change that setting.",
+      );
+    await stream.write({ kind: "capture", table, isOn }, TIMEOUT);
+    await this.#refresh("linearizable");
+    return { captured: this.status()?.captured ?? [] };
+  }
+
+  /**
+   * Appends a table's next rows to the stream (see `StreamRequest`). Takes `{"table", "after"}`, and responds with `{"rows", "after"}`. If
+   * head office is far behind, the response is `{"mustWait": true}` instead, because more rows would evict messages that it has not read.
+   */
+  async #resend(body: Uint8Array): Promise<object> {
+    const { table, after: cursor } = parseBody(body);
+    const after = cursor === undefined ? [] : ROW.decode(Buffer.from(`${cursor}`, "base64"));
+    await this.#refresh("linearizable");
+    if (this.#behind?.reader === HEAD_OFFICE) return { mustWait: true };
+    const result = await this.#options.stream.write({ kind: "resend", table, after }, TIMEOUT);
+    invariant(result.kind === "rows", "a resend has a result of another kind");
+    const [rows, ...next] = result.values[0] ?? [];
+    return { rows, after: Buffer.from(ROW.encode(next)).toString("base64") };
+  }
+}
+
+/** Describes the stream's problems. The texts contain no numbers, because the site sends a new report whenever a text changes. */
+export function streamProblems({ missing, behind }: StreamReport): readonly string[] {
+  const fate = behind?.lost ? "is full, and is deleting messages" : "is half full of messages";
+  return [
+    ...missing.map(
+      (table) => `The table ${table} is not captured: it does not exist, or has no primary key.`,
+    ),
+    ...(behind ? [`The stream ${fate} that ${behind.reader} has not read.`] : []),
+  ];
+}
+
+function parseBody(body: Uint8Array) {
+  const { table, off, after } = parseJsonObject(body) ?? {};
+  if (typeof table === "string" && /^[^\0]+$/.test(table)) return { table, off, after };
+  throw new TrivetError("bad-parameter", 'The body must be a JSON object with the name of a "table".');
+}

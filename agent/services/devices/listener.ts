@@ -1,0 +1,146 @@
+import { createServer as createHttpServer, type IncomingMessage } from "node:http";
+import { createServer, type Socket } from "node:net";
+import type { Duplex } from "node:stream";
+import { ClientLimiter } from "../../core/bus/broker/client-limiter.ts";
+import type { CertificatePair } from "../../core/tls/sign-certificate.ts";
+import { createTlsAcceptor } from "../../core/tls/tls-acceptor.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { type Clock, pause } from "../../platform/clock.ts";
+import { type ListenAddress, listenOn } from "../../platform/listen.ts";
+import { BYTES_PER_PACKET, type ConnectionOptions } from "./connection.ts";
+import { PACKET_BYTES_MAX } from "./protocol.ts";
+
+const LIMITS = {
+  brokerConnectionsMax: 2_000,
+  brokerConnectionsPerAddressMax: 200,
+  brokerPacketsPerSecondMax: 2_000,
+};
+/** The first byte of a CONNECT packet and of a TLS handshake. A connection that starts with any other byte is treated as HTTP. */
+const [MQTT_BYTE, TLS_BYTE] = [0x10, 0x16];
+const HANDSHAKE_MS = 10_000;
+/** TCP keep-alive detects dead clients that have turned off MQTT's own keep-alive. */
+const TCP_KEEPALIVE_MS = 300_000;
+/** The most TCP segments that one WebSocket frame may arrive in, because each takes memory however small it is. */
+const FRAME_PIECES_MAX = 2_048;
+
+type Charge = ConnectionOptions["charge"];
+
+interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
+  readonly listen: ListenAddress;
+  /** Null if this agent has no certificate, and so no TLS. */
+  readonly certificate: (() => Promise<CertificatePair>) | null;
+  /** The origins of the web pages that may connect. */
+  readonly origins: readonly string[];
+  /** Called with the MQTT byte stream of each new connection. See `ConnectionOptions` for `charge`. */
+  readonly accept: (stream: Duplex, address: string, charge: Charge) => void;
+}
+
+/** Serves MQTT over TCP, TLS, WebSocket and secure WebSocket on one port, and resolves with that port. Rejects as `listenOn` does. */
+export async function listenForDevices(options: ListenerOptions): Promise<number> {
+  const { listen, certificate, scope, clock } = options;
+  const limiter = new ClientLimiter(LIMITS, clock);
+  const sockets = new Set<Socket>();
+  const tls =
+    certificate && (await createTlsAcceptor(options, certificate, (socket) => route(socket, false)));
+
+  const route = (socket: Socket, mayStartTls: boolean): void => {
+    const address = socket.remoteAddress ?? "";
+    const timer = clock.setTimer(HANDSHAKE_MS, () => socket.destroy());
+    const charge: Charge = (packets) => limiter.spend(address, packets);
+    const accept = (stream: Duplex): void => {
+      timer.cancel();
+      options.accept(stream, address.replace(/^::ffff:/, ""), charge);
+    };
+    socket.on("error", () => socket.destroy()).once("close", () => timer.cancel());
+    socket.once("data", (first: Buffer) => {
+      socket.pause().unshift(first);
+      if (first[0] === MQTT_BYTE) accept(socket);
+      else if (first[0] !== TLS_BYTE) upgrade(socket, options, charge, accept);
+      else if (!tls || !mayStartTls) socket.destroy();
+      else {
+        timer.cancel();
+        tls(socket);
+      }
+    });
+  };
+
+  const server = createServer(
+    { noDelay: true, keepAlive: true, keepAliveInitialDelay: TCP_KEEPALIVE_MS },
+    (socket) => {
+      if (!limiter.admit(socket)) return;
+      sockets.add(socket.once("close", () => sockets.delete(socket)));
+      route(socket, true);
+    },
+  );
+  scope.defer(() => {
+    server.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  return listenOn(server, listen, "--device-mqtt");
+}
+
+/** Runs the WebSocket handshake (MQTT 3.1.1, 6). */
+function upgrade(
+  socket: Socket,
+  { origins, clock }: ListenerOptions,
+  charge: Charge,
+  accept: (stream: Duplex) => void,
+): void {
+  const onUpgrade = async (request: IncomingMessage, head: Buffer): Promise<void> => {
+    // Check the origin, because a browser lets any page open a WebSocket, even to loopback, where no token is needed. Clients other than
+    // browsers send either no origin or this listener's own address.
+    const { origin, host } = request.headers;
+    const isOwn =
+      /^[\d.]+:\d+$/.test(`${host}`) && /^https?:/.test(`${origin}`) && `${origin}`.endsWith(`//${host}`);
+    if (origin !== undefined && !isOwn && !origins.includes(origin)) return void socket.end(FOREIGN_ORIGIN);
+    const { createWebSocketStream, WebSocketServer } = await import("ws");
+    // A client must wait for the handshake's response (RFC 6455, 4.1). Earlier frames would bypass `throttle`.
+    if (head.length + socket.readableLength > 0) return void socket.destroy();
+    const handleProtocols = (offered: Set<string>) =>
+      ["mqtt", "mqttv3.1"].find((name) => offered.has(name)) ?? false;
+    const server = new WebSocketServer({
+      noServer: true,
+      clientTracking: false,
+      autoPong: false,
+      maxPayload: 2 * PACKET_BYTES_MAX,
+      maxBufferedChunks: FRAME_PIECES_MAX,
+      handleProtocols,
+    });
+    server.handleUpgrade(request, socket, head, (webSocket) => {
+      // Skip the pong if output is pending, so that pongs cannot pile up. Reject text frames, since MQTT uses only binary [MQTT-6.0.0-1].
+      webSocket.on("ping", (data) => webSocket.bufferedAmount === 0 && webSocket.pong(data));
+      webSocket.on("message", (_, isBinary) => isBinary || webSocket.terminate());
+      throttle(socket, clock, charge);
+      accept(createWebSocketStream(webSocket));
+    });
+  };
+  createHttpServer((_, response) =>
+    response.writeHead(426, { connection: "close" }).end("This port serves MQTT.\n"),
+  )
+    .on("upgrade", (request, _, head) => onUpgrade(request, head).catch(() => socket.destroy()))
+    .emit("connection", socket);
+  socket.resume();
+}
+
+/**
+ * Delays each chunk from `socket` until its address is within the rate limit. `Connection` charges only for MQTT bytes, so WebSocket frames
+ * that carry few or none could otherwise block the event loop.
+ */
+function throttle(socket: Socket, clock: Clock, charge: Charge): void {
+  const push = socket.push.bind(socket);
+  let previous: Promise<unknown> = Promise.resolve();
+  socket.push = (chunk: Buffer | null) => {
+    const waitMs = charge((chunk?.length ?? 0) / BYTES_PER_PACKET);
+    previous = Promise.all([previous, waitMs > 0 && pause(clock, waitMs)]).then(() => {
+      // Without the cork, each of a chunk's thousands of pings would find no pending output, and get its pong in a system call of its own.
+      socket.cork();
+      push(chunk);
+      socket.uncork();
+    });
+    // The socket stops reading until the real `push`.
+    return false;
+  };
+}
+
+const FOREIGN_ORIGIN =
+  "HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\nAllow this page's origin with --http-origin.\n";

@@ -1,0 +1,275 @@
+import { isUtf8 } from "node:buffer";
+import { createHash } from "node:crypto";
+import { createReadStream, createWriteStream } from "node:fs";
+import { rename, rm, stat } from "node:fs/promises";
+import { basename } from "node:path";
+import { Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
+
+/**
+ * An artifact is a tar file that contains exactly `manifest.json`, `manifest.sig` (one signature per line) and the files listed in the
+ * manifest, in that order. A reader can therefore check the signatures before it accepts any file.
+ */
+
+/** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
+export interface Manifest {
+  /** The name of the software, such as `shop-app`. */
+  readonly name: string;
+  readonly version: string;
+  /** The installer's hooks install `packages` and `system` artifacts on each box. The agent applies a `workload` to Kubernetes. */
+  readonly kind: (typeof KINDS)[number];
+  /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
+  readonly number: number;
+  /** This release can be installed only over a release whose `number` is at least this value. */
+  readonly after: number;
+  /** True if the pods must move to other boxes before the installation. */
+  readonly drain: boolean;
+  /** The supported boards, as `boardNames` lists them. Empty means any board. */
+  readonly compatible: readonly string[];
+  readonly files: readonly ArtifactFile[];
+}
+
+interface ArtifactFile {
+  /** The file name, without a directory. */
+  readonly name: string;
+  readonly bytes: number;
+  /** 64 hex digits. */
+  readonly sha256: string;
+}
+
+export const KINDS = ["packages", "workload", "system"] as const;
+const FORMAT = 1;
+const MANIFEST_BYTES_MAX = 64 * 1024;
+/** The file with a workload's Kubernetes objects, as a JSON list that the agent reads into memory. All other files are image archives. */
+export const OBJECTS_FILE = "objects.json";
+const OBJECTS_BYTES_MAX = 16 * 1024 * 1024;
+const FILES_MAX = 64;
+/** Names end up in environment variables, paths and logs, so they must not contain characters that are special there. */
+const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
+export const SHA256 = /^[0-9a-f]{64}$/;
+
+function isPlainName(value: unknown): value is string {
+  return typeof value === "string" && PLAIN.test(value);
+}
+
+function isCount(value: unknown): value is number {
+  return Number.isSafeInteger(value) && Number(value) >= 0;
+}
+
+/** Throws `artifact-unusable`. */
+function parseManifest(bytes: Uint8Array): Manifest {
+  const manifest = isUtf8(bytes) ? parseJsonObject(bytes) : null;
+  if (manifest === null) throw unusable("the manifest is not a valid JSON object");
+  const { format, name, version, number, after, drain, compatible, files } = manifest;
+  if (format !== FORMAT)
+    throw unusable(
+      `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
+    );
+  if (!isPlainName(name) || !isPlainName(version))
+    throw unusable("the name or version is missing or invalid");
+  const kind = KINDS.find((each) => each === manifest["kind"]);
+  if (kind === undefined) throw unusable(`the kind must be one of ${KINDS.join(", ")}`);
+  if (!isCount(number) || !isCount(after) || typeof drain !== "boolean")
+    throw unusable("`number` and `after` must be whole numbers, and `drain` must be true or false");
+  if (!Array.isArray(compatible) || !compatible.every(isPlainName))
+    throw unusable("the list of compatible boards is missing or invalid");
+  if (!Array.isArray(files) || files.length === 0 || files.length > FILES_MAX)
+    throw unusable(`the manifest must list 1 to ${FILES_MAX} files`);
+  const parsed = files.map(parseFile);
+  if (new Set(parsed.map((file) => file.name)).size < parsed.length)
+    throw unusable("two files have the same name");
+  return { name, version, kind, number, after, drain, compatible, files: parsed };
+}
+
+function unusable(reason: string, cause?: unknown): TrivetError {
+  return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
+}
+
+function parseFile(value: unknown): ArtifactFile {
+  const { name, bytes, sha256 } = Object(value);
+  if (!isPlainName(name)) throw unusable("the manifest contains an invalid file name");
+  if (!isCount(bytes)) throw unusable(`the manifest has no valid size for ${name}`);
+  if (name === OBJECTS_FILE && bytes > OBJECTS_BYTES_MAX)
+    throw unusable(`a workload's objects must not exceed ${OBJECTS_BYTES_MAX} bytes`);
+  if (typeof sha256 !== "string" || !SHA256.test(sha256))
+    throw unusable(`the manifest has no valid SHA-256 for ${name}`);
+  return { name, bytes, sha256 };
+}
+
+/** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
+async function* checkedBody(
+  file: ArtifactFile,
+  body: AsyncIterable<Uint8Array>,
+): AsyncGenerator<Uint8Array, void> {
+  const hash = createHash("sha256");
+  for await (const chunk of body) {
+    hash.update(chunk);
+    yield chunk;
+  }
+  if (hash.digest("hex") !== file.sha256) throw unusable(`checksum mismatch for ${file.name}`);
+}
+
+const MANIFEST_ENTRY = "manifest.json";
+const SIGNATURES_ENTRY = "manifest.sig";
+const SIGNATURES_BYTES_MAX = 4 * 1024;
+
+export interface Artifact {
+  /** The bytes that the signatures cover. */
+  readonly manifestBytes: Uint8Array;
+  readonly signatures: readonly Signature[];
+  /**
+   * Iterates over the files in order, and can be used only once. Read each body to its end, because its hash is checked only there: a
+   * mismatch with the manifest throws `artifact-unusable`. The artifact is fully validated only when the iteration has finished.
+   */
+  files(): AsyncIterable<{ readonly file: ArtifactFile; readonly body: AsyncIterable<Uint8Array> }>;
+}
+
+export interface OpenArtifact extends Artifact {
+  readonly manifest: Manifest;
+}
+
+/** Reads the manifest and the signatures, without verifying them. Throws `artifact-unusable`. */
+export async function openArtifact(source: Readable): Promise<OpenArtifact> {
+  const entries = tarEntries(source);
+  const manifestBytes = await readSmall(await nextEntry(entries, MANIFEST_ENTRY), MANIFEST_BYTES_MAX);
+  const signatures = parseSignatures(
+    await readSmall(await nextEntry(entries, SIGNATURES_ENTRY), SIGNATURES_BYTES_MAX),
+  );
+  const manifest = parseManifest(manifestBytes);
+  return {
+    manifest,
+    manifestBytes,
+    signatures,
+    async *files() {
+      for (const file of manifest.files) {
+        const entry = await nextEntry(entries, file.name);
+        if (entry.header.size !== file.bytes)
+          throw unusable(`the size of ${file.name} does not match the manifest`);
+        yield { file, body: checkedBody(file, entry.body) };
+      }
+      if (!(await entries.next()).done)
+        throw unusable("the archive contains files that are not in the manifest");
+    },
+  };
+}
+
+/** Reads all files of the artifact, which verifies their checksums. Rejects with `artifact-unusable`. */
+export async function verifyFiles(artifact: Artifact): Promise<void> {
+  for await (const { body } of artifact.files()) for await (const _ of body);
+}
+
+async function* tarEntries(source: Readable): AsyncGenerator<ParsedTarEntry, void> {
+  const decoder = createTarDecoder({ strict: true });
+  try {
+    yield* (Readable.toWeb(source) as ReadableStream<Uint8Array>).pipeThrough(decoder);
+  } catch (error) {
+    if (error instanceof TrivetError) throw error;
+    throw unusable(`truncated or corrupt tar file (${messageOf(error)})`, error);
+  }
+}
+
+async function nextEntry(
+  entries: AsyncGenerator<ParsedTarEntry, void>,
+  expected: string,
+): Promise<ParsedTarEntry> {
+  const { value: entry } = await entries.next();
+  if (entry?.header.name === expected && entry.header.type === "file") return entry;
+  throw unusable(
+    `expected ${expected}, found ${entry === undefined ? "the end of the archive" : JSON.stringify(entry.header.name)}`,
+  );
+}
+
+async function readSmall({ header, body }: ParsedTarEntry, bytesMax: number): Promise<Buffer> {
+  if (header.size > bytesMax) throw unusable(`${header.name} exceeds the limit of ${bytesMax} bytes`);
+  return buffer(body);
+}
+
+function parseSignatures(bytes: Uint8Array): readonly Signature[] {
+  const lines = Buffer.from(bytes).toString("latin1").split("\n").filter(Boolean);
+  if (lines.length > SIGNATURES_MAX) throw unusable(`more than ${SIGNATURES_MAX} signatures`);
+  return lines.map((line) => {
+    const signature = parseSignature(line);
+    if (signature === null) throw unusable("malformed signature");
+    return signature;
+  });
+}
+
+/** A fixed timestamp makes artifacts reproducible. */
+const MADE_AT = new Date(0);
+
+/** Writes the artifact to a temporary file, then renames it to `path`. */
+export async function writeArtifact(path: string, artifact: Artifact): Promise<void> {
+  const unfinished = `${path}.new`;
+  const { readable, controller } = createTarPacker();
+  const packed = pack(controller, artifact).catch((error: unknown) => {
+    controller.error(error);
+    throw error;
+  });
+  try {
+    await Promise.all([packed, pipeline(readable, createWriteStream(unfinished))]);
+    await rename(unfinished, path);
+  } finally {
+    await rm(unfinished, { force: true });
+  }
+}
+
+async function pack(controller: TarPackController, artifact: Artifact): Promise<void> {
+  const { manifestBytes, signatures } = artifact;
+  await addEntry(controller, MANIFEST_ENTRY, manifestBytes.length, [manifestBytes]);
+  const signed = Buffer.from(signatures.map((signature) => `${formatSignature(signature)}\n`).join(""));
+  await addEntry(controller, SIGNATURES_ENTRY, signed.length, [signed]);
+  for await (const { file, body } of artifact.files())
+    await addEntry(controller, file.name, file.bytes, body);
+  controller.finalize();
+}
+
+async function addEntry(
+  controller: TarPackController,
+  name: string,
+  size: number,
+  body: AsyncIterable<Uint8Array> | Iterable<Uint8Array>,
+): Promise<void> {
+  const writer = controller.add({ name, size, mode: 0o644, mtime: MADE_AT }).getWriter();
+  for await (const chunk of body) await writer.write(chunk);
+  await writer.close();
+}
+
+/** Builds an unsigned artifact from the files at `paths`. Throws `artifact-unusable` if boxes would reject it. */
+export async function buildArtifact(
+  description: Omit<Manifest, "files">,
+  paths: readonly string[],
+): Promise<Artifact> {
+  const files: ArtifactFile[] = [];
+  for (const path of paths) files.push(await describeFile(path));
+  const manifestBytes = Buffer.from(
+    `${JSON.stringify({ format: FORMAT, ...description, files }, null, 2)}\n`,
+  );
+  parseManifest(manifestBytes);
+  return {
+    manifestBytes,
+    signatures: [],
+    async *files() {
+      for (const [nth, file] of files.entries())
+        yield { file, body: checkedBody(file, createReadStream(paths[nth] ?? "")) };
+    },
+  };
+}
+
+async function describeFile(path: string): Promise<ArtifactFile> {
+  const name = basename(path);
+  if (!isPlainName(name))
+    throw unusable(`the file name of ${path} may only contain letters, digits and . _ + ~ , -`);
+  return { name, bytes: (await stat(path)).size, sha256: await hashFile(path) };
+}
+
+/** Resolves with the file's SHA-256 as 64 hex digits. */
+export async function hashFile(path: string): Promise<string> {
+  const hash = createHash("sha256");
+  await pipeline(createReadStream(path), hash);
+  return hash.digest("hex");
+}

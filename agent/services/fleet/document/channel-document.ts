@@ -1,0 +1,45 @@
+import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
+import { parseSignedJson } from "../signature.ts";
+import { checkDocument, type FleetDocument, refused } from "./fleet-document.ts";
+
+/**
+ * An update channel is a file on a web server, signed with an artifact key. Its `version`, `software` and `rules` fields work as in a
+ * `FleetDocument`, except that its `from` URLs may be relative.
+ */
+export interface ChannelDocument extends Pick<FleetDocument, "version" | "software" | "rules"> {
+  /** The file's name without `.json`. The name is signed so that a server cannot serve one channel in place of another. */
+  readonly channel: string;
+  /** The expiry time, in ISO 8601. If its newest document has expired, a site reports that, since the server may be withholding updates. */
+  readonly expires: string;
+}
+
+interface Channel extends Omit<ReturnType<typeof parseSignedJson>, "content"> {
+  /** The channel converted to an input for `desiredState`. Its URLs are absolute, and its `fleet` field holds the channel's name. */
+  readonly document: FleetDocument;
+  readonly expiresMs: number;
+}
+
+/** Parses and validates the channel file from `url`, without verifying its signatures. Throws `document-refused`. */
+export function parseChannel({ file, url }: { readonly file: string; readonly url: string }): Channel {
+  const { content, ...signed } = parseSignedJson(Buffer.from(file), (fault) => refused([fault]));
+  const { channel, version, expires, rules = [] } = content;
+  const expiresMs = Date.parse(String(expires));
+  if (Number.isNaN(expiresMs)) throw refused(["`expires` is not a time"]);
+  if (`${channel}.json` !== new URL(url).pathname.split("/").at(-1))
+    throw refused([`the file is for the channel ${channel}`]);
+  // Drop everything but the software, because an artifact key has no authority over settings.
+  const toRule = (rule: JsonObject) => ({ ...rule, set: softwareIn(Object(rule?.["set"]), url) });
+  const layer = { ...softwareIn(content, url), rules: Array.isArray(rules) ? rules.map(toRule) : rules };
+  return { ...signed, expiresMs, document: checkDocument({ fleet: channel, version, ...layer }).content };
+}
+
+function softwareIn({ software = {} }: JsonObject, base: string): JsonObject {
+  if (!isJsonObject(software)) return { software };
+  const resolve = (entry: unknown) =>
+    isJsonObject(entry) && URL.canParse(String(entry["from"]), base)
+      ? { ...entry, from: new URL(String(entry["from"]), base).href }
+      : entry;
+  return {
+    software: Object.fromEntries(Object.entries(software).map(([name, entry]) => [name, resolve(entry)])),
+  };
+}

@@ -1,0 +1,97 @@
+import type { Bus } from "../../../core/bus/bus.ts";
+import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
+import type { Condition } from "../../../core/membership/view/conditions.ts";
+import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
+import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
+import { stopping } from "../../../core/replica/sql-errors.ts";
+import type { Scope } from "../../../platform/async/scope.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";
+import type { FleetReport, NodeFleetStatus, SiteView } from "./fleet-report.ts";
+import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
+
+/** The site's report, and whether any of its nodes is connected to the broker. */
+export type FleetStatus = FleetReport & { readonly isLinked: boolean };
+
+interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {
+  readonly bus: Pick<Bus, "peers">;
+}
+
+/**
+ * The only part of the fleet's code that every agent loads. It loads `FleetSite` when the store has an enrolment, when the box has a site
+ * file, or when an operator enrols the site through this node.
+ */
+export class FleetService implements Service {
+  readonly routes: readonly ServiceRoute[] = [
+    { path: "/fleet", roles: { GET: "monitor" }, handle: () => ({ report: this.status() }) },
+    {
+      path: "/fleet/join",
+      roles: { POST: "admin" },
+      bodyBytesMax: ENROLMENT_BYTES_MAX,
+      handle: (body) => this.#join(Buffer.from(body).toString()),
+    },
+  ];
+  readonly #options: FleetServiceOptions;
+  /** Watches for an enrolment until `#site` takes over. */
+  readonly #watching: Scope;
+  #site: FleetSite | null = null;
+
+  constructor(options: FleetServiceOptions) {
+    this.#options = options;
+    const { siteFile, updates, scope, logger } = options;
+    this.#watching = scope.child();
+    const mirror = new ObjectMirror({
+      ...options,
+      ...FLEET_OBJECTS,
+      scope: this.#watching,
+      read: () => true,
+    });
+    mirror.onChanged(() => {
+      const isInFleet = siteFile !== null || mirror.all?.has(ENROLMENT);
+      (isInFleet ? this.#load() : updates.follow(null)).catch((reason: unknown) => {
+        if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
+      });
+    });
+  }
+
+  /** The topic filters that select the messages to send to head office. */
+  get sentTopics(): readonly string[] {
+    return this.#site?.sentTopics ?? [];
+  }
+
+  presence(): NodeFleetStatus | null {
+    return this.#site?.nodeStatus ?? null;
+  }
+
+  status(): FleetStatus | null {
+    const site = this.#site;
+    return site?.report ? { ...site.report, isLinked: site.isLinked } : null;
+  }
+
+  onStatus(status: AgentStatus, conditions: readonly Condition[]): void {
+    const { bus, names, serviceProblems } = this.#options;
+    this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
+  }
+
+  /** Calls `decryptApp` for an app object. Returns null if nothing in the object is sealed. Throws `busy` until the enrolment is loaded. */
+  decrypt(kind: string, body: Uint8Array): string | null {
+    const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
+    if (!text.includes('"sealed"')) return null;
+    if (this.#site?.isEnrolled) return this.#site.decryptApp(text);
+    throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
+  }
+
+  /** Enrols the site with a file from `trivet fleet enrol`. `fault` says why the site cannot connect to the broker, or is null. */
+  async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
+    const site = await this.#load();
+    return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };
+  }
+
+  async #load(): Promise<FleetSite> {
+    const { FleetSite } = await import("./fleet-site.ts");
+    if (this.#options.scope.isClosed) throw stopping();
+    void this.#watching.close();
+    this.#site ??= new FleetSite(this.#options);
+    return this.#site;
+  }
+}

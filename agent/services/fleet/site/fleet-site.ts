@@ -1,0 +1,353 @@
+import { readFile } from "node:fs/promises";
+import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
+import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { pause } from "../../../platform/clock.ts";
+import { type JsonObject, parseJsonObject } from "../../../platform/codec.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { randomHex } from "../../../platform/random.ts";
+import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
+import { ARCHITECTURE } from "../artifact-policy.ts";
+import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
+import { openSealedValues } from "../document/fleet-document.ts";
+import { idOfKey } from "../signature.ts";
+import {
+  type Admission,
+  type Documents,
+  documentContents,
+  parseStoredFleet,
+  type StoredFleet,
+} from "./admission.ts";
+import {
+  APP_HEALTH_OBJECTS,
+  type AppHealth,
+  appHealthNotes,
+  appTexts,
+  decryptApp,
+  type OutdatedHealth,
+  outdateHealth,
+  storeApps,
+  writeAppFiles,
+} from "./apps.ts";
+import { type Enrolment, parseEnrolment } from "./enrolment.ts";
+import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
+import {
+  assessSiteHealth,
+  buildReport,
+  type FleetReport,
+  type NodeFleetStatus,
+  type SiteHealth,
+  type SiteView,
+  type SoftwareReport,
+} from "./fleet-report.ts";
+import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
+
+/** The name of the object that stores `OutdatedHealth`. The object is written atomically with the documents. */
+const OUTDATED = "outdated-health";
+const JOIN_ID_BYTES = 8;
+const TIMEOUT_MS = 10_000;
+/** How long `join` waits for the broker, and how often it checks. */
+const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
+/** Notes are truncated because each node sends its notes to all other nodes. */
+const FAULT_LENGTH_MAX = 300;
+const RESTART = "takes effect when the agent restarts";
+
+/** The documents of an enrolled site. */
+export interface SiteFleet {
+  readonly enrolment: Enrolment;
+  readonly documents: SiteDocuments;
+  readonly etag: string;
+}
+
+export interface FleetSiteOptions extends LinkOptions {
+  readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
+  readonly clusterId: () => string | null;
+  /** Applies the settings that this box does not override. Resolves with the names of settings that need a restart. Rejects on failure. */
+  readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
+  /** The part of the agent that installs software. */
+  readonly updates: {
+    /** Passes the documents to the updater, or null if the site is not enrolled. Resolves once `status` reflects them. */
+    follow(fleet: SiteFleet | null): Promise<void>;
+    status(): SoftwareReport | null;
+  };
+  /** Returns the time of the newest backup known to this node, in milliseconds since 1970, or 0 if there is none. */
+  readonly backupMs: () => number;
+  /** See `LiveSettings.overridden`. */
+  readonly overridden?: () => ReadonlyMap<string, string>;
+  /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
+  readonly appDirectory: string | null;
+  /** The path of a file from `trivet fleet enrol`, which is used if the site is not enrolled yet. Null if there is none. */
+  readonly siteFile: string | null;
+}
+
+/**
+ * Connects this site to its fleet. One node receives documents from the operator's broker and stores them. Every node applies the stored
+ * documents, which stay in effect however long the broker is unreachable.
+ */
+export class FleetSite {
+  /** The topic filters that select the messages to send to head office. */
+  sentTopics: readonly string[] = [];
+  readonly #options: FleetSiteOptions;
+  readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
+  #known: StoredFleet | null = null;
+  #health: SiteHealth | null = null;
+  /** The etag of the documents applied to this node's settings and files. */
+  #applied: string | null = null;
+  #fault: string | null = null;
+  /** The settings that take effect at the next restart. */
+  #waiting: readonly string[] = [];
+  /** The etag of the documents whose app configuration this node last stored as leader. */
+  #appsStored: string | null = null;
+  readonly #storingApps: Task;
+  /** The cluster id at the time this node last read `siteFile`. The file is read once per cluster, and again if storing it fails. */
+  #fileReadFor: string | null = null;
+  /** Null until the site is enrolled. */
+  #appHealth: AppHealth | null = null;
+  readonly #link: SiteLink;
+
+  constructor(options: FleetSiteOptions) {
+    this.#options = options;
+    this.#link = new SiteLink(options, this);
+    this.#mirror = new ObjectMirror({ ...options, ...FLEET_OBJECTS, read: (object) => object });
+    this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
+    this.#storingApps = options.scope.every(IDLE_MS, () => this.#storeApps());
+  }
+
+  get isEnrolled(): boolean {
+    return this.#known !== null;
+  }
+
+  /** The status for this node's presence, or null if the node has not loaded an enrolment. */
+  get nodeStatus(): NodeFleetStatus | null {
+    if (this.#known === null) return null;
+    const [node, digest] = [this.#options.nodeName, this.#known.etag];
+    const link = this.#link.status(this.#known);
+    const backupAt = Math.floor(this.#options.backupMs() / 1_000);
+    const notes = [
+      ...link.notes,
+      ...(this.#fault ? [{ what: "settings", node, is: "failed", why: this.#fault, digest } as const] : []),
+      ...this.#waiting.map(
+        (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
+      ),
+      ...[...(this.#options.overridden?.() ?? [])].map(
+        ([name, source]) =>
+          ({ what: `settings/${name}`, node, is: "overridden", why: `this box sets ${source}` }) as const,
+      ),
+    ];
+    return {
+      ...link,
+      ...(backupAt > 0 && { backupAt }),
+      etag: this.#applied,
+      notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
+      holder: this.#isLeader ? link.holder : null,
+    };
+  }
+
+  /** Null if the site belongs to no fleet. */
+  get report(): FleetReport | null {
+    const [known, health] = [this.#known, this.#health];
+    if (known === null || health === null) return null;
+    const { documents, etag, enrolment } = known;
+    const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
+    const apps = appHealthNotes(this.#appHealth, () => desiredApps(known), this.#outdatedHealth);
+    const trusts = enrolment.operators.map(idOfKey);
+    const isMoving = findNextBroker(known) !== null;
+    const updates = this.#options.updates.status();
+    return buildReport({
+      site: enrolment.site,
+      atS,
+      etag,
+      trusts,
+      documents,
+      health,
+      apps,
+      updates,
+      isMoving,
+    });
+  }
+
+  /** True if some node of the site is connected to the broker. */
+  get isLinked(): boolean {
+    return [...(this.#health?.statuses.values() ?? [])].some((status) => status?.isLinked);
+  }
+
+  /**
+   * Stores the enrolment and resolves with its `joinId`. With `revision` 0, an existing enrolment is not replaced. Rejects with
+   * `enrolment-unusable`, and as `ObjectsService.write` does.
+   */
+  async join(text: string, revision: 0 | null = null): Promise<string> {
+    parseEnrolment(text);
+    const joinId = randomHex(this.#options.random, JOIN_ID_BYTES);
+    const body = Buffer.from(JSON.stringify({ ...JSON.parse(text), joinId }));
+    await this.#write({ [ENROLMENT]: body }, () => revision);
+    return joinId;
+  }
+
+  /** Waits for the first connection attempt after a `join`. Resolves with null on success, or with the reason for the failure. */
+  async linkFault(joinId: string): Promise<string | null> {
+    const { clock } = this.#options;
+    for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
+      const holder = [...(this.#health?.statuses.values() ?? [])].find((status) => status?.tried === joinId);
+      if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
+      await pause(clock, LINK_POLL_MS);
+    }
+    return `timed out after ${LINK_TIMEOUT_MS / 1_000} s`;
+  }
+
+  /** Calls `decryptApp` with the key of this site, which must be enrolled. */
+  decryptApp(text: string): string | null {
+    invariant(this.#known !== null, "only an enrolled site has a key");
+    return decryptApp(text, this.#known.enrolment);
+  }
+
+  onStatus(view: SiteView): void {
+    this.reconcile(assessSiteHealth(view, this.nodeStatus));
+  }
+
+  /** Reconciles the uplink, the apps and the report with the site's current health. */
+  reconcile(health: SiteHealth): void {
+    this.#health = health;
+    const { siteFile, clusterId } = this.#options;
+    const isUnenrolled = this.#known === null && this.#mirror.all?.has(ENROLMENT) === false;
+    if (isUnenrolled && siteFile !== null && this.#fileReadFor !== clusterId())
+      void this.#joinByFile(siteFile);
+    if (this.#isLeader) this.#storingApps.wake();
+    else this.#appsStored = null;
+    this.#link.reconcile(health, this.#known);
+  }
+
+  readStore(): StoredFleet | null {
+    const objects = this.#mirror.all;
+    // Keep the last known state while the store is unavailable.
+    if (objects === null) return this.#known;
+    const [enrolment, fleet, site] = [ENROLMENT, "fleet", "site"].map((name) => objects.get(name)?.body);
+    if (enrolment === undefined) return null;
+    return parseStoredFleet(Buffer.from(enrolment).toString(), { fleet, site });
+  }
+
+  store(known: StoredFleet, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
+    return this.#write({
+      ...documents,
+      ...this.#outdateHealth(known, documents),
+      ...(enrolmentText !== null && { [ENROLMENT]: Buffer.from(enrolmentText) }),
+    });
+  }
+
+  async #joinByFile(path: string): Promise<void> {
+    const { clusterId, logger } = this.#options;
+    this.#fileReadFor = clusterId();
+    try {
+      const text = await readFile(path, "utf8");
+      parseEnrolment(text);
+      // Set `isFromFile`, so that the cluster still counts as blank and can merge with another cluster (see `isAutomaticWrite`).
+      await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
+    } catch (error) {
+      // Another node has already enrolled the site.
+      if (isTrivetError(error, "conflict")) return;
+      if (isTrivetError(error) && error.code !== "enrolment-unusable") this.#fileReadFor = null;
+      else logger.log("error", "Cannot use the site file.", { path, reason: error });
+    }
+  }
+
+  async #applyDocuments(): Promise<void> {
+    const { nodeName, apply, updates, appDirectory, logger } = this.#options;
+    try {
+      const before = this.#known;
+      const known = this.readStore();
+      this.#known = known;
+      if (before?.etag !== known?.etag) this.#fault = null;
+      if (before?.enrolmentText !== known?.enrolmentText) {
+        // Apply the documents again, to find out whether the new site key can still decrypt their sealed values.
+        this.#applied = null;
+        await this.#link.drop(true);
+      }
+      if (known === null) return await (this.#mirror.all ? updates.follow(null) : undefined);
+      this.#appHealth ??= new ObjectMirror({ ...this.#options, ...APP_HEALTH_OBJECTS });
+      if (known.fault !== null) throw new Error(known.fault);
+      if (known.etag !== this.#applied) {
+        const { enrolment, etag } = known;
+        const documents = documentContents(known);
+        const { settings, send } = desiredState(documents, {
+          ...enrolment,
+          node: nodeName,
+          arch: ARCHITECTURE,
+        });
+        // Keep storing the QoS 0 messages of a revoked `send`, so that they can be sent once the document is published again.
+        this.sentTopics = [send, ...known.revokedSends].flatMap((each) => each?.topics ?? []);
+        const applySettings = async () => apply(openSettings(settings, enrolment));
+        // Apply the settings first, because they may set the update window. Pass the documents to the updater even if the settings fail,
+        // because a box that holds the turn must continue its update.
+        this.#waiting = await applySettings().finally(() => updates.follow({ enrolment, documents, etag }));
+        if (appDirectory !== null)
+          await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
+        this.#applied = etag;
+        logger.log("info", "Applied the fleet documents.", { etag });
+      }
+      this.#fault = null;
+    } catch (error) {
+      const isNew = this.#fault !== messageOf(error);
+      this.#fault = messageOf(error);
+      if (isNew) logger.log("warn", "Cannot apply the fleet documents.", { reason: error });
+    }
+  }
+
+  /** Writes the apps' configuration to the store. Each leader does this once per version of the documents. */
+  async #storeApps(): Promise<void> {
+    const [known, { objects, logger }] = [this.#known, this.#options];
+    if (!this.#isLeader) return;
+    // Write nothing while a stored document is unusable, so that the apps keep their configuration.
+    if (known === null || known.fault !== null || known.etag === this.#appsStored) return;
+    try {
+      await storeApps(objects, appTexts(documentContents(known), known.enrolment));
+      this.#appsStored = known.etag;
+    } catch (reason) {
+      const level = isTrivetError(reason) ? "debug" : "error";
+      logger.log(level, "Cannot store the app configuration yet.", { reason });
+    }
+  }
+
+  get #outdatedHealth(): OutdatedHealth {
+    return (parseJsonObject(this.#mirror.all?.get(OUTDATED)?.body ?? "") ?? {}) as OutdatedHealth;
+  }
+
+  /** Returns the write that marks an app's health report as outdated if `documents` reconfigure the app. Empty if nothing would change. */
+  #outdateHealth(known: StoredFleet, documents: Documents): Readonly<Record<string, Uint8Array>> {
+    if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
+    const next = parseStoredFleet(known.enrolmentText, documents, known);
+    const before = this.#outdatedHealth;
+    const text = JSON.stringify(
+      outdateHealth(this.#appHealth, desiredApps(known), desiredApps(next), before),
+    );
+    return text === JSON.stringify(before) ? {} : { [OUTDATED]: Buffer.from(text) };
+  }
+
+  get #isLeader(): boolean {
+    return this.#health !== null && this.#health.leader === this.#health.nodeId;
+  }
+
+  /** Writes the objects atomically. By default the write fails if any of them has changed since this node read it. */
+  async #write(
+    bodies: Readonly<Record<string, Uint8Array>>,
+    revisionOf = (name: string): number | null => this.#mirror.all?.get(name)?.revision ?? 0,
+  ): Promise<void> {
+    const writes = Object.entries(bodies).map(([name, body]) => {
+      const key = { kind: FLEET_OBJECTS.kind, namespace: "", name };
+      return { kind: "put", key, body, revision: revisionOf(name) } as const;
+    });
+    if (writes.length > 0) await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });
+  }
+}
+
+function desiredApps(known: StoredFleet): JsonObject {
+  return desiredState(documentContents(known), { ...known.enrolment, node: null }).apps;
+}
+
+/** Throws `document-refused` if a value is sealed for another site. */
+function openSettings(settings: DesiredState["settings"], enrolment: Enrolment): DesiredState["settings"] {
+  return new Map(
+    [...settings].map(([name, { value, origin }]) => [
+      name,
+      { value: openSealedValues(value, enrolment), origin },
+    ]),
+  );
+}

@@ -1,0 +1,360 @@
+import type { StreamService } from "../../../core/replica/stream-service.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Scope, Task, Timeout } from "../../../platform/async/scope.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { desiredBroker, desiredState } from "../document/desired-state.ts";
+import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
+import { signJson } from "../signature.ts";
+import {
+  type Admission,
+  admit,
+  type DocumentName,
+  type Documents,
+  documentContents,
+  type StoredFleet,
+} from "./admission.ts";
+import { DataSender } from "./data-sender.ts";
+import type { Enrolment } from "./enrolment.ts";
+import type { FleetNote } from "./fleet-note.ts";
+import { type FleetReport, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
+import { RequestHandler, type RequestHandlerOptions } from "./request-handler.ts";
+import { Uplink } from "./uplink.ts";
+
+/** The fallback interval for tasks that are normally woken as soon as they have work. */
+export const IDLE_MS = 60_000;
+/** The retry interval while the cluster does not accept writes. */
+const RETRY_MS = 1_000;
+/** The minimum interval between reports, unless the operator requests one. */
+const REPORT_MS = 10_000;
+/** How long the site must be without a leader before it reports an outage. An election or a restart of all boxes is usually faster. */
+const OUTAGE_GRACE_MS = 15_000;
+/** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
+const SOME_DOCUMENT = "document";
+
+type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
+
+export interface LinkOptions extends Context, RequestHandlerOptions {
+  readonly stream: StreamService;
+  /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
+  readonly keepaliveS?: () => number;
+}
+
+interface Site {
+  readonly report: FleetReport | null;
+  /** Returns the stored enrolment and documents, or null if the site is not enrolled. */
+  readStore(): StoredFleet | null;
+  /** Stores `changes`. Rejects like `ObjectsService.write`, with `conflict` if an object has changed since `known` was read. */
+  store(known: StoredFleet, changes: Omit<Admission, "faults">): Promise<void>;
+}
+
+/**
+ * Manages this node's connections to the fleet's broker. Only one node of a site holds the connection, which is called the uplink. That
+ * node stores incoming documents, publishes the site's report and data, responds to the operator, and moves the site to a new broker.
+ */
+export class SiteLink {
+  readonly #options: LinkOptions;
+  readonly #site: Site;
+  readonly #holder: LinkHolder;
+  readonly #storing: Task;
+  readonly #requestedReport: Timeout;
+  readonly #requests: RequestHandler;
+  #uplink: Uplink | null = null;
+  /** The running `DataSender`, and the etag of the documents that configured it. */
+  #sending: { readonly etag: string; readonly scope: Scope; readonly sender: DataSender } | null = null;
+  /** The connection to the broker that will replace the current one. */
+  #nextUplink: Uplink | null = null;
+  #outageUplink: Uplink | null = null;
+  /** The time at which to report that the site has no leader. Null while there is a leader, and infinity once the report is delivered. */
+  #outageDueMs: number | null = null;
+  /** The documents that have arrived and are not stored yet. */
+  #offered: Documents = {};
+  /** The reason why the latest document was refused, by document name. */
+  readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
+  #lastReport = "";
+  #reportedMs = Number.NEGATIVE_INFINITY;
+  #isOnlyNode = false;
+
+  constructor(options: LinkOptions, site: Site) {
+    const { scope } = options;
+    this.#options = options;
+    this.#site = site;
+    this.#holder = new LinkHolder(options);
+    this.#requests = new RequestHandler(options);
+    this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
+    this.#requestedReport = scope.timeout();
+    scope.defer(() => Promise.all([this.drop(this.#isOnlyNode), this.#closeOutageUplink()]));
+  }
+
+  /** Returns the link's part of this node's status. The caller must clear `holder` if this node is not the leader. */
+  status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag"> {
+    const [node, uplink] = [this.#options.nodeName, this.#uplink];
+    const notes = [
+      ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
+      ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([what, link]) =>
+        link?.fault ? [{ what, node, is: "unreachable", why: link.fault } as const] : [],
+      ),
+    ];
+    const tried = uplink?.isServed || uplink?.fault ? (enrolment.joinId ?? null) : null;
+    return {
+      notes,
+      isLinked: uplink?.isReaching === true,
+      tried,
+      holder: this.#holder.nodeId,
+      ...this.#sending?.sender.status,
+    };
+  }
+
+  /** Opens and closes the connections, and publishes the report if it has changed. */
+  reconcile(health: SiteHealth, known: StoredFleet | null): void {
+    this.#isOnlyNode = health.statuses.size === 1;
+    if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
+    // Close this node's uplinks. If there is no leader, also mark the site as offline, because no other node will take over.
+    else void this.drop(health.leader === null);
+    if (known !== null) this.#reportOutage(health, known);
+    this.#publishReport();
+  }
+
+  /** Closes the uplinks, and discards any received documents that are not stored yet. For `markOffline`, see `Uplink.close`. */
+  async drop(markOffline: boolean): Promise<void> {
+    const uplinks = [this.#uplink, this.#nextUplink];
+    this.#uplink = null;
+    this.#nextUplink = null;
+    this.#stopSending();
+    this.#lastReport = "";
+    this.#offered = {};
+    this.#refused.clear();
+    await Promise.all(uplinks.map((uplink) => uplink?.close(markOffline)));
+  }
+
+  /** True if this node should hold the uplink. Only one node holds it, and only while that node is in contact with a leader. */
+  #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
+    if (leader === null) return false;
+    const chosen = statuses.get(leader)?.holder ?? null;
+    const reaching = [...statuses].flatMap(([id, status]) =>
+      status ? [[id, status.isLinked] as const] : [],
+    );
+    if (leader === nodeId) this.#holder.choose(new Map(reaching), nodeId);
+    else if (chosen !== null) this.#holder.follow(chosen);
+    return this.#holder.nodeId === nodeId;
+  }
+
+  #holdUplinks(known: StoredFleet): void {
+    // Reconnect if the keepalive setting has changed, since MQTT cannot change it on an open connection.
+    const keepaliveS = this.#options.keepaliveS?.();
+    if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
+      void this.drop(false);
+    this.#uplink ??= this.#connect(known, null);
+    this.#keepSending(known);
+    const next = findNextBroker(known);
+    const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
+    // The operator may have changed or withdrawn the next broker.
+    if (broker !== next?.broker || authorities !== next?.authorities) this.#dropNextUplink();
+    if (next !== null) this.#nextUplink ??= this.#connect(known, next);
+  }
+
+  #keepSending(known: StoredFleet): void {
+    const { etag, enrolment, fault, revokedSends } = known;
+    if (this.#sending?.etag === etag || fault !== null) return;
+    this.#stopSending();
+    // Without a sender, the messages wait in the stream. A sender would skip all that its `send` does not name, and lose them for good.
+    if (revokedSends.length > 0) return;
+    const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
+    const scope = this.#options.scope.child();
+    const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
+    this.#sending = {
+      etag,
+      scope,
+      sender: new DataSender({ ...this.#options, scope, enrolment, send, publish }),
+    };
+  }
+
+  #stopSending(): void {
+    void this.#sending?.scope.close();
+    this.#sending = null;
+  }
+
+  async #respond(request: Buffer, enrolment: Enrolment): Promise<void> {
+    try {
+      const response = await this.#requests.respond(request, enrolment);
+      if (response !== null) this.#uplink?.send("response", response);
+    } catch (reason) {
+      this.#options.logger.log("warn", "Cannot respond to the fleet's operator.", { reason });
+    }
+  }
+
+  #dropNextUplink(): void {
+    void this.#nextUplink?.close(true);
+    this.#nextUplink = null;
+  }
+
+  /**
+   * Lets the operator distinguish a site without a quorum from a site without an uplink. After some time without a leader, one of the
+   * remaining nodes publishes a report.
+   *
+   * That node connects only once per outage. If it is on the minority side of a partition, the broker drops the majority's connection,
+   * which has the same client id. The majority then reconnects within a minute and replaces the report.
+   */
+  #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: StoredFleet): void {
+    const nowMs = this.#options.clock.nowMs();
+    this.#outageDueMs = leader === null ? (this.#outageDueMs ?? nowMs + OUTAGE_GRACE_MS) : null;
+    const isFirst = [...statuses].every(([id, status]) => status === null || id >= nodeId);
+    if (this.#outageDueMs === null || nowMs < this.#outageDueMs || !isFirst) void this.#closeOutageUplink();
+    else if (this.#outageUplink === null) {
+      this.#outageUplink = this.#connect(known, null);
+      this.#outageUplink.publishReport(
+        signJson("report", this.#site.report ?? {}, [known.enrolment.identity]),
+      );
+    } else if (this.#outageUplink.isServed) {
+      this.#outageDueMs = Number.POSITIVE_INFINITY;
+      void this.#closeOutageUplink();
+    }
+  }
+
+  async #closeOutageUplink(): Promise<void> {
+    const uplink = this.#outageUplink;
+    this.#outageUplink = null;
+    await uplink?.close(true);
+  }
+
+  #connect({ enrolment }: StoredFleet, next: BrokerPlace | null): Uplink {
+    return new Uplink({
+      ...this.#options,
+      enrolment: { ...enrolment, ...next },
+      keepaliveS: this.#options.keepaliveS?.(),
+      onDocuments: (documents) => {
+        this.#offered = { ...this.#offered, ...documents };
+        this.#storing.wake();
+        // The new broker has delivered a document, so it is safe to switch.
+        if (next !== null) void this.#moveTo(next);
+      },
+      // If only the CA certificates change, switch as soon as the new connection is up, without waiting for a document. The old and the new
+      // connection share a broker and a client id, so they would keep displacing each other.
+      onConnected: () => {
+        if (next?.broker === enrolment.broker) void this.#moveTo(next);
+      },
+      onSubscribed: () => this.#sending?.sender.resend(),
+      onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
+      onRequest: (request) => void this.#respond(request, enrolment),
+      onTooLarge: () =>
+        this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
+      onReportRequested: (withinMs) =>
+        this.#requestedReport.set(this.#options.random.float() * withinMs, () => this.#publishReport(true)),
+    });
+  }
+
+  async #moveTo({ broker, authorities }: BrokerPlace): Promise<void> {
+    const { logger } = this.#options;
+    try {
+      const known = this.#site.readStore();
+      if (known === null) return;
+      const { isFromFile: _, ...rest } = JSON.parse(known.enrolmentText);
+      const enrolmentText = JSON.stringify({ ...rest, broker, authorities });
+      await this.#site.store(known, { documents: {}, enrolmentText });
+      logger.log("info", "Switched to a new fleet broker.", { broker });
+    } catch (reason) {
+      logger.log("warn", "Cannot switch to the new fleet broker yet.", { reason });
+      // Drop the connection to the new broker. `reconcile` opens another one, which retries the switch.
+      this.#dropNextUplink();
+    }
+  }
+
+  /** Stores the documents from the broker, and returns the delay until the next run. Failures are retried until the uplink closes. */
+  async #storeOffered(): Promise<number> {
+    const offered = this.#offered;
+    if (Object.keys(offered).length === 0 || this.#uplink === null) return IDLE_MS;
+    this.#offered = {};
+    try {
+      await this.#admit(offered);
+    } catch (reason) {
+      const level = isTrivetError(reason) ? "warn" : "error";
+      this.#options.logger.log(level, "Cannot store a fleet document yet.", { reason });
+      this.#offered = { ...offered, ...this.#offered };
+      return RETRY_MS;
+    }
+    this.#publishReport();
+    return IDLE_MS;
+  }
+
+  async #admit(offered: Documents): Promise<void> {
+    // Read the store afresh. The state passed to `reconcile` is stale while this node is still applying earlier documents.
+    const known = this.#site.readStore();
+    if (known === null) return;
+    const admission = admit(offered, known);
+    for (const [name, fault] of admission.faults) this.#noteFault(name, fault, offered[name]);
+    if (Object.keys(admission.documents).length > 0) this.#refused.delete(SOME_DOCUMENT);
+    await this.#site.store(known, admission);
+  }
+
+  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
+    if (fault === null) this.#refused.delete(name);
+    else {
+      this.#refused.set(name, { why: fault, ...(body && { digest: hashDocument(body) }) });
+      this.#options.logger.log("warn", "Rejected a fleet document.", { name, reason: fault });
+    }
+  }
+
+  /** Signs and publishes the report if it was requested, or if it has changed and `REPORT_MS` has passed since the last one. */
+  #publishReport(isRequested = false): void {
+    const uplink = this.#uplink;
+    const report = uplink && this.#site.report;
+    if (uplink === null || report === null) return;
+    const { at: _, ...lasting } = report;
+    const text = JSON.stringify(lasting);
+    const nowMs = this.#options.clock.nowMs();
+    if (!isRequested && (text === this.#lastReport || nowMs - this.#reportedMs < REPORT_MS)) return;
+    this.#lastReport = text;
+    this.#reportedMs = nowMs;
+    uplink.publishReport(signJson("report", report, [uplink.enrolment.identity]));
+  }
+}
+
+/** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
+export function findNextBroker(known: StoredFleet): BrokerPlace | null {
+  const present = known.enrolment;
+  const { url = present.broker, authorities = present.authorities } =
+    desiredBroker(documentContents(known)) ?? {};
+  return url === present.broker && authorities === present.authorities ? null : { broker: url, authorities };
+}
+
+/**
+ * A node that cannot reach the broker keeps trying for a random time, from `TRIED_MS` to twice that, before another node takes over. The
+ * jitter keeps all sites from reconnecting at once if the broker itself was down.
+ */
+const TRIED_MS = 60_000;
+
+/** Selects the node that holds the site's uplink. The leader tries the nodes in turn, since perhaps only one has internet access. */
+export class LinkHolder {
+  readonly #context: Pick<Context, "clock" | "random">;
+  #nodeId: string | null = null;
+  /** The time at which the holder was chosen or last reached the broker. */
+  #sinceMs = 0;
+  #timeoutMs = TRIED_MS;
+
+  constructor(context: Pick<Context, "clock" | "random">) {
+    this.#context = context;
+  }
+
+  /** Null until a holder has been chosen. */
+  get nodeId(): string | null {
+    return this.#nodeId;
+  }
+
+  /**
+   * Keeps the current holder, or picks the next node if the holder has not reached the broker within the timeout. `reaching` says for each
+   * node whether it reaches the broker. `own` is the leader's node id, and is tried first.
+   */
+  choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
+    const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
+    if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);
+    if (this.#context.clock.nowMs() - this.#sinceMs < this.#timeoutMs) return;
+    const ids = [...reaching.keys()].sort();
+    this.follow(ids[(ids.indexOf(holder) + 1) % ids.length] ?? own);
+  }
+
+  /** Makes `nodeId` the holder of the uplink, and restarts its timeout. */
+  follow(nodeId: string): void {
+    if (nodeId !== this.#nodeId) this.#timeoutMs = TRIED_MS * (1 + this.#context.random.float());
+    this.#nodeId = nodeId;
+    this.#sinceMs = this.#context.clock.nowMs();
+  }
+}

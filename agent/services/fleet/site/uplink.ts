@@ -1,0 +1,343 @@
+import type { Duplex } from "node:stream";
+import { BrokerClient } from "../../../core/bus/broker-client.ts";
+import { FLEET_KEEPALIVE_S } from "../../../core/config/settings.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import type { Clock } from "../../../platform/clock.ts";
+import { describeLinkFault, HEADER_BYTES, prepareBrokerStream } from "../broker-stream.ts";
+import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
+import type { Documents } from "./admission.ts";
+import type { Enrolment } from "./enrolment.ts";
+
+const CONNECT_TIMEOUT_MS = 30_000;
+/** How long to collect documents after connecting, so that the fleet's and the site's document both arrive before either is applied. */
+const SETTLE_MS = 5_000;
+/** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
+const RECONNECT_MS = 60_000;
+const RECONNECT_MS_MAX = 300_000;
+/** A site receives few messages, and each may cost a signature check, a log line or a response. The low rate makes a flood harmless. */
+const LIMITS = {
+  packetBytesMax: DOCUMENT_BYTES_MAX + HEADER_BYTES,
+  packetsPerSecondMax: 100,
+  unackedMax: 64,
+};
+/** The longest time for which a poll may delay a report. */
+const POLL_MS_MAX = 3_600_000;
+/** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
+const SHORT_MAX = 3;
+const SHORT_MS = 60_000;
+const CONTESTED_MS = 600_000;
+const CONTESTED =
+  "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
+/** The retry interval after the broker's ACL has denied access. */
+const DENIED_MS = 600_000;
+
+/** Returns a site's topics. To suit cloud brokers, no topic has more than 6 slashes, and sites subscribe without wildcards. */
+export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
+  const root = `trivet/1/fleet/${fleet}`;
+  return {
+    fleet: `${root}/desired`,
+    site: `${root}/site/${site}/desired`,
+    online: `${root}/site/${site}/online`,
+    status: `${root}/site/${site}/status`,
+    poll: `${root}/ask`,
+    /** Requests a report from this site only. In contrast, `poll` requests one from every site, including those on metered links. */
+    pollSite: `${root}/site/${site}/ask`,
+    /** Carries the stream's messages to the collector, which confirms them on `receipt`. */
+    data: `${root}/site/${site}/data`,
+    receipt: `${root}/site/${site}/receipt`,
+    /** `trivet fleet ask` publishes on `request`, and the site replies on `response`. */
+    request: `${root}/site/${site}/request`,
+    response: `${root}/site/${site}/response`,
+    /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
+    echo: `${root}/echo`,
+  } as const;
+}
+
+interface UplinkOptions extends Context {
+  readonly enrolment: Enrolment;
+  /** The `fleet-keepalive` setting. If omitted, the default is used. */
+  readonly keepaliveS?: number | undefined;
+  /** Called when the broker has accepted the login. */
+  readonly onConnected?: () => void;
+  /** Called with the latest documents from the broker. */
+  readonly onDocuments: (documents: Documents) => void;
+  /** Called when a message was dropped for exceeding the size limit of documents. */
+  readonly onTooLarge: () => void;
+  /** Called when the operator requests a report within `withinMs`. */
+  readonly onReportRequested: (withinMs: number) => void;
+  /** Called when the site's subscriptions are in place, after each connect. */
+  readonly onSubscribed?: () => void;
+  readonly onReceipt?: (receipt: Buffer) => void;
+  readonly onRequest?: (packet: Buffer) => void;
+}
+
+/** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
+export class Uplink {
+  readonly #options: UplinkOptions;
+  readonly #topics: ReturnType<typeof fleetTopics>;
+  readonly #scope: Scope;
+  /** The timer for the next attempt to connect or to subscribe. */
+  readonly #retry: Timeout;
+  readonly #settling: Timeout;
+  readonly keepalive: Keepalive;
+  #client: BrokerClient | null = null;
+  #losses = 0;
+  #connectedMs: number | null = null;
+  #shortCount = 0;
+  #fault: string | null = null;
+  /** True once the broker has echoed the site's `online` message, which proves that the site is allowed to publish. */
+  #hasEcho = false;
+  #isReaching = false;
+  #documents: Documents = {};
+  #report: Uint8Array | null = null;
+
+  constructor(options: UplinkOptions) {
+    this.#options = options;
+    this.#scope = options.scope.child();
+    this.#retry = this.#scope.timeout();
+    this.#settling = this.#scope.timeout();
+    this.#topics = fleetTopics(options.enrolment);
+    this.keepalive = new Keepalive(options.clock, options.keepaliveS);
+    this.#connect();
+  }
+
+  get enrolment(): Enrolment {
+    return this.#options.enrolment;
+  }
+
+  get isConnected(): boolean {
+    return this.#client?.connected === true;
+  }
+
+  /** True if the site is connected and the broker allows it to publish and subscribe. */
+  get isServed(): boolean {
+    return this.isConnected && this.#hasEcho && this.#fault === null;
+  }
+
+  /** The reason why the uplink does not work, or null. */
+  get fault(): string | null {
+    return this.#fault;
+  }
+
+  /** True if the broker responded to the last attempt, even with a refusal. Trying another node would then not help. */
+  get isReaching(): boolean {
+    return this.#isReaching;
+  }
+
+  /** Publishes the report, now or after connecting. */
+  publishReport(report: Uint8Array): void {
+    this.#report = report;
+    if (this.isConnected) this.#publishRetained("status", report);
+  }
+
+  /** Publishes with QoS 0, so that the broker needs no queue. The packet is dropped if there is no connection. */
+  send(where: "data" | "response", packet: Buffer): void {
+    if (this.isConnected && !this.#scope.isClosed)
+      this.#client?.publish(this.#topics[where], packet, () => undefined);
+  }
+
+  /** Closes the connection. `markOffline` first publishes `offline` for the site. Set it if no other node will take over the uplink. */
+  async close(markOffline: boolean): Promise<void> {
+    void this.#scope.close();
+    const client = this.#client;
+    if (client === null) return;
+    if (markOffline && client.connected) this.#publishRetained("online", "offline");
+    await client.close(true);
+  }
+
+  #connect(): void {
+    this.#isReaching = false;
+    prepareBrokerStream(this.enrolment, this.#scope.signal).then(
+      (open) => {
+        if (this.#scope.isClosed)
+          open()
+            .on("error", () => undefined)
+            .destroy();
+        else this.#startClient(open);
+      },
+      (reason: unknown) => this.#reconnectLater(reason),
+    );
+  }
+
+  #startClient(open: () => Duplex): void {
+    const { enrolment, clock, logger, onTooLarge } = this.#options;
+    const { site, broker, password } = enrolment;
+    const client = new BrokerClient(
+      open(),
+      {
+        // All nodes share this client id, so the broker disconnects the previous holder of the uplink.
+        clientId: site,
+        username: site,
+        ...(password !== null && { password }),
+        keepalive: this.keepalive.seconds,
+        connectTimeout: CONNECT_TIMEOUT_MS,
+        will: { topic: this.#topics.online, payload: Buffer.from("offline"), qos: 1, retain: true },
+      },
+      { ...LIMITS, clock, onTooLarge },
+    );
+    this.#client = client;
+    let fault: Error | null = null;
+    client.on("error", (error) => {
+      fault ??= error;
+      // A numeric code means that the broker refused the login. Other errors have string codes.
+      if ("code" in error && typeof error.code === "number") this.#isReaching = true;
+    });
+    client.on("connect", () => {
+      // A client that has ended throws when it is used.
+      if (this.#scope.isClosed) return;
+      this.#isReaching = true;
+      this.#connectedMs = clock.nowMs();
+      this.#fault = null;
+      logger.log("info", "Connected to the fleet broker.", { broker });
+      this.#subscribe(client);
+      this.#options.onConnected?.();
+    });
+    client.on("packetreceive", ({ cmd }) => this.keepalive.received(cmd === "pingresp"));
+    client.on("message", (topic, payload) => this.#onMessage(topic, payload));
+    client.on("close", () => {
+      if (this.#client !== client) return;
+      this.#client = null;
+      this.#reconnectLater(fault ?? "the broker closed the connection");
+    });
+  }
+
+  #reconnectLater(reason: unknown): void {
+    if (this.#scope.isClosed) return;
+    const { enrolment, clock, random, logger } = this.#options;
+    this.#settling.cancel();
+    const lastedMs = this.#connectedMs === null ? null : clock.nowMs() - this.#connectedMs;
+    this.#connectedMs = null;
+    const idleCut = this.keepalive.ended(lastedMs);
+    // Count short connections, which suggest that another client uses this site's id. Drops caused by an idle timeout do not count.
+    if (lastedMs !== null && idleCut === null)
+      this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
+    const isContested = this.#shortCount >= SHORT_MAX;
+    if (isContested) this.keepalive.reset();
+    const waitMs = isContested
+      ? CONTESTED_MS
+      : random.float() * Math.min(RECONNECT_MS_MAX, RECONNECT_MS * 2 ** this.#losses);
+    this.#losses += 1;
+    this.#fault = isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
+    const fields = { broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) };
+    logger.log("warn", "No connection to the fleet broker.", fields);
+    if (isContested) this.#shortCount = 0;
+    this.#retry.set(waitMs, () => this.#connect());
+  }
+
+  #subscribe(client: BrokerClient): void {
+    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
+    let isRefused = false;
+    client.subscribe(
+      [fleet, site, online, poll, pollSite, receipt, request],
+      { qos: 1 },
+      (error, granted) => {
+        if (error === null && granted?.every(({ qos }) => qos !== 128) === true)
+          return this.#options.onSubscribed?.();
+        isRefused = true;
+        this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
+      },
+    );
+    this.#publishRetained("online", "online");
+    if (this.#report !== null) this.#publishRetained("status", this.#report);
+    this.#hasEcho = false;
+    this.#settling.set(SETTLE_MS, () => {
+      if (!this.#hasEcho) this.#onDenied(client, "the broker's ACL does not allow this site to publish");
+      else if (!isRefused) this.#fault = null;
+      this.#losses = 0;
+      this.#deliverDocuments();
+    });
+  }
+
+  /** Records an ACL denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
+  #onDenied(client: BrokerClient, reason: string): void {
+    if (this.#client !== client || this.#scope.isClosed) return;
+    this.#fault = reason;
+    this.#retry.set(DENIED_MS, () => this.#subscribe(client));
+    this.#options.logger.log("warn", "The fleet broker denied this site access to its topics.", { reason });
+  }
+
+  #onMessage(topic: string, payload: Buffer): void {
+    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
+    if (topic === fleet || topic === site) {
+      // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
+      if (payload.length === 0) return;
+      this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
+      if (!this.#settling.isSet) this.#deliverDocuments();
+    } else if (topic === online) {
+      this.#hasEcho = true;
+      // The last will of the previous connection arrived late, so overwrite it.
+      if (payload.toString() === "offline") this.#publishRetained("online", "online");
+    } else if (topic === poll || topic === pollSite)
+      this.#options.onReportRequested(
+        Math.min(POLL_MS_MAX, 1_000 * Math.max(0, Number(payload.toString()) || 0)),
+      );
+    else if (topic === receipt) this.#options.onReceipt?.(payload);
+    else if (topic === request) this.#options.onRequest?.(payload);
+  }
+
+  #deliverDocuments(): void {
+    const documents = this.#documents;
+    this.#documents = {};
+    if (Object.keys(documents).length > 0) this.#options.onDocuments(documents);
+  }
+
+  /** Publishes a retained message. Errors are ignored, since the message is sent again after reconnecting. */
+  #publishRetained(where: "online" | "status", payload: string | Uint8Array): void {
+    const options = { qos: 1, retain: true } as const;
+    this.#client?.publish(this.#topics[where], Buffer.from(payload), options, () => undefined);
+  }
+}
+
+const DAY_MS = 86_400_000;
+
+/**
+ * The MQTT keepalive of an uplink. Load balancers and NAT routers drop connections that are idle for too long. If an idle connection drops
+ * before it has received any ping response, the next connection uses half of that idle time as its keepalive.
+ */
+class Keepalive {
+  readonly configuredS: number;
+  readonly #clock: Clock;
+  #seconds: number;
+  #receivedMs = 0;
+  #hasPinged = false;
+
+  constructor(clock: Clock, configuredS: number = FLEET_KEEPALIVE_S.default) {
+    this.#clock = clock;
+    this.configuredS = configuredS;
+    this.#seconds = configuredS;
+  }
+
+  /** The keepalive to use for the next connection. */
+  get seconds(): number {
+    return this.#seconds;
+  }
+
+  /** Call this for each packet from the broker. */
+  received(isPingResponse: boolean): void {
+    this.#receivedMs = this.#clock.nowMs();
+    this.#hasPinged ||= isPingResponse;
+  }
+
+  /**
+   * Call this when a connection has ended after `lastedMs`, or with null if an attempt to connect failed. Returns an explanation if the
+   * keepalive was shortened as a result, and null otherwise.
+   */
+  ended(lastedMs: number | null): string | null {
+    const isProven = this.#hasPinged;
+    this.#hasPinged = false;
+    // Extra pings cost money on a metered link, so go back to the configured value when the shorter one is in doubt: after a failed attempt
+    // (the last drop may have been an outage, not an idle timeout), and after a day (the network may have changed).
+    if (lastedMs === null || lastedMs > DAY_MS) this.reset();
+    if (lastedMs === null || isProven) return null;
+    // Cap the idle time at the keepalive, because a connection that a router drops silently is not detected until the next ping.
+    const idleS = Math.min(this.#seconds, Math.round((this.#clock.nowMs() - this.#receivedMs) / 1_000));
+    if (idleS <= FLEET_KEEPALIVE_S.min) return null;
+    this.#seconds = Math.max(FLEET_KEEPALIVE_S.min, Math.floor(idleS / 2));
+    return `the connection dropped after ${idleS} s without traffic, so the keepalive is now ${this.#seconds} s`;
+  }
+
+  reset(): void {
+    this.#seconds = this.configuredS;
+  }
+}

@@ -1,0 +1,172 @@
+import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membership/view/agent-status.ts";
+import { describeTime } from "../core/placement/plan/explain.ts";
+import { describeBytes } from "../core/placement/score.ts";
+import { drawTable, printable } from "../platform/text-table.ts";
+import { type StreamReport, streamProblems } from "./cluster-stream.ts";
+import type { DevicesReport } from "./devices/device-broker.ts";
+import type { FailoverReport } from "./failover/failover.ts";
+import { describeNote } from "./fleet/site/fleet-note.ts";
+import type { FleetReport, SoftwareReport } from "./fleet/site/fleet-report.ts";
+import type { FleetStatus } from "./fleet/site/fleet-service.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "./kubernetes/report.ts";
+import type { UpdateReport } from "./update/report.ts";
+
+/** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
+export type StatusResponse = AgentStatus & {
+  readonly fleet?: FleetStatus | null;
+  readonly stream?: StreamReport | null;
+  readonly devices?: DevicesReport;
+  readonly update?: UpdateReport | null;
+  readonly kubernetes?: KubernetesReport | null;
+  readonly failover?: FailoverReport | null;
+};
+
+/** Formats the output of `trivet status`, with the most important lines first. */
+export function formatStatus(status: StatusResponse): string[] {
+  const { node, cluster, raft, members, links } = status;
+  const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
+  const failover = [...(status.failover?.notes ?? []), ...(status.failover?.problems ?? [])];
+  return [
+    ...[cluster.health, ...cluster.problems.map((problem) => `- ${problem}`)].map(printable),
+    "",
+    `node     ${printable(node.name)} (${node.id}), version ${status.version}, up ${formatDuration(node.uptimeMs)}`,
+    `cluster  ${printable(cluster.name)} (${cluster.id ?? "not joined yet"})`,
+    `raft     ${raft.role}, term ${raft.term}, leader ${printable(leader)}`,
+    `log      ${raft.firstIndex} to ${raft.lastIndex}, committed ${raft.commitIndex}, applied ${raft.appliedIndex}`,
+    ...snapshotLines(raft.snapshot),
+    ...keyLines(status),
+    ...titled("fleet", fleetLines(status.fleet ?? null)),
+    // In a fleet, the lines above already list the software.
+    ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
+    ...titled("stream", status.stream ? streamLines(status.stream) : []),
+    ...titled(
+      "devices",
+      status.devices ? [`${status.devices.url}, ${status.devices.clients} connected to this box`] : [],
+    ),
+    ...titled("members", cluster.placement.map(printable)),
+    "",
+    ...drawTable(
+      ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"],
+      members.map((member) => [
+        printable(member.name || member.nodeId),
+        member.role,
+        member.reachable ? "yes" : describeAbsence(member),
+        printable(member.nodeId === node.id ? "this box" : (member.host ?? "-")),
+        printable(apiSeenFrom(status, member)),
+      ]),
+    ),
+    "",
+    ...(failover.length > 0 ? [...failover.map(printable), ""] : []),
+    ...kubernetesLines(status.kubernetes ?? null),
+    ...drawTable(
+      ["LINK", "STATE"],
+      links.map(({ url, up, reason }) => [printable(url), up ? "up" : `down: ${printable(reason)}`]),
+    ),
+  ];
+}
+
+function titled(title: string, lines: readonly string[]): readonly string[] {
+  return lines.map((line, nth) => `${(nth === 0 ? title : "").padEnd(8)} ${line}`);
+}
+
+function streamLines(report: StreamReport): readonly string[] {
+  const { first, last, bytes, limitBytes, captured, behind } = report;
+  const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}`;
+  const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
+  return [
+    summary,
+    ...streamProblems(report),
+    ...(behind?.lost ? [`${behind.lost} of them are gone.`] : []),
+  ].map(printable);
+}
+
+function kubernetesLines(report: KubernetesReport | null): readonly string[] {
+  if (report === null) return [];
+  const ties = report.boxes
+    .filter(({ isUp, volumes }) => isUp && volumes.length > 0)
+    .map(({ name, volumes }) => `Pods that use these volumes can run only on ${name}: ${volumes.join(", ")}`);
+  return [
+    `Kubernetes: ${printable(report.health)}`,
+    ...drawTable(
+      ["NODE", "STATE", "VERSION", "ADDRESS", "PODS", "RUNS"],
+      report.boxes.map((box) =>
+        [
+          box.name,
+          describeBoxState(box),
+          box.version || "-",
+          box.address,
+          `${box.pods}`,
+          formatPrograms(box) || "-",
+        ].map(printable),
+      ),
+    ),
+    ...[
+      `Add-ons: ${report.addons.join(", ") || "none"}`,
+      ...ties,
+      ...report.problems,
+      ...report.warnings,
+    ].map(printable),
+    "",
+  ];
+}
+
+/** Formats a site's fleet state and problems. Returns no lines if the cluster is not in a fleet. */
+export function fleetLines(report: FleetReport | null): readonly string[] {
+  if (report === null) return [];
+  const { site, state, seen } = report;
+  const versions = `version ${seen.fleet ?? "-"}${seen.site === null ? "" : `, site version ${seen.site}`}`;
+  return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
+}
+
+function softwareLines({ software, notes }: SoftwareReport): readonly string[] {
+  const installed = describeSoftware(software);
+  return [...(installed ? [`installed: ${installed}`] : []), ...notes.map(describeNote)].map(printable);
+}
+
+/** Returns a list such as `menu 31; trivet 0.3, 0.4`. */
+export function describeSoftware(software: SoftwareReport["software"]): string {
+  return Object.entries(software)
+    .map(([name, versions]) => `${name} ${versions}`)
+    .join("; ");
+}
+
+function describeAbsence({ awayMs }: MemberStatus): string {
+  return awayMs === null ? "no" : `no, for ${describeTime(awayMs)}`;
+}
+
+/** Returns the URL at which the queried box can reach the member's API. A local address is preferred to a network address. */
+function apiSeenFrom(status: AgentStatus, member: MemberStatus): string {
+  const [here, network] = [false, true].map((isNetwork) =>
+    apiUrlFor(member, { isNetwork, host: "127.0.0.1" }, status),
+  );
+  return here ?? network ?? "-";
+}
+
+function snapshotLines(snapshot: AgentStatus["raft"]["snapshot"]): string[] {
+  if (!snapshot) return [];
+  const { from, index, receivedBytes, totalBytes } = snapshot;
+  const percent = totalBytes === 0 ? 100 : Math.floor((100 * receivedBytes) / totalBytes);
+  return [`snapshot ${percent} % downloaded from ${printable(from)}, at log entry ${index}`];
+}
+
+function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
+  // The agent runs without a cluster key.
+  if (!keys) return [];
+  const names = keys.lacking.map((id) => members.find(({ nodeId }) => nodeId === id)?.name || id.slice(0, 8));
+  const lacking = names.length > 0 ? `; not yet confirmed by ${printable(names.join(", "))}` : "";
+  return [`key      number ${keys.inUse}${keys.isChanging ? ", rotation in progress" : ""}${lacking}`];
+}
+
+/** Formats a duration in its two largest units, such as `3d 4h` or `2m 5s`. */
+function formatDuration(durationMs: number): string {
+  const seconds = Math.floor(durationMs / 1000);
+  const parts: readonly (readonly [number, string])[] = [
+    [Math.floor(seconds / 86_400), "d"],
+    [Math.floor(seconds / 3600) % 24, "h"],
+    [Math.floor(seconds / 60) % 60, "m"],
+    [seconds % 60, "s"],
+  ];
+  const first = parts.findIndex(([amount]) => amount > 0);
+  const shown = first < 0 ? parts.slice(-1) : parts.slice(first, first + 2);
+  return shown.map(([amount, unit]) => `${amount}${unit}`).join(" ");
+}

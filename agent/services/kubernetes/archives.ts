@@ -1,0 +1,28 @@
+import { readdir, stat } from "node:fs/promises";
+import { join } from "node:path";
+import { unlessMissing } from "../../platform/files/directory.ts";
+import { IMAGES_DIRECTORY } from "./box-spec.ts";
+
+/** A file with images, as `docker save` writes it. */
+interface Archive {
+  readonly name: string;
+  /** Changes whenever the file changes. */
+  readonly stamp: string;
+  readonly mtimeMs: number;
+}
+
+/** True for a tar file, compressed or not. Hidden files do not count, because rsync uses a hidden name while it copies a file. */
+export function isArchiveName(name: string): boolean {
+  return /^[^./][^/]*\.(?:tar|tar\.gz|tgz)$/.test(name);
+}
+
+/** Lists the archives in `IMAGES_DIRECTORY`, oldest first. */
+export async function listArchives(): Promise<readonly Archive[]> {
+  const archives: Archive[] = [];
+  for (const name of ((await unlessMissing(readdir(IMAGES_DIRECTORY))) ?? []).filter(isArchiveName).sort()) {
+    const file = await unlessMissing(stat(join(IMAGES_DIRECTORY, name)));
+    if (file?.isFile())
+      archives.push({ name, stamp: `${name} ${file.size} ${file.mtimeMs}`, mtimeMs: file.mtimeMs });
+  }
+  return archives.sort((a, b) => a.mtimeMs - b.mtimeMs);
+}

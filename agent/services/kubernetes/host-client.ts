@@ -1,0 +1,83 @@
+import { request } from "node:http";
+import { pipeline, Readable } from "node:stream";
+import { text } from "node:stream/consumers";
+import { responseTo } from "../../platform/async/http-response.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { BoxSpec } from "./box-spec.ts";
+import { HOST_SOCKET } from "./installation.ts";
+
+/** The root program's commands and their arguments. All are idempotent. */
+export interface HostVerbs {
+  /** Sets up the pods' network, and starts, restarts or stops programs as needed. It does not wait until they are ready. */
+  readonly apply: BoxSpec;
+  /** Stops all programs and pods. Images and volumes stay. */
+  readonly stop: null;
+  /** Imports the archives of `IMAGES_DIRECTORY` that are new or changed. */
+  readonly "import-images": null;
+  /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, the caller renames it to `NAME`. */
+  readonly "try-image": string;
+  /** Pins the listed images and those from archives, so that the kubelet keeps them, and unpins the rest. Returns the box's images. */
+  readonly "keep-images": readonly string[];
+  /** Returns the SHA-256 of each layer and other blob that the box has. */
+  readonly "list-blobs": null;
+  /** Returns an archive of an image, without the blobs in `omitted`, which the receiving box already has. */
+  readonly "export-image": { readonly name: string; readonly omitted: readonly string[] };
+  /** Imports an archive from `export-image`. */
+  readonly "receive-image": Readable;
+  /** Imports a workload's archive, and keeps it in `IMAGES_DIRECTORY` under its SHA-256. */
+  readonly "store-image-archive": Readable;
+  /** Deletes the archives from `store-image-archive` whose SHA-256 is not listed. Null keeps all. Returns the remaining hashes. */
+  readonly "keep-image-archives": readonly string[] | null;
+  readonly "create-volume": string;
+  readonly "delete-volume": string;
+}
+
+interface HostResults {
+  readonly "keep-images": readonly Image[];
+  readonly "list-blobs": readonly string[];
+  readonly "keep-image-archives": readonly string[];
+}
+
+export interface Image {
+  readonly name: string;
+  readonly digest: string;
+  /** The approximate compressed size. */
+  readonly bytes: number;
+  /** True if the image comes from an archive on that box. */
+  readonly isArchived: boolean;
+}
+
+/** The timeout for commands that do not involve images. */
+export const DEADLINE_MS = 120_000;
+/** The timeout for an image import. Large images take many minutes on an SD card. */
+export const IMPORT_MS = 3_600_000;
+const RESULT_BYTES_MAX = 16 * 1024 * 1024;
+
+/** Sends a command to the root program. Rejects with `kubernetes-host`, whose message includes the root program's reason. */
+export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
+  verb: Verb,
+  argument: HostVerbs[Verb],
+): Promise<Verb extends keyof HostResults ? HostResults[Verb] : null> {
+  return JSON.parse((await text(await openHost(verb, argument))) || "null");
+}
+
+/** Like `callHost`, but resolves with the response as a stream. If the argument is a stream, its errors also cause a rejection. */
+export async function openHost<Verb extends keyof HostVerbs>(
+  verb: Verb,
+  argument: HostVerbs[Verb],
+): Promise<Readable> {
+  const signal = AbortSignal.timeout(verb.includes("image") ? IMPORT_MS : DEADLINE_MS);
+  // `agent: false` closes the connection after the response. An open connection would keep the root program from exiting.
+  const sent = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
+  // Errors here can be ignored, since they also make the request or its response fail.
+  if (argument instanceof Readable) pipeline(argument, sent, () => undefined);
+  else sent.end(JSON.stringify(argument));
+  const bytesMax = verb === "export-image" ? Infinity : RESULT_BYTES_MAX;
+  const response = await responseTo(sent, bytesMax).catch((cause: unknown) => {
+    if (argument instanceof Readable && argument.errored instanceof TrivetError) throw argument.errored;
+    const message = `Cannot reach the trivet-kubernetes service (${messageOf(cause)}). Install the package trivet-kubernetes, or see: systemctl status trivet-kubernetes.socket`;
+    throw new TrivetError("kubernetes-host", message, { cause });
+  });
+  if (response.statusCode !== 200) throw new TrivetError("kubernetes-host", await text(response));
+  return response;
+}

@@ -1,0 +1,167 @@
+import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../../platform/codec.ts";
+import type { MetricsText, Sample } from "../../../platform/metrics-text.ts";
+import type { Outage, Takeovers } from "../../failover/lease.ts";
+import type { PodId } from "../../failover/records.ts";
+import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-spec.ts";
+import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
+import { ADDON_LABEL } from "./addons.ts";
+import type { LocalVolume } from "./local-path.ts";
+import { formatPodName } from "./move-pods.ts";
+import type { Roster } from "./roster.ts";
+
+/** Pure functions of the roster and of the states that the boxes announce. */
+
+/** The states of the reachable boxes, including this one, by node id. */
+export type BoxStates = ReadonlyMap<string, BoxState>;
+
+export const NOTHING_RUNS: BoxState = {
+  version: "",
+  running: [],
+  addons: [],
+  hasControllers: false,
+  isReady: false,
+  pods: 0,
+  problems: [],
+};
+
+const PODS_SHOWN = 5;
+const NO_KUBERNETES =
+  "Kubernetes is not running on this box. Install the package trivet-kubernetes, or set `kubernetes: off`.";
+
+const BOX_STATE = lenientObject<BoxState>(
+  {
+    version: text,
+    running: lenientList(literal(PROGRAMS)),
+    addons: list(text),
+    hasControllers: bool,
+    isReady: bool,
+    pods: uint,
+    problems: list(text),
+  },
+  NOTHING_RUNS,
+);
+
+/** Reads the `kubernetes` part of another agent's presence. It never throws. */
+export function parseBoxState(announced: unknown): BoxState {
+  return announced === undefined ? { ...NOTHING_RUNS, problems: [NO_KUBERNETES] } : BOX_STATE.read(announced);
+}
+
+/** Returns the sorted node ids of the boxes whose API server is ready. */
+export function servingBoxes(states: BoxStates): readonly string[] {
+  return [...states]
+    .flatMap(([nodeId, { running }]) => (running.includes("kube-apiserver") ? [nodeId] : []))
+    .sort();
+}
+
+/**
+ * True if this box should run the controller manager and the scheduler. They run on Trivet's leader if its API server is ready. Otherwise
+ * they stay on their current box, or go to the lowest node id with a ready API server. A box does not start them while another box with a
+ * ready API server is still running them.
+ */
+export function shouldRunControllers(nodeId: string, leader: string | null, states: BoxStates): boolean {
+  const serving = servingBoxes(states);
+  const holders = serving.filter((each) => states.get(each)?.hasControllers);
+  const chosen = serving.find((each) => each === leader) ?? holders[0] ?? serving[0];
+  return chosen === nodeId && (holders.length === 0 || holders.includes(nodeId));
+}
+
+export function buildReport(
+  roster: Roster,
+  states: BoxStates,
+  volumes: readonly LocalVolume[],
+  self: { readonly nodeId: string } & Pick<KubernetesReport, "addons" | "problems" | "warnings">,
+  takeovers: Pick<Takeovers, "outageOf">,
+): KubernetesReport {
+  const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
+    volumes.flatMap(({ nodeId, claim }) => (claim !== null && isThere(nodeId) ? [claim] : [])).sort();
+  const boxes = Object.entries(roster.boxes)
+    .map(([nodeId, { name, address }]): BoxReport => {
+      const state = states.get(nodeId);
+      const claims = claimsOn((each) => each === nodeId);
+      const outage = takeovers.outageOf(nodeId);
+      const out = outage && `${outage.mark.reason}.${describeMoves(outage)}`;
+      return {
+        nodeId,
+        name,
+        address,
+        isUp: state !== undefined,
+        ...(state ?? NOTHING_RUNS),
+        out,
+        volumes: claims,
+      };
+    })
+    .sort((a, b) => a.name.localeCompare(b.name));
+  const problems = [
+    ...(self.nodeId in roster.boxes ? [] : self.problems),
+    ...boxes.flatMap(describeProblems),
+    ...self.addons.flatMap((addon) => describeAddon(addon, boxes)),
+    ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map(
+      (claim) =>
+        `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,
+    ),
+  ];
+  const ready = boxes.filter(({ isReady }) => isReady).length;
+  const pods = boxes.reduce((sum, box) => sum + box.pods, 0);
+  const isControlled = boxes.some(({ running }) => CONTROLLERS.every((name) => running.includes(name)));
+  const counts = `${ready} of ${boxes.length} nodes ready, ${pods} ${pods === 1 ? "pod" : "pods"}`;
+  return {
+    health: isControlled ? counts : `${counts}; no box is running the controllers`,
+    isWell: isControlled && ready === boxes.length && problems.length === 0,
+    boxes,
+    addons: self.addons,
+    problems,
+    warnings: self.warnings,
+  };
+}
+
+function describeAddon(addon: string, boxes: readonly BoxReport[]): readonly string[] {
+  const lacking = boxes
+    .filter(({ isReady, addons }) => isReady && !addons.includes(addon))
+    .map(({ name }) => name);
+  const log = PROGRAM_ADDONS.some((name) => name === addon)
+    ? "journalctl -u trivet-kube@addons"
+    : `trivet kubectl describe pods,services -n kube-system -l ${ADDON_LABEL}=${addon}`;
+  return lacking.length > 0 ? [`The add-on ${addon} is not ready on ${lacking.join(", ")}. See: ${log}`] : [];
+}
+
+function describeMoves({ mark, waitMs }: Outage): string {
+  const moved = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
+  const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
+  const formatPods = (pods: readonly PodId[]): string =>
+    pods.slice(0, PODS_SHOWN).map(formatPodName).join(", ") +
+    (pods.length > PODS_SHOWN ? ` and ${pods.length - PODS_SHOWN} more` : "");
+  return [
+    moved.length > 0 ? ` Moved: ${formatPods(moved)}.` : "",
+    waiting.length > 0
+      ? ` Moving in ${Math.ceil(waitMs / 1_000)} s, after fencing: ${formatPods(waiting)}.`
+      : "",
+  ].join("");
+}
+
+function describeProblems({ name, isUp, out, problems, volumes }: BoxReport): readonly string[] {
+  const own = problems.map((sentence) => `${name}: ${sentence}`);
+  if (isUp && out === null) return own;
+  const waiting =
+    volumes.length > 0 ? ` Pods that use these volumes are waiting for the box: ${volumes.join(", ")}.` : "";
+  const advice = isUp ? "" : ` If the box is gone for good, run: trivet remove ${name}`;
+  return [
+    `${name} is ${out === null ? "unreachable." : `out of service: ${out}`}${waiting}${advice}`,
+    ...own,
+  ];
+}
+
+/** Adds the metrics of this box, and the counts of the whole cluster. */
+export function addMetrics(text: MetricsText, own: BoxState, { boxes, problems }: KubernetesReport): void {
+  const programs = PROGRAMS.map((program): Sample => [{ program }, Number(own.running.includes(program))]);
+  text.gauge("trivet_kubernetes_program_up", "1 if the Kubernetes component is ready on this box.", programs);
+  text.gauge("trivet_kubernetes_node_ready", "1 if this box can run pods.", Number(own.isReady));
+  text.gauge("trivet_kubernetes_pods", "Pods on this box that have not terminated.", own.pods);
+  text.gauge("trivet_kubernetes_nodes", "Boxes in the cluster with Kubernetes enabled.", boxes.length);
+  const ready = boxes.filter(({ isReady }) => isReady).length;
+  text.gauge("trivet_kubernetes_nodes_ready", "Boxes in the cluster that can run pods.", ready);
+  text.gauge(
+    "trivet_kubernetes_problems",
+    "Number of Kubernetes problems across all boxes.",
+    problems.length,
+  );
+}

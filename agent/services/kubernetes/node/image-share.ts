@@ -1,0 +1,226 @@
+import { statfs } from "node:fs/promises";
+import { Readable } from "node:stream";
+import { isDeepStrictEqual } from "node:util";
+import type { Bus } from "../../../core/bus/bus.ts";
+import { Transfers } from "../../../core/bus/requests/transfer.ts";
+import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
+import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import { parseJsonObject } from "../../../platform/codec.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { callHost, type Image, openHost } from "../host-client.ts";
+import { STATE_DIRECTORY } from "../installation.ts";
+import type { LocalNode } from "./local-node.ts";
+import type { LoopContext } from "./reconciler.ts";
+
+/**
+ * Distributes images between boxes before they are needed. Each box offers the images of its archives and pods by listing them in the
+ * replicated store. Each box fetches the offered images that it lacks, one at a time, and keeps them while any box offers them.
+ *
+ * A transfer contains only the layers that the receiver lacks, and is streamed without a temporary file. containerd checks each digest.
+ */
+
+const KIND = "kubernetes-images";
+const METHOD = "kubernetes/image";
+const BOXES_MAX = 1_000;
+/** The maximum number of images that one box offers. */
+const OFFERS_MAX = 150;
+const TIMEOUT_MS = 5_000;
+/** A pod that has not started after this long may lack an image. */
+const STUCK_MS = 30_000;
+/** How long an image is still offered after its last pod has ended. This is over a day, so that the image of a daily job stays on offer. */
+const LINGER_MS = 25 * 3_600_000;
+/** Disk usage as a multiple of an image's size, since it is stored both compressed and unpacked. */
+const UNPACKED = 4;
+/** A fetched image must leave this share of the disk free. The kubelet starts to evict pods below 5 %. */
+const FREE_SHARE_MIN = 0.1;
+
+/**
+ * Returns the images that a box should fetch. An offered image from an archive replaces a local image of the same name, but never one that
+ * came from an archive too. An image from a registry never replaces a local image. So a box never alternates between two versions.
+ *
+ * The images in `awaited` come first. `awaited` has the names as written in pod specs, so they may lack the registry.
+ */
+export function missingImages(
+  held: readonly Image[],
+  offered: readonly Image[],
+  awaited: readonly string[],
+): readonly Image[] {
+  const isAwaited = (name: string): boolean => awaited.some((short) => `/${name}`.endsWith(`/${short}`));
+  const names = offered.map(({ name }) => name);
+  return [...new Set([...names.filter(isAwaited), ...names])].flatMap((name) => {
+    const versions = offered.filter((image) => image.name === name);
+    const archived = versions.filter(({ isArchived }) => isArchived);
+    const own = held.find((image) => image.name === name);
+    if (own === undefined) return archived[0] ?? versions[0] ?? [];
+    return own.isArchived || archived.some(({ digest }) => digest === own.digest) ? [] : (archived[0] ?? []);
+  });
+}
+
+interface ImageShareOptions extends LoopContext {
+  readonly clusterId: () => string | null;
+  readonly objects: ObjectsService;
+  readonly bus: Pick<Bus, "request" | "handle">;
+}
+
+interface ImageRequest extends Pick<Image, "name" | "digest"> {
+  /** The blobs that the receiver has. */
+  readonly omitted: readonly string[];
+}
+
+export class ImageShare {
+  readonly #options: ImageShareOptions;
+  readonly #offers: ObjectMirror<readonly Image[]>;
+  readonly #transfers: Transfers<ImageRequest>;
+  #held: readonly Image[] = [];
+  /** The names of the images that other boxes offer. */
+  #kept: readonly string[] = [];
+  /** When a pod on this box last used each image, by image name. */
+  readonly #usedMs = new Map<string, number>();
+  /** The backoff for failed imports, by digest. Retries are spaced out because each attempt wears the SD card. */
+  readonly #backoffs = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
+  /** The last time at which no pod on this box was waiting to start. */
+  #lastUnawaitedMs = 0;
+  #isFetching = false;
+  /** The number of `import-images` calls that have ended, successfully or not. */
+  #imports = 0;
+
+  constructor(options: ImageShareOptions) {
+    this.#options = options;
+    this.#offers = new ObjectMirror({
+      ...options,
+      kind: KIND,
+      limit: BOXES_MAX,
+      read: ({ body }) => {
+        const { architecture, images } = parseJsonObject(body) ?? {};
+        return architecture === process.arch && Array.isArray(images) ? images : [];
+      },
+    });
+    this.#offers.onChanged(options.onChange);
+    this.#transfers = new Transfers(options, METHOD, async ({ name, digest, omitted }) => {
+      if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
+      return openHost("export-image", { name, omitted });
+    });
+  }
+
+  /** Returns one message for each image whose archived version on this box differs from the one on another box. */
+  get problems(): readonly string[] {
+    const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
+    return this.#held
+      .filter(
+        (own) =>
+          own.isArchived && archived.some(({ name, digest }) => name === own.name && digest !== own.digest),
+      )
+      .map(
+        ({ name }) =>
+          `The image ${name} differs between boxes. Remove the older file from /var/lib/trivet-images.`,
+      );
+  }
+
+  /**
+   * Imports, offers and fetches images. `archives` identifies this box's archive files, and is null while they are changing. `boxes` has
+   * the node ids of all boxes in the roster, and `reachable` only the reachable ones.
+   */
+  reconcile(
+    archives: readonly string[] | null,
+    { pods }: LocalNode,
+    boxes: readonly string[],
+    reachable: readonly string[],
+  ): void {
+    const { nodeId, reconciler, clock } = this.#options;
+    const importAll = (): Promise<unknown> => callHost("import-images", null).finally(() => this.#imports++);
+    const nowMs = clock.nowMs();
+    const awaited = pods?.flatMap((pod) => pod.awaited) ?? [];
+    if (awaited.length === 0) this.#lastUnawaitedMs = nowMs;
+    // The kubelet may delete even pinned images when the disk fills. So while pods fail to start, rerun the import often to restore them.
+    const repeatMs = nowMs > this.#lastUnawaitedMs + STUCK_MS ? STUCK_MS : undefined;
+    if (archives !== null) reconciler.ensure("import the images", archives, importAll, repeatMs);
+    const all = this.#offers.all;
+    if (this.#imports === 0 || pods === null || all === null) return;
+    const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
+    for (const name of pods.flatMap(({ images }) => images)) this.#usedMs.set(name, nowMs);
+    for (const [name, ms] of this.#usedMs) if (nowMs > ms + LINGER_MS) this.#usedMs.delete(name);
+    const inUse = [...this.#usedMs.keys()].sort();
+    this.#kept = [...new Set(offered.map(({ name }) => name))].sort();
+    const isListed =
+      reconciler.ensure("list the images", [this.#imports, inUse, this.#kept], () => this.#list()) === "done";
+    const own = this.#held
+      .filter(({ name, isArchived }) => isArchived || inUse.includes(name))
+      .slice(0, OFFERS_MAX);
+    if (isListed && !isDeepStrictEqual(own, all.get(nodeId) ?? []))
+      reconciler.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
+    const missing = missingImages(this.#held, offered, awaited);
+    for (const digest of this.#backoffs.keys())
+      if (!missing.some((image) => image.digest === digest)) this.#backoffs.delete(digest);
+    for (const image of missing) {
+      // Try every reachable box, since a box may have the image without offering it. Boxes that offer it come first.
+      const isOffering = (each: string): number =>
+        Number(all.get(each)?.some(({ digest }) => digest === image.digest) ?? false);
+      const sources = reachable
+        .filter((each) => each !== nodeId)
+        .sort((a, b) => isOffering(b) - isOffering(a));
+      const name = `fetch ${image.name} from another box`;
+      const isDue = nowMs >= (this.#backoffs.get(image.digest)?.untilMs ?? 0);
+      if (!isListed || !isDue || this.#isFetching || sources.length === 0) reconciler.keep(name);
+      else reconciler.ensure(name, image.digest, () => this.#fetch(image, sources));
+    }
+  }
+
+  async #list(): Promise<void> {
+    this.#held = await callHost("keep-images", this.#kept);
+  }
+
+  #has(name: string, digest: string): boolean {
+    return this.#held.some((image) => image.name === name && image.digest === digest);
+  }
+
+  async #offer(images: readonly Image[]): Promise<void> {
+    const { nodeId, objects } = this.#options;
+    const body = Buffer.from(JSON.stringify({ architecture: process.arch, images }));
+    await objects.write([{ kind: "put", key: keyOf(nodeId), body, revision: null }], {
+      timeoutMs: TIMEOUT_MS,
+    });
+  }
+
+  async #fetch(image: Image, sources: readonly string[]): Promise<void> {
+    this.#isFetching = true;
+    try {
+      const { bavail, blocks, bsize } = await statfs(STATE_DIRECTORY);
+      if (bavail - (UNPACKED * image.bytes) / bsize < FREE_SHARE_MIN * blocks)
+        throw new TrivetError("disk-full", "not enough disk space. Free some space on this box.");
+      const failures: unknown[] = [];
+      for (const source of sources) {
+        if (await this.#fetchFrom(source, image).catch((error: unknown) => void failures.push(error))) return;
+      }
+      throw failures[0];
+    } finally {
+      this.#isFetching = false;
+    }
+  }
+
+  async #fetchFrom(source: string, { name, digest }: Image): Promise<true> {
+    const omitted = await callHost("list-blobs", null);
+    const chunks = await this.#transfers.fetch(source, { name, digest, omitted });
+    const { clock, logger } = this.#options;
+    try {
+      await callHost("receive-image", Readable.from(chunks, { objectMode: false }));
+      await this.#list();
+      if (!this.#has(name, digest))
+        throw new TrivetError("bad-image", "the received image does not match the requested digest.");
+    } catch (error) {
+      const pauseMs = Math.min(4 * (this.#backoffs.get(digest)?.pauseMs ?? 1_000), LINGER_MS);
+      this.#backoffs.set(digest, { pauseMs, untilMs: clock.nowMs() + pauseMs });
+      throw error;
+    }
+    logger.log("info", "Fetched an image from another box.", { name, from: source });
+    return true;
+  }
+}
+
+/** Deletes the offers of a box that is being removed. */
+export async function withdrawOffers(objects: ObjectsService, nodeId: string): Promise<void> {
+  await objects.write([{ kind: "delete", key: keyOf(nodeId), revision: null }], { timeoutMs: TIMEOUT_MS });
+}
+
+function keyOf(nodeId: string) {
+  return { kind: KIND, namespace: "", name: nodeId };
+}

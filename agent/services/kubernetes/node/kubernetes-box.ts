@@ -1,0 +1,420 @@
+import type { KeyObject } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
+import type { Bus } from "../../../core/bus/bus.ts";
+import type { Settings } from "../../../core/config/settings.ts";
+import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
+import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
+import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
+import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
+import type { CertificatePair } from "../../../core/tls/sign-certificate.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import type { Directory } from "../../../platform/files/directory.ts";
+import type { ListenAddress } from "../../../platform/listen.ts";
+import type { MetricsText } from "../../../platform/metrics-text.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Failover } from "../../failover/failover.ts";
+import type { LocalPods } from "../../failover/lease.ts";
+import { KubernetesAuthority } from "../authority.ts";
+import {
+  type BoxPlace,
+  type BoxSpec,
+  bridgeAddressOf,
+  PORTS,
+  PROGRAM_ADDONS,
+  reservedPorts,
+} from "../box-spec.ts";
+import { callHost } from "../host-client.ts";
+import { ETCD_SOCKET } from "../installation.ts";
+import type { BoxState, KubernetesReport } from "../report.ts";
+import { enabledAddons } from "./addons.ts";
+import {
+  addMetrics,
+  type BoxStates,
+  buildReport,
+  NOTHING_RUNS,
+  parseBoxState,
+  servingBoxes,
+  shouldRunControllers,
+} from "./cluster-view.ts";
+import { AddressChoice, HostNetwork } from "./host-network.ts";
+import { ImageShare } from "./image-share.ts";
+import type { KubeClient } from "./kube-client.ts";
+import { findListeningPorts } from "./listening-ports.ts";
+import { type Installation, LocalNode } from "./local-node.ts";
+import { serveVolumeDeletion } from "./local-path.ts";
+import { deletePods, drain } from "./move-pods.ts";
+import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
+import { type LoopContext, Reconciler } from "./reconciler.ts";
+import {
+  addressOr,
+  changeRoster,
+  EMPTY_ROSTER,
+  KnownSecrets,
+  parseRoster,
+  ROSTER_KEY,
+  type Roster,
+  withAuthority,
+  withBox,
+} from "./roster.ts";
+import { routesOf } from "./routes.ts";
+import { SecretKeys } from "./secret-keys.ts";
+
+interface KubernetesBoxOptions extends Context {
+  readonly nodeId: string;
+  readonly settings: Settings;
+  readonly identity: { readonly privateKey: KeyObject };
+  /** Null without a cluster key. */
+  readonly keys: Pick<ClusterKeys, "ring"> | null;
+  readonly clusterId: () => string | null;
+  readonly status: () => AgentStatus;
+  readonly objects: ObjectsService;
+  readonly directory: Directory;
+  readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
+  readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
+  /** Adds a listener for SQL that requires TLS and an access token. */
+  readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
+  /** Announces `NAME.local` by multicast DNS. */
+  readonly announceName: (name: string) => void;
+  /** True while an update keeps pods off this box, and null until that is known. */
+  readonly isCordoned: () => boolean | null;
+}
+
+/** The interval between reconcile rounds while the box is healthy. Otherwise `BUSY_MS` applies. Events start a round immediately. */
+const STEADY_MS = 5_000;
+const BUSY_MS = 1_000;
+/** A round rereads the network and the image archives if this much time has passed. Steady rounds therefore always reread them. */
+const READ_MS = STEADY_MS - BUSY_MS;
+/** The delay before the spec is reapplied if a route to another box is missing. It lets `readNetwork` see newly added routes first. */
+const REROUTE_MS = 2 * STEADY_MS;
+/** How often the spec is reapplied while all routes exist. This restores a flushed firewall, which the unprivileged agent cannot detect. */
+const REAPPLY_MS = 300_000;
+const MEMBERS_MAX = 1_000;
+/** Limits on the problems that a box announces, because its presence message has a maximum size. */
+const PROBLEMS_MAX = 5;
+const PROBLEM_LENGTH_MAX = 400;
+
+/**
+ * The agent's half of Kubernetes. A single reconcile loop observes the current state and derives tasks from it:
+ *
+ * - The box's network and the cluster key determine its entry in the roster.
+ * - The roster determines the `BoxSpec` for the root program, which runs the programs.
+ * - The box's own API server is used to manage its Node and its volumes (`LocalNode`).
+ * - Trivet's leader and the boxes' states determine whether this box runs the controllers and maintains the cluster (`reconcileCluster`).
+ *
+ * When the agent stops, the programs and pods keep running until its lease expires (`services/failover/lease.ts`). Then the kubelet and the
+ * exclusive pods are killed.
+ */
+export class KubernetesBox implements Service {
+  readonly routes: readonly ServiceRoute[];
+  /** `#options.scope` is a child scope, so that it can be closed when the box leaves its cluster. */
+  readonly #options: KubernetesBoxOptions & LoopContext;
+  readonly #ports: readonly number[];
+  readonly #secrets: KnownSecrets;
+  readonly #secretKeys: SecretKeys;
+  readonly #addresses = new AddressChoice();
+  readonly #hostNetwork = new HostNetwork();
+  readonly #rosters: ObjectMirror<Roster>;
+  readonly #members: ObjectMirror<true>;
+  readonly #images: ImageShare;
+  readonly #rounds: Task;
+  /** The bridge addresses that have an SQL listener. Old listeners are never closed, but the address changes only if the box rejoins. */
+  readonly #sqlAddresses = new Set<string>();
+  #sqlCertificate: CertificatePair = { cert: "", key: "" };
+  #local: LocalNode | null = null;
+  #spared: LocalPods["spared"] = null;
+  #state = NOTHING_RUNS;
+  /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
+  #leave: "draining" | "leaving" | null = null;
+
+  /** Call this after the agent has opened its listeners, because it reserves their ports. */
+  static async start(options: KubernetesBoxOptions): Promise<KubernetesBox> {
+    return new KubernetesBox(options, await findListeningPorts());
+  }
+
+  private constructor(options: KubernetesBoxOptions, ports: readonly number[]) {
+    this.#ports = ports;
+    const scope = options.scope.child();
+    const onChange = (): void => this.reconcileSoon();
+    const loop = { ...options, scope, onChange, reconciler: new Reconciler(options, onChange) };
+    this.#options = loop;
+    this.#rounds = scope.every(BUSY_MS, () => this.#reconcile());
+    this.#secrets = new KnownSecrets(options.identity.privateKey, options.keys);
+    this.#rosters = new ObjectMirror({ ...loop, kind: ROSTER_KEY.kind, limit: 1, read: parseRoster });
+    this.#members = new ObjectMirror({ ...loop, kind: "node", limit: MEMBERS_MAX, read: () => true });
+    for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(onChange);
+    this.#secretKeys = new SecretKeys(loop);
+    this.routes = routesOf(options, this.#secretKeys);
+    this.#images = new ImageShare(loop);
+    scope.defer(options.bus.onPeer(onChange));
+    scope.defer(serveVolumeDeletion(options.bus));
+    scope.defer(() => this.#local?.client.close());
+    onChange();
+  }
+
+  presence(): BoxState {
+    return this.#state;
+  }
+
+  status(): KubernetesReport {
+    const { nodeId, failover } = this.#options;
+    const warnings = [
+      ...(this.#local?.addons.warnings ?? []),
+      ...this.#secretKeys.warnings(this.#roster ?? EMPTY_ROSTER),
+    ];
+    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, warnings };
+    const volumes = this.#local?.storage.volumes ?? [];
+    return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
+  }
+
+  /** The view of Kubernetes that the failover lease uses. Null until the programs are set up. */
+  get pods(): LocalPods | null {
+    const local = this.#local;
+    const { nodeId } = this.#options;
+    const hasOtherReadyBox = [...this.#states].some(([each, { isReady }]) => each !== nodeId && isReady);
+    return (
+      local && {
+        kubelet: local.installation.address,
+        condition: hasOtherReadyBox ? local.condition : null,
+        spared: local.pods?.flatMap(({ uid, isExclusive }) => (isExclusive ? [] : [uid])) ?? null,
+        catchUp: () => local.catchUp(),
+        delete: (pods) => deletePods(local.client, pods),
+      }
+    );
+  }
+
+  metrics(text: MetricsText): void {
+    addMetrics(text, this.#state, this.status());
+  }
+
+  problems(): readonly string[] {
+    const { isWell, problems, health } = this.status();
+    return isWell ? [] : [`Kubernetes: ${problems[0] ?? health}`];
+  }
+
+  /**
+   * Moves this box's pods to the other boxes, calls `leave`, and stops Kubernetes here. Rejects with `not-drained` or with the error of
+   * `leave`. After a rejection, the box accepts pods again.
+   */
+  async leaveWith(leave: () => Promise<void>): Promise<void> {
+    const { scope, logger } = this.#options;
+    try {
+      this.#leave = "draining";
+      if (this.#roster === null || this.#others(this.#roster).length > 0)
+        await this.drain().catch(notDrained);
+      this.#leave = "leaving";
+      await leave();
+    } finally {
+      this.#leave = null;
+    }
+    await scope.close();
+    await callHost("stop", null).catch((reason: unknown) =>
+      logger.log("error", "Cannot stop Kubernetes. Reboot this box.", { reason }),
+    );
+  }
+
+  /** The client for this box's API server, or null while the API server is not ready. */
+  get client(): KubeClient | null {
+    return this.#local?.isServing ? this.#local.client : null;
+  }
+
+  /** The client for this box's API server, while this box runs the controllers. Otherwise null. */
+  get controlling(): KubeClient | null {
+    return this.#state.hasControllers ? this.client : null;
+  }
+
+  /** Evicts this box's pods. Call it only while the box is being cordoned (see `isCordoned`). Rejects like `drain` in `move-pods.ts`. */
+  async drain(): Promise<void> {
+    const local = this.#local;
+    if (!local?.isServing) throw new TrivetError("not-drained", "the API server is not ready");
+    this.reconcileSoon();
+    await drain(local.client, local.installation.name, this.#options.clock);
+  }
+
+  /** Schedules a reconcile round. Several calls in one turn of the event loop cause only one round. */
+  reconcileSoon(): void {
+    this.#rounds.wake();
+  }
+
+  /** Null until the roster has been loaded. */
+  get #roster(): Roster | null {
+    const { all } = this.#rosters;
+    return all && (all.get(ROSTER_KEY.name) ?? EMPTY_ROSTER);
+  }
+
+  get #addons(): readonly string[] {
+    return enabledAddons(this.#roster ?? EMPTY_ROSTER, this.#options.settings.siteAddress !== null);
+  }
+
+  get #states(): BoxStates {
+    const { nodeId: self, bus, failover, clusterId } = this.#options;
+    const states = new Map([[self, this.#state]]);
+    for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
+      const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
+      // Treat a box as down once failover marks it as silent. For a dead box, that happens several seconds before its connections time out.
+      const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
+      if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
+        states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
+    }
+    return states;
+  }
+
+  /** Runs one reconcile round, and returns the delay until the next one. */
+  #reconcile(): number {
+    const { reconciler, failover } = this.#options;
+    const hostNetwork = this.#hostNetwork;
+    reconciler.ensure("read the network configuration", null, () => hostNetwork.readNetwork(), READ_MS);
+    reconciler.ensure("scan for image archives", null, () => hostNetwork.readArchives(), READ_MS);
+    const [roster, clusterId] = [this.#roster, this.#options.clusterId()];
+    let hasControllers = this.#state.hasControllers;
+    if (hostNetwork.links !== null && roster !== null && clusterId !== null) {
+      const status = this.#options.status();
+      const installation = this.#enrol(roster, clusterId, status);
+      if (installation !== null) hasControllers = this.#run(installation, roster, status);
+    }
+    reconciler.sweep();
+    const spared = this.pods?.spared ?? null;
+    if (!isDeepStrictEqual(spared, this.#spared)) failover.renewSoon();
+    this.#spared = spared;
+    const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
+    const problems = [
+      ...hostNetwork.problems(this.#others(roster, this.#states)),
+      ...reconciler.problems,
+      ...state.problems,
+      ...this.#images.problems,
+    ];
+    const shown = problems.slice(0, PROBLEMS_MAX).map((sentence) => sentence.slice(0, PROBLEM_LENGTH_MAX));
+    this.#state = { ...state, problems: shown };
+    const isSteady =
+      this.#local?.isSteady === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
+    return isSteady ? STEADY_MS : BUSY_MS;
+  }
+
+  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has its keys. */
+  #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
+    const { nodeId, settings, objects, reconciler, clock } = this.#options;
+    const known = roster.boxes[nodeId];
+    const address = this.#addresses.choose({
+      links: this.#hostNetwork.links ?? [],
+      present: known?.address,
+      hosts: status.members.flatMap(({ host, reachable }) => (reachable && host) || []),
+      situation:
+        this.#others(roster).length === 0 ? "alone" : status.raft.leader === null ? "cut off" : "led",
+      nowMs: clock.nowMs(),
+    });
+    const secrets = this.#secrets;
+    const secret = secrets.settled();
+    const self = { nodeId, name: settings.name, address, ports: this.#ports, addons: settings.addons };
+    const isEnrolled = known !== undefined && withBox(roster, self) === roster;
+    const isCertified = secret === null || secrets.find(roster.authority?.id) === secret;
+    if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
+      reconciler.ensure("register this box for Kubernetes", [self, secret, roster], () =>
+        changeRoster(objects, (newest) => {
+          const entered = withBox(newest, self);
+          return secret === null ? entered : withAuthority(entered, secret, secrets.all);
+        }),
+      );
+    const active = secrets.find(roster.authority?.id);
+    if (known === undefined || known.isRetired || roster.authority === null || active === null) return null;
+    const secretKeys = this.#secretKeys.reconcile(roster, active);
+    if (secretKeys.length === 0) return null;
+    const { id: _, ...certificates } = roster.authority;
+    const { name, subnet } = known;
+    return {
+      name,
+      subnet,
+      address: addressOr(address, subnet),
+      clusterId,
+      secret: active,
+      certificates,
+      secretKeys,
+    };
+  }
+
+  /** Starts this round's tasks for the box's programs, Node and images. Returns true if the controllers may be running on this box. */
+  #run(installation: Installation, roster: Roster, status: AgentStatus): boolean {
+    const { nodeId, settings, failover, reconciler } = this.#options;
+    const hostNetwork = this.#hostNetwork;
+    if (!isDeepStrictEqual(installation, this.#local?.installation)) {
+      this.#local?.client.close();
+      this.#local = null;
+    }
+    const mayControl = this.#local !== null && this.#leave !== "leaving";
+    const runsControllers =
+      mayControl && shouldRunControllers(nodeId, status.raft.leader?.nodeId ?? null, this.#states);
+    const { kubernetesDatastore: external, etcdSocket } = settings;
+    const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
+    const addons = this.#addons;
+    const spec: BoxSpec = {
+      ...installation,
+      datastore,
+      nameservers: settings.dnsForwarders.length > 0 ? settings.dnsForwarders : hostNetwork.nameservers,
+      hasAuditLog: settings.kubernetesAudit === "on",
+      hosts: settings.dnsHosts,
+      apiNames: settings.kubernetesNames,
+      addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),
+      hasApiServed: this.#local?.hasServed ?? false,
+      siteAddress: settings.siteAddress?.address ?? null,
+      reservedPorts: reservedPorts(Object.values(roster.boxes)),
+      runsControllers,
+      others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
+    };
+    const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? REAPPLY_MS : REROUTE_MS;
+    const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
+    const hasControllers = runsControllers || (this.#state.hasControllers && applied !== "done");
+    // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
+    if (applied !== "running") this.#local ??= this.#install(installation);
+    const local = this.#local;
+    if (local === null) return hasControllers;
+    const own = failover.takeovers.outageOf(nodeId)?.mark;
+    const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
+    local.reconcile(runsControllers, lease);
+    const isCordoned = this.#leave === "draining" || this.#options.isCordoned();
+    if (this.#leave !== "leaving" && isCordoned !== null) local.reconcileNode(settings.labels, isCordoned);
+    if (local.isServing) local.addons.reconcile(addons, spec.addons);
+    this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
+    const host = bridgeAddressOf(installation.subnet);
+    if (!this.#sqlAddresses.has(host))
+      reconciler.ensure("serve SQL to the pods", host, async () => {
+        await this.#options.serveSql({ host, port: PORTS.sql }, async () => this.#sqlCertificate);
+        this.#sqlAddresses.add(host);
+      });
+    if (runsControllers) {
+      const isMember = (id: string): boolean =>
+        id === nodeId ||
+        (this.#members.all?.has(id) ?? true) ||
+        status.members.some((each) => each.nodeId === id);
+      const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
+      reconcileCluster({ ...this.#options, local, roster, spec, addons, serving, isMember, takeovers });
+      local.storage.reclaim([...this.#states.keys()]);
+    }
+    return hasControllers;
+  }
+
+  #install(installation: Installation): LocalNode {
+    const { announceName, logger } = this.#options;
+    const { name, address, secret, certificates } = installation;
+    // Kubernetes' CA signs the SQL certificate, because every pod already has that CA's certificate as `ca.crt`.
+    const { cert, key } = new KubernetesAuthority(secret).issue({ user: "sql", names: SQL_NAMES });
+    this.#sqlCertificate = { cert: [cert, ...certificates.crossSigned].join(""), key };
+    announceName(name);
+    logger.log("info", "Kubernetes is running on this box.", { name, address });
+    return new LocalNode({ ...this.#options, installation });
+  }
+
+  /** Returns the other boxes in the roster. If `states` is given, boxes without an entry in it are left out. */
+  #others(roster: Roster | null, states?: BoxStates): readonly BoxPlace[] {
+    return Object.entries(roster?.boxes ?? {})
+      .filter(([nodeId]) => nodeId !== this.#options.nodeId && (states?.has(nodeId) ?? true))
+      .map(([, { name, address, subnet }]) => ({ name, address, subnet }));
+  }
+}
+
+function notDrained(cause: unknown): never {
+  throw new TrivetError(
+    "not-drained",
+    `Cannot drain this box, so it stays in the cluster: ${messageOf(cause)}. To leave anyway, first set \`kubernetes: off\` and restart the agent. This kills the box's pods.`,
+    { cause },
+  );
+}

@@ -1,0 +1,194 @@
+import type { KeyObject } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
+import { type ObjectsService, retryConflict } from "../../../core/replica/objects-service.ts";
+import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { deriveSecret, KubernetesAuthority } from "../authority.ts";
+import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX } from "../box-spec.ts";
+
+/**
+ * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
+ * its own entry by compare-and-swap, so no two get the same name or subnet. The box that runs the controllers removes entries.
+ */
+export interface Roster {
+  /** Keyed by Trivet's node ID. */
+  readonly boxes: Readonly<Record<string, RosterBox>>;
+  /** The CA certificates. They are stored, not re-created, because signatures vary and Kubernetes copies the CA into every namespace. */
+  readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
+  /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
+  readonly addons: Readonly<Record<string, boolean>>;
+  readonly secretKeys: readonly StoredKey[];
+}
+
+/** A key that encrypts Kubernetes Secrets; see `SecretKeys`. */
+export interface StoredKey {
+  readonly id: string;
+  /** The key, encrypted under the CA's secret, in base64. */
+  readonly encrypted: string;
+  /** True once an operator has the key as a recovery key. */
+  readonly isExported: boolean;
+}
+
+interface RosterBox extends BoxPlace {
+  /** The TCP ports that the box's agent listens on. */
+  readonly ports: readonly number[];
+  /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
+  readonly isRetired?: true;
+  /** The box's setting `addons`, if it is set. */
+  readonly addons?: readonly string[];
+}
+
+export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } as const;
+export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {}, secretKeys: [] };
+
+const TIMEOUT_MS = 5_000;
+/** How many cross-signed CA certificates to keep. A pod that never rereads `ca.crt` keeps working for this many cluster key rotations. */
+const CROSS_SIGNED_MAX = 8;
+/** The number of CA secrets to remember: the one for the current cluster key, and a few earlier ones. */
+const SECRETS_MAX = 4;
+const NAME_LENGTH_MAX = 63;
+const ID_DIGITS = 6;
+
+export function parseRoster({ body }: { readonly body: Uint8Array }): Roster {
+  return JSON.parse(Buffer.from(body).toString());
+}
+
+/** Applies `change` to the latest roster, and writes the result if it differs. Rejects as `ObjectsService` does. */
+export function changeRoster(objects: ObjectsService, change: (roster: Roster) => Roster): Promise<void> {
+  return retryConflict(async () => {
+    const { object } = await objects.get(ROSTER_KEY, { level: "weak", timeoutMs: TIMEOUT_MS });
+    const before = object === null ? EMPTY_ROSTER : parseRoster(object);
+    const after = change(before);
+    if (after === before) return;
+    const body = Buffer.from(JSON.stringify(after));
+    const put = { kind: "put", key: ROSTER_KEY, body, revision: object?.revision ?? 0 } as const;
+    await objects.write([put], { timeoutMs: TIMEOUT_MS });
+  });
+}
+
+/**
+ * Returns the roster with the box `wanted` added or updated, or the same object if nothing changes. A box keeps its first name and subnet,
+ * since a Node cannot be renamed. `address` is null if the box has no network. Throws `too-many-boxes`.
+ */
+export function withBox(
+  roster: Roster,
+  wanted: {
+    readonly nodeId: string;
+    readonly name: string;
+    readonly address: string | null;
+    readonly ports: readonly number[];
+    readonly addons?: readonly string[] | null;
+  },
+): Roster {
+  const { nodeId, name, address, ports, addons } = wanted;
+  const known = roster.boxes[nodeId];
+  const others = Object.values(roster.boxes);
+  const subnet = known?.subnet ?? freeSubnet(others);
+  const box = {
+    name: known?.name ?? freeName(name, nodeId, others),
+    subnet,
+    address: addressOr(address, subnet),
+    ports,
+    ...(addons && { addons }),
+  };
+  if (isDeepStrictEqual(known, box)) return roster;
+  return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
+}
+
+/** Returns `address`, or the pod bridge's address if the box has no network. (Kubernetes rejects a loopback address for a Node.) */
+export function addressOr(address: string | null, subnet: number): string {
+  return address ?? bridgeAddressOf(subnet);
+}
+
+export function withRetired(roster: Roster, nodeId: string): Roster {
+  const box = roster.boxes[nodeId];
+  if (box === undefined || box.isRetired) return roster;
+  return { ...roster, boxes: { ...roster.boxes, [nodeId]: { ...box, isRetired: true } } };
+}
+
+export function withoutBox(roster: Roster, nodeId: string): Roster {
+  const { [nodeId]: removed, ...boxes } = roster.boxes;
+  return removed === undefined ? roster : { ...roster, boxes };
+}
+
+/**
+ * Returns the roster with the CA that is derived from `secret`, or the same object if the roster already has that CA.
+ *
+ * Most programs in pods read the CA certificate only once. To keep them trusting the API servers, the old CA signs the new one, and the
+ * servers present that chain. This requires the old CA's secret to be in `formerSecrets`. The API servers stop trusting the old CA.
+ */
+export function withAuthority(roster: Roster, secret: string, formerSecrets: readonly string[]): Roster {
+  const authority = new KubernetesAuthority(secret);
+  const before = roster.authority;
+  if (before?.id === authority.id) return roster;
+  const former = formerSecrets
+    .map((each) => new KubernetesAuthority(each))
+    .find(({ id }) => id === before?.id);
+  const chain = before && former ? [former.certify(authority), ...before.crossSigned] : [];
+  const frontProxy = new KubernetesAuthority(secret, "front proxy authority");
+  return {
+    ...roster,
+    authority: {
+      id: authority.id,
+      root: authority.certify(authority),
+      frontProxy: frontProxy.certify(frontProxy),
+      crossSigned: chain.slice(0, CROSS_SIGNED_MAX),
+    },
+  };
+}
+
+/** The CA secrets that this agent has seen since it started. A lone box without a cluster key derives its secret from its identity. */
+export class KnownSecrets {
+  readonly #keys: Pick<ClusterKeys, "ring"> | null;
+  /** The oldest first. */
+  #known: readonly { readonly key: Uint8Array; readonly secret: string; readonly id: string }[] = [];
+  readonly #own: string;
+
+  constructor(identity: KeyObject, keys: Pick<ClusterKeys, "ring"> | null) {
+    this.#keys = keys;
+    this.#own = this.#learn(identity.export({ type: "pkcs8", format: "der" }));
+    this.settled();
+  }
+
+  get all(): readonly string[] {
+    return this.#known.map(({ secret }) => secret);
+  }
+
+  /** Returns the current CA secret. Returns null during a cluster key rotation, so that a rotation restarts Kubernetes only once. */
+  settled(): string | null {
+    const [secret = this.#own, next] = this.#keys?.ring.keys.map((key) => this.#learn(key.secret)) ?? [];
+    return next === undefined ? secret : null;
+  }
+
+  /** Returns the secret of an authority, or null if this box does not know it. */
+  find(authorityId: string | undefined): string | null {
+    return this.#known.find(({ id }) => id === authorityId)?.secret ?? null;
+  }
+
+  #learn(key: Uint8Array): string {
+    const known = this.#known.find((each) => Buffer.compare(each.key, key) === 0);
+    if (known !== undefined) return known.secret;
+    const secret = deriveSecret(key);
+    const { id } = new KubernetesAuthority(secret);
+    this.#known = [...this.#known, { key, secret, id }].slice(-SECRETS_MAX);
+    return secret;
+  }
+}
+
+function freeSubnet(boxes: readonly BoxPlace[]): number {
+  const taken = new Set(boxes.map(({ subnet }) => subnet));
+  for (let subnet = 1; subnet <= SUBNET_MAX; subnet++) if (!taken.has(subnet)) return subnet;
+  const message = `At most ${SUBNET_MAX} boxes can run Kubernetes. Remove a box, or set \`kubernetes: off\` on this one.`;
+  throw new TrivetError("too-many-boxes", message);
+}
+
+/** Turns the agent's name into a unique DNS label. If the name is taken, as happens with cloned boxes, appends part of the node ID. */
+function freeName(wanted: string, nodeId: string, boxes: readonly BoxPlace[]): string {
+  const label = wanted.toLowerCase().replace(/[^a-z0-9]+/g, "-");
+  const cut = (length: number): string => label.slice(0, length).replace(/-$/, "");
+  const names = [
+    cut(NAME_LENGTH_MAX),
+    `${cut(NAME_LENGTH_MAX - ID_DIGITS - 1)}-${nodeId.slice(0, ID_DIGITS)}`,
+  ];
+  return names.find((name) => boxes.every((box) => box.name !== name)) ?? nodeId;
+}

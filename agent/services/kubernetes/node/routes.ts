@@ -1,0 +1,51 @@
+import { ADDON_NAMES, type Settings } from "../../../core/config/settings.ts";
+import type { ServiceRoute } from "../../../core/membership/view/service.ts";
+import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import { bool, json, literal, object } from "../../../platform/codec.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { withAddon } from "./addons.ts";
+import { changeRoster } from "./roster.ts";
+import type { SecretKeys } from "./secret-keys.ts";
+
+const ADDON_CHOICE = json(object({ name: literal(ADDON_NAMES), isEnabled: bool }));
+
+/** The HTTP routes behind `trivet addon` and `trivet recovery-key`. They need no API server, so they can repair a broken Kubernetes. */
+export function routesOf(
+  {
+    objects,
+    settings,
+  }: {
+    readonly objects: ObjectsService;
+    readonly settings: Settings;
+  },
+  secretKeys: SecretKeys,
+): readonly ServiceRoute[] {
+  const bodyBytesMax = 16 * 1024;
+  const chooseAddon = async (body: Uint8Array): Promise<object> => {
+    const choice = ADDON_CHOICE.tryDecode(body);
+    if (!choice)
+      throw new TrivetError("bad-parameter", `Unknown add-on. Choose one of ${ADDON_NAMES.join(", ")}.`);
+    if (
+      ["load-balancer", "ingress"].includes(choice.name) &&
+      choice.isEnabled &&
+      settings.siteAddress === null
+    )
+      throw new TrivetError(
+        "bad-request",
+        `The add-on ${choice.name} needs the setting \`site-address\` on every box.`,
+      );
+    await changeRoster(objects, (roster) => withAddon(roster, choice.name, choice.isEnabled));
+    return choice;
+  };
+  const importKey = (body: Uint8Array): Promise<object> =>
+    secretKeys.import(Buffer.from(body).toString()).then(() => ({}));
+  return [
+    { path: "/kubernetes/addon", roles: { POST: "local" }, bodyBytesMax, handle: chooseAddon },
+    {
+      path: "/kubernetes/recovery-key/export",
+      roles: { POST: "admin" },
+      handle: () => ({ key: secretKeys.export() }),
+    },
+    { path: "/kubernetes/recovery-key/import", roles: { POST: "admin" }, bodyBytesMax, handle: importKey },
+  ];
+}

@@ -1,0 +1,116 @@
+import { type JsonValue, writeJson } from "../platform/json/write-json.ts";
+import { drawTable, printable } from "../platform/text-table.ts";
+
+/** The output formats, named as in the sqlite3 shell. */
+export type SqlMode = keyof typeof MODES;
+
+const MODES = { table: formatTable, csv: formatCsv, json: formatJson, line: formatLines };
+
+export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
+
+/** Formats a successful result as lines without line endings. */
+export function formatResult(result: SqlResult, mode: SqlMode): readonly string[] {
+  return MODES[mode](result);
+}
+
+/** Formats RFC 4180 CSV with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
+function formatCsv({ columns, types = [], values = [] }: SqlResult): readonly string[] {
+  if (columns === undefined) return [];
+  const rows = values.map((row) => row.map((value, at) => formatValue(value, types[at])));
+  return [columns, ...rows].map((row) => row.map(csvField).join(","));
+}
+
+function csvField(text: string | null): string {
+  if (text === null) return "";
+  // Like sqlite3, quote empty strings and strings with whitespace, quotes, commas or non-ASCII characters.
+  return /^$|[^!#-&(-+\--~]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+}
+
+/** Prints an array with one object per row. Column order and duplicate names are preserved. A write prints nothing. */
+function formatJson({ columns, types = [], values = [] }: SqlResult): readonly string[] {
+  if (columns === undefined) return [];
+  const rows = values.map((row) => {
+    const members = row.map(
+      (value, at) => `${writeJson(columns[at] ?? "")}:${formatJsonValue(value, types[at])}`,
+    );
+    return `{${members.join(",")}}`;
+  });
+  return [`[${rows.join(",\n")}]`];
+}
+
+function formatJsonValue(value: unknown, type: string | undefined): string {
+  const isText =
+    typeof value === "string" || value === null || Math.abs(Number(value)) === Number.POSITIVE_INFINITY;
+  return isText ? writeJson(value as JsonValue) : String(formatValue(value, type));
+}
+
+/** Prints one line per value, with an empty line between rows. */
+function formatLines(result: SqlResult): readonly string[] {
+  const { columns, types = [], values = [] } = result;
+  if (columns === undefined) return formatTable(result);
+  const titles = columns.map(printable);
+  const width = Math.max(LINE_TITLE_MIN, ...titles.map((title) => title.length));
+  return values.flatMap((row, nth) => [
+    ...(nth === 0 ? [] : [""]),
+    ...titles.map((title, at) => {
+      const lines = (formatValue(row[at], types[at]) ?? "").split("\n");
+      return `${title.padStart(width)} = ${lines.map(printable).join("\n")}`;
+    }),
+  ]);
+}
+
+const LINE_TITLE_MIN = 5;
+
+/** The result of one statement, as returned by the HTTP API. */
+export interface SqlResult {
+  readonly error?: string;
+  readonly code?: string;
+  readonly columns?: readonly string[];
+  readonly types?: readonly string[];
+  readonly values?: readonly (readonly unknown[])[];
+  readonly rows_affected?: number | bigint;
+}
+
+/** Formats a successful result as a table, or as the number of affected rows. */
+function formatTable(result: SqlResult): string[] {
+  const { columns, types = [], values = [], rows_affected: affected = 0 } = result;
+  if (columns === undefined)
+    return affected === 0 ? ["ok"] : [count(affected, "row affected", "rows affected")];
+  const isNumeric = columns.map((_, index) =>
+    values.every((row) => isNumber(row[index]) || row[index] === null),
+  );
+  const table = drawTable(
+    columns.map((title, index) => ({ title: printable(title), align: isNumeric[index] ? "right" : "left" })),
+    values.map((row) => row.map((value, at) => printable(formatValue(value, types[at]) ?? "NULL"))),
+  );
+  return [...table, count(values.length, "row", "rows")];
+}
+
+/** Converts a value to text as SQLite does, or returns null for NULL. The column's `type` is needed to distinguish 5.0 from 5. */
+function formatValue(value: unknown, type = ""): string | null {
+  if (value === null) return null;
+  const isReal =
+    isNumber(value) && (type === "real" || !(typeof value === "bigint" || Number.isInteger(value)));
+  return isReal ? formatReal(Number(value)) : String(value);
+}
+
+/** Formats a real with enough digits to round-trip, such as 5.0 or 1.0e+100. */
+function formatReal(value: number): string {
+  if (!Number.isFinite(value)) return value > 0 ? "Inf" : "-Inf";
+  const [digits = "", exponent] = value.toExponential().split("e");
+  const power = Number(exponent);
+  if (power >= -4 && power < 15) return withPoint(String(value));
+  return `${withPoint(digits)}e${power < 0 ? "-" : "+"}${String(Math.abs(power)).padStart(2, "0")}`;
+}
+
+function withPoint(digits: string): string {
+  return digits.includes(".") ? digits : `${digits}.0`;
+}
+
+function isNumber(value: unknown): value is number | bigint {
+  return typeof value === "number" || typeof value === "bigint";
+}
+
+function count(amount: number | bigint, one: string, many: string): string {
+  return `${amount} ${Number(amount) === 1 ? one : many}`;
+}

@@ -1,0 +1,158 @@
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
+import { parseChannel } from "../fleet/document/channel-document.ts";
+import { type DesiredState, desiredState } from "../fleet/document/desired-state.ts";
+import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import type { SiteFleet } from "../fleet/site/fleet-site.ts";
+import type { BoxReport } from "../kubernetes/report.ts";
+import type { CachedFile } from "./artifact-cache.ts";
+import { planMinorUpgrade } from "./readiness.ts";
+import { noteOn } from "./report.ts";
+import { findFailure, type SiteState, type Wanted } from "./site-state.ts";
+import type { Job, Staged } from "./staging.ts";
+import type { Candidate } from "./turn.ts";
+import type { WorkloadTarget } from "./workloads.ts";
+
+/** The input to planning that comes from the fleet's documents, the channel and the stored `SiteState`. */
+export interface Goal {
+  readonly state: SiteState;
+  /** The software for this box. */
+  readonly wanted: readonly Wanted[];
+  /** The desired state of the site as a whole. Null if the site has no document at all, in which case workloads are left alone. */
+  readonly site: DesiredState | null;
+  readonly channelExpiresMs: number | null;
+}
+
+/** Throws `document-refused` if the stored channel is unreadable. */
+export function findGoal(state: SiteState, fleet: SiteFleet | null, { node, cluster }: AgentStatus): Goal {
+  const channel = state.channel && parseChannel(state.channel);
+  const documents = { fleet: null, site: null, ...fleet?.documents, channel: channel?.document ?? null };
+  const place = fleet?.enrolment ?? { fleet: "", site: cluster.id ?? "" };
+  const { software } = desiredState(documents, { ...place, node: node.name, arch: ARCHITECTURE });
+  const wanted = [...software].map(([name, entry]) => ({ ...entry, name }));
+  const hasDocument = Object.values(documents).some(Boolean);
+  const site = hasDocument ? desiredState(documents, { ...place, node: null }) : null;
+  return { state, wanted, site, channelExpiresMs: channel?.expiresMs ?? null };
+}
+
+export interface Situation extends Goal {
+  readonly node: AgentStatus["node"];
+  /** What the installer has installed on this box. */
+  readonly packages: Installed;
+  readonly jobOf: (wanted: Wanted) => Job | undefined;
+  readonly files: readonly CachedFile[];
+  /** The boxes that run Kubernetes. Empty if this box does not. */
+  readonly boxes: readonly BoxReport[];
+  /** Why this box cannot install packages now, or null. Waiting for the turn does not count as an obstacle. */
+  readonly obstacle: string | null;
+}
+
+export interface Plan {
+  readonly installed: Installed;
+  /** `needed` lists the artifacts to stage. `kept` lists the hashes of the files to keep. */
+  readonly needed: readonly Wanted[];
+  readonly kept: readonly string[];
+  /** The packages that are ready, in the order in which they were built. Empty while another artifact is still being downloaded. */
+  readonly candidates: readonly Candidate[];
+  /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
+  readonly isQueued: boolean;
+  readonly workloads: readonly WorkloadTarget[];
+  readonly notes: readonly FleetNote[];
+}
+
+/** This box's progress with one software entry. `staged` is set once the artifact is ready and acceptable. */
+type Progress = Omit<FleetNote, "what"> & { readonly staged?: Staged };
+
+/** Decides what this box does next, and what it reports. Pure. */
+export function planUpdates(situation: Situation): Plan {
+  const { state, wanted, site, node, packages, boxes, obstacle } = situation;
+  const good = Object.values(state.workloads).flatMap((workload) => workload.good ?? []);
+  const installed = {
+    ...state.removed,
+    ...packages,
+    ...Object.fromEntries(good.map((release) => [release.name, release])),
+  };
+  const lacking = wanted.filter(({ name, sha256 }) => installed[name]?.sha256 !== sha256);
+  const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
+  const staged = [...progress.values()].flatMap((each) => each.staged ?? []);
+  const ready = staged.filter(({ manifest }) => manifest.kind !== "workload");
+  const isDownloading = [...progress.values()].some((each) => each.is === "updating" && !each.staged);
+  const fresh = staged.flatMap(({ manifest }) => (manifest.kind === "workload" ? [manifest.name] : []));
+  const names = new Set([...fresh, ...Object.keys(state.workloads)]);
+  const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
+  ready.sort((one, other) => one.release.number - other.release.number);
+  // Drop the progress note of the release that this box is installing, because `buildUpdateReport` already reports that installation.
+  if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
+  const notes = [...progress].map(([name, { staged: _, ...note }]) => ({
+    what: `software/${name}`,
+    ...note,
+  }));
+  for (const { name, goal } of workloads.filter(({ goal }) => goal === "remove" || goal === "roll back"))
+    notes.push({ what: `software/${name}`, is: "updating", why: `trying to ${goal} its objects` });
+  // Report a change that root has made with apt, but do not revert it, because it may be a repair.
+  for (const { name } of wanted) {
+    const { version, actual } = packages[name] ?? {};
+    if (actual === undefined) continue;
+    const why = `${version} has been ${actual === null ? "removed" : `replaced by ${actual}`} on the box`;
+    notes.push({ what: `software/${name}`, node: node.name, is: "overridden", why });
+  }
+  return {
+    installed,
+    // A workload's last good release is needed for rolling back, and for correcting drift.
+    needed: [...(boxes.length > 0 ? good : []), ...lacking.filter((each) => !findFailure(state, each))],
+    kept: [...wanted, ...good].map(({ sha256 }) => sha256),
+    candidates: isDownloading ? [] : ready.map((each) => ({ ...each, drain: needsDrain(each, situation) })),
+    isQueued: (isDownloading || ready.length > 0) && obstacle === null,
+    workloads,
+    notes,
+  };
+}
+
+function assess(wanted: Wanted, installed: Installed, situation: Situation): Progress {
+  const { state, site, jobOf, files, boxes, obstacle } = situation;
+  const { name, sha256 } = wanted;
+  const { name: node, id: nodeId } = situation.node;
+  const failure = findFailure(state, wanted);
+  if (failure) return noteOn(failure, "failed");
+  const { staged, fault } = jobOf(wanted) ?? {};
+  // Show progress in steps of 10 %, because each change of a note is reported to the operator.
+  const tenths = Math.floor((10 * (files.find((file) => file.sha256 === sha256)?.bytes ?? 0)) / wanted.bytes);
+  if (!staged)
+    return { is: fault?.is ?? "updating", node, why: fault?.why ?? `downloading, ${10 * tenths} %` };
+  const { manifest } = staged;
+  try {
+    checkOrder(manifest, installed[name]);
+    planMinorUpgrade(manifest, boxes, nodeId);
+  } catch (error) {
+    return { is: "failed", node, why: messageOf(error) };
+  }
+  if (manifest.kind !== "workload")
+    return {
+      is: "pending",
+      node,
+      why: `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`,
+      staged,
+    };
+  if (site?.software.get(name)?.sha256 !== sha256)
+    return { is: "failed", why: "a workload cannot be in a rule for a `node` or an `arch`" };
+  if (boxes.length === 0) return { is: "pending", node, why: "waiting for a box that runs Kubernetes" };
+  return { is: "updating", why: `applying ${manifest.version}`, staged };
+}
+
+function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
+  const ready = boxes.filter(({ isReady }) => isReady);
+  // Drain only if this box and another are ready. A Kubernetes node that is not ready cannot be drained, and the update may repair it.
+  if (ready.length < 2 || !ready.some(({ nodeId }) => nodeId === node.id)) return false;
+  return (
+    manifest.drain || manifest.kind === "system" || planMinorUpgrade(manifest, boxes, node.id).needsDrain
+  );
+}
+
+function targetOf(name: string, { state, site, jobOf }: Situation, progress?: Progress): WorkloadTarget {
+  // The goal is `update` even while a restarted box verifies the artifact again. Otherwise a half-applied update would be rolled back.
+  if (progress?.is === "updating") return { name, goal: "update", staged: progress.staged };
+  const { good, isMixed } = state.workloads[name] ?? {};
+  if (!good || !site?.software.has(name)) return { name, goal: "remove", staged: undefined };
+  return { name, goal: isMixed ? "roll back" : "keep", staged: jobOf(good)?.staged };
+}

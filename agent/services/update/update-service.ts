@@ -1,0 +1,72 @@
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { Service } from "../../core/membership/view/service.ts";
+import { ObjectMirror } from "../../core/replica/object-mirror.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
+import type { Rule } from "../fleet/document/fleet-document.ts";
+import type { SiteFleet } from "../fleet/site/fleet-site.ts";
+import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
+import type { NodeUpdates, UpdateReport } from "./report.ts";
+import type { Updater, UpdaterOptions } from "./updater.ts";
+
+/** The only object of this kind is the `SiteState`. */
+const OBJECTS = { kind: "update", limit: 1 } as const;
+
+type UpdateServiceOptions = Omit<UpdaterOptions, "kubernetes">;
+
+/**
+ * The only update code that every agent loads. It loads `Updater` on demand: when a document names software, when the box has an update
+ * channel, or when the store has a `SiteState`.
+ */
+export class UpdateService implements Service {
+  /** Null if this box does not run Kubernetes. */
+  kubernetes: KubernetesBox | null = null;
+  readonly #options: UpdateServiceOptions;
+  readonly #records: ObjectMirror<Uint8Array>;
+  /** Null if the site has no fleet. While this is undefined, updates wait, because a fleet's documents could override the channel. */
+  #fleet: SiteFleet | null | undefined;
+  #updater: Updater | null = null;
+
+  constructor(options: UpdateServiceOptions) {
+    this.#options = options;
+    this.#records = new ObjectMirror({ ...options, ...OBJECTS, read: ({ body }) => body });
+    this.#records.onChanged(() => options.scope.spawn(this.#refresh()));
+  }
+
+  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
+  get isCordoned(): boolean | null {
+    return this.#records.all?.size === 0 ? false : (this.#updater?.isCordoned ?? null);
+  }
+
+  /** See `FleetSiteOptions`. */
+  follow(fleet: SiteFleet | null): Promise<void> {
+    this.#fleet = fleet;
+    return this.#refresh();
+  }
+
+  presence(): NodeUpdates | null {
+    return this.#updater?.presence ?? null;
+  }
+
+  status(): UpdateReport | null {
+    return this.#updater?.report ?? null;
+  }
+
+  metrics(text: MetricsText): void {
+    this.#updater?.addMetrics(text);
+  }
+
+  onStatus(status: AgentStatus): void {
+    this.#updater?.onStatus(status);
+  }
+
+  async #refresh(): Promise<void> {
+    if (this.#fleet === undefined || this.#records.all === null) return;
+    const documents = Object.values(this.#fleet?.documents ?? {});
+    const layers = documents.flatMap((each) => [each, ...(each?.rules ?? []).map(({ set }: Rule) => set)]);
+    const isNeeded = layers.some((layer) => layer?.software) || this.#options.settings.updateChannel;
+    if (!isNeeded && this.#records.all.size === 0 && this.#updater === null) return;
+    const { Updater } = await import("./updater.ts");
+    this.#updater ??= new Updater({ ...this.#options, kubernetes: () => this.kubernetes });
+    this.#updater.follow(this.#fleet, this.#records.all?.get("state"));
+  }
+}

@@ -1,0 +1,297 @@
+import { mkdir, rename, rm, stat } from "node:fs/promises";
+import { join } from "node:path";
+import type { Bus } from "../../core/bus/bus.ts";
+import type { Settings } from "../../core/config/settings.ts";
+import { ClusterNodes } from "../../core/membership/controller/cluster-nodes.ts";
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import { peersIn } from "../../core/membership/view/presence.ts";
+import type { ScoreCard } from "../../core/placement/score-note.ts";
+import type { ObjectsService } from "../../core/replica/objects-service.ts";
+import type { DatabaseService } from "../../core/replica/sql-service.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
+import type { Task } from "../../platform/async/scope.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { listPresent } from "../fleet/artifact-policy.ts";
+import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import type { SiteFleet } from "../fleet/site/fleet-site.ts";
+import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
+import { ArtifactCache } from "./artifact-cache.ts";
+import { pollChannel } from "./channel.ts";
+import { installerAt } from "./installer-client.ts";
+import { findGoal, type Goal, type Plan, planUpdates } from "./plan.ts";
+import { mustMoveVote, planMinorUpgrade, whyNeeded, whyOutsideWindow } from "./readiness.ts";
+import { addUpdateMetrics, buildUpdateReport, NO_UPDATES, type UpdateReport } from "./report.ts";
+import { parseState, type Turn } from "./site-state.ts";
+import { Staging } from "./staging.ts";
+import { Turns } from "./turn.ts";
+import type { Workloads } from "./workloads.ts";
+
+export interface UpdaterOptions extends Context {
+  readonly nodeId: string;
+  readonly settings: Settings;
+  readonly dataPath: string;
+  readonly clusterId: () => string | null;
+  readonly status: () => AgentStatus;
+  readonly objects: ObjectsService;
+  readonly database: Pick<DatabaseService, "backUp">;
+  readonly bus: Pick<Bus, "peers" | "request" | "handle">;
+  readonly scoreCard: Pick<ScoreCard, "isUpdating">;
+  /** Returns null if this box does not run Kubernetes. */
+  readonly kubernetes: () => KubernetesBox | null;
+}
+
+const TICK_MS = 2_000;
+const DAY_MS = 86_400_000;
+/** A box takes the turn only after it has had no obstacle for this long, so that the cluster can settle after the previous update. */
+const CALM_MS = 10_000;
+/** How long to wait for the vote to move to a standby. The placement planner needs a minute, or longer if the standby just restarted. */
+const VOTE_MS = 300_000;
+/** The initial delay before a failed poll of the installer or the channel is retried. */
+const RETRY_MS = 10_000;
+/** Limits on the notes that a box announces, because its presence message has a maximum size. */
+const [NOTES_MAX, NOTE_LENGTH_MAX] = [6, 400];
+/** dpkg rewrites this file whenever a package changes. */
+const DPKG_STATUS = "/var/lib/dpkg/status";
+const DPKG_POLL_MS = 10_000;
+const BACKUP = { format: "database", level: "linearizable", timeoutMs: 30_000 } as const;
+const BACKUP_FILE = "before-kubernetes-upgrade.db";
+
+/**
+ * Updates this box to the software that the site's documents and channel specify. `planUpdates` makes a new plan on each status update.
+ * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer, or `Workloads` applies it to Kubernetes.
+ */
+export class Updater {
+  presence = NO_UPDATES;
+  report: UpdateReport = { turn: null, software: {}, notes: [] };
+  readonly #options: UpdaterOptions;
+  readonly #cache: ArtifactCache;
+  readonly #staging: Staging;
+  readonly #turns: Turns;
+  readonly #channelPolls: Task;
+  readonly #installerPolls: Task;
+  #workloads: Workloads | null = null;
+  #fleet: SiteFleet | null = null;
+  /** Both are null until the documents and the site's state are known. */
+  #goal: Goal | null = null;
+  #plan: Plan | null = null;
+  #channelUrl: string | null = null;
+  /** The error of the last poll of the installer and of the channel. Null after a success, and undefined until the first poll has ended. */
+  readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
+  /** The time since which this box has been able to take the turn without interruption. Infinity while it cannot. */
+  #calmSinceMs = Number.POSITIVE_INFINITY;
+  /** The modification time of `DPKG_STATUS` that the installer's last response reflects. Null if an installation was in progress. */
+  #packagesMs: number | null = null;
+
+  constructor(options: UpdaterOptions) {
+    this.#options = options;
+    const { settings, dataPath, status, objects, scope } = options;
+    const context = { ...options, access: () => this.#fleet?.enrolment ?? null };
+    const directory = join(dataPath, "artifacts");
+    this.#cache = new ArtifactCache({ ...options, directory, peers: () => this.#peers });
+    this.#staging = new Staging({ ...context, cache: this.#cache });
+    this.#turns = new Turns({
+      ...options,
+      nodeName: settings.name,
+      installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
+      candidates: () => this.#plan?.candidates ?? [],
+      isNext: () => this.#isNext(),
+      obstacle: () => this.#obstacle(status()),
+      prepare: (turn) => this.#prepare(turn),
+      isMember: async (id) =>
+        status().members.some(({ nodeId }) => nodeId === id) ||
+        (await new ClusterNodes(objects).get(id)) !== null,
+    });
+    this.#channelPolls = this.#daily("channel", () => pollChannel(context));
+    this.#installerPolls = this.#daily("installer", () => this.#pollInstaller());
+    this.#installerPolls.wake();
+    // An administrator may install packages by hand. Watch for that here, because each poll starts the installer's process.
+    scope.every(DPKG_POLL_MS, async () => {
+      if (this.#faults.installer === null && this.#packagesMs !== (await packagesChangedMs()))
+        this.#installerPolls.wake();
+    });
+    scope.every(TICK_MS, () => this.#tendTurn());
+    scope.every(TICK_MS, () => this.#tendWorkloads());
+  }
+
+  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
+  get isCordoned(): boolean | null {
+    const turn = this.#goal?.state.turn;
+    return turn === undefined ? null : turn?.nodeId === this.#options.nodeId && turn.drain;
+  }
+
+  /** Call this whenever the fleet's documents or the stored `SiteState` change. */
+  follow(fleet: SiteFleet | null, state: Uint8Array | undefined): void {
+    const { settings, status } = this.#options;
+    if (this.#channelUrl !== settings.updateChannel) this.#channelPolls.wake();
+    [this.#fleet, this.#channelUrl] = [fleet, settings.updateChannel];
+    this.#goal = null;
+    this.#guarded(() => {
+      this.#goal = findGoal(parseState(state), fleet, status());
+      this.#replan(this.#goal, status());
+    });
+  }
+
+  onStatus(status: AgentStatus): void {
+    this.#guarded(() => this.#goal && this.#replan(this.#goal, status));
+  }
+
+  addMetrics(text: MetricsText): void {
+    addUpdateMetrics(text, this.#options.settings.name, this.presence, this.report);
+  }
+
+  /** Catches errors from `act`, because a broken release on another box may send bad data. That must stop updates, but not the agent. */
+  #guarded(act: () => unknown): void {
+    try {
+      act();
+    } catch (error) {
+      const notes = [{ what: "software", is: "pending", why: messageOf(error) } as const];
+      this.#plan = null;
+      this.presence = { ...NO_UPDATES, notes };
+      this.report = { ...this.report, notes };
+    }
+  }
+
+  #replan(goal: Goal, status: AgentStatus): void {
+    const { nodeId, kubernetes, scoreCard, bus, clock } = this.#options;
+    const { turn } = goal.state;
+    const { installer } = this.#faults;
+    const plan = planUpdates({
+      ...goal,
+      node: status.node,
+      packages: this.#turns.installed,
+      jobOf: (wanted) => this.#staging.jobOf(wanted),
+      files: this.#cache.files,
+      boxes: kubernetes()?.status().boxes ?? [],
+      obstacle: installer ? messageOf(installer) : (this.#turns.postponement ?? this.#obstacle(status)),
+    });
+    this.#plan = plan;
+    // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
+    if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
+    // `isUpdating` keeps the vote off the box that has the turn. This applies to a sole voter, and also to the standby in a two-box site.
+    scoreCard.isUpdating =
+      turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
+    const isCalm = turn === null && plan.isQueued && plan.candidates.length > 0;
+    this.#calmSinceMs = isCalm ? Math.min(this.#calmSinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
+    const notes = [...plan.notes, ...this.#otherNotes(goal)].sort((one, other) =>
+      one.is.localeCompare(other.is),
+    );
+    const digest = this.#fleet && { digest: this.#fleet.etag };
+    this.presence = {
+      installed: listPresent(plan.installed),
+      files: this.#cache.files,
+      imported: this.#workloads?.imported ?? [],
+      isQueued: plan.isQueued,
+      notes: notes.slice(0, NOTES_MAX).map((note) => ({
+        ...note,
+        why: note.why.slice(0, NOTE_LENGTH_MAX),
+        ...(note.is === "failed" && digest),
+      })),
+    };
+    const report = buildUpdateReport([this.presence, ...this.#peers.values()], goal.state);
+    this.report = { ...report, hasInstaller: installer === null };
+  }
+
+  *#otherNotes({ state, channelExpiresMs }: Goal): Iterable<FleetNote> {
+    const { nodeId, settings, clock } = this.#options;
+    const [node, { channel, installer }] = [settings.name, this.#faults];
+    if (installer && state.turn?.nodeId === nodeId)
+      yield { what: "turn", node, is: "pending", why: messageOf(installer) };
+    for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
+    const is = isTrivetError(channel, "document-refused", "channel-untrusted") ? "refused" : "unreachable";
+    if (channel) yield { what: "channel", node, is, why: messageOf(channel) };
+    if (channelExpiresMs === null || clock.wallMs() < channelExpiresMs) return;
+    const why = `its newest file was valid until ${new Date(channelExpiresMs).toISOString()}, so updates may be missing`;
+    yield { what: "channel", is: "expired", why };
+  }
+
+  /** What the other reachable boxes announce, by node id. */
+  get #peers() {
+    const { bus, clusterId } = this.#options;
+    const peers = peersIn(bus.peers(), clusterId() ?? "");
+    return new Map<string, typeof NO_UPDATES>(
+      peers.map(({ nodeId, presence }) => [nodeId, { ...NO_UPDATES, ...Object(presence.extra?.["update"]) }]),
+    );
+  }
+
+  #obstacle(status: AgentStatus): string | null {
+    const { settings, bus, clock } = this.#options;
+    return whyOutsideWindow(settings, clock.wallMs()) ?? whyNeeded(status, bus.peers());
+  }
+
+  /** True if this box may take the turn now. The leader goes last, so that leadership has to move only once. */
+  #isNext(): boolean {
+    const { clock, status } = this.#options;
+    if (clock.nowMs() < this.#calmSinceMs + CALM_MS) return false;
+    return status().raft.role !== "leader" || ![...this.#peers.values()].some(({ isQueued }) => isQueued);
+  }
+
+  /** Runs `attempt` once a day, and sooner after a failure. */
+  #daily(name: "installer" | "channel", attempt: () => Promise<unknown>): Task {
+    const backoff = new Backoff(RETRY_MS, DAY_MS / 24, this.#options.random);
+    return this.#options.scope.every(DAY_MS, async () => {
+      this.#faults[name] = await attempt().then(
+        () => null,
+        (error: unknown) => error,
+      );
+      if (this.#faults[name] !== null) return backoff.nextMs();
+      backoff.reset();
+      return DAY_MS;
+    });
+  }
+
+  async #pollInstaller(): Promise<void> {
+    const changedMs = await packagesChangedMs();
+    const transaction = await this.#turns.askInstaller();
+    this.#packagesMs = transaction === null || transaction.step === "end" ? changedMs : null;
+  }
+
+  /** Advances the turn if this box holds it, may take it, or cannot reach its holder. An idle box queries neither store nor installer. */
+  async #tendTurn(): Promise<void> {
+    const { nodeId, bus, logger } = this.#options;
+    const turn = this.#goal?.state.turn;
+    if (!(turn ? turn.nodeId === nodeId || !bus.peers().get(turn.nodeId)?.up : this.#isNext())) return;
+    await this.#turns.advance().catch((reason: unknown) => {
+      if (isTrivetError(reason, "installer-unreachable")) this.#installerPolls.wake();
+      logger.log("debug", "Cannot continue with the update turn yet.", { reason });
+    });
+  }
+
+  async #tendWorkloads(): Promise<void> {
+    const [box, targets, site] = [this.#options.kubernetes(), this.#plan?.workloads, this.#goal?.site];
+    if (!box || !targets || !site || (targets.length === 0 && this.#workloads === null)) return;
+    const { Workloads } = await import("./workloads.ts");
+    this.#workloads ??= new Workloads({ ...this.#options, box, peers: () => this.#peers });
+    this.#workloads.reconcile(targets, site.apps, this.#fleet);
+  }
+
+  /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
+  async #prepare({ release, drain }: Turn): Promise<void> {
+    const { nodeId, status, bus, kubernetes, database, dataPath, scope, clock } = this.#options;
+    if (!(await this.#staging.isIntact(release))) throw new Error("the file was damaged or deleted");
+    const endMs = clock.nowMs() + VOTE_MS;
+    await retry(scope, TICK_MS, async () => {
+      const why = mustMoveVote(status(), bus.peers())
+        ? "the standby has not taken over the vote"
+        : whyNeeded(status(), bus.peers());
+      if (why !== null && clock.nowMs() >= endMs) throw new TrivetError("timeout", why);
+      return why === null ? null : AGAIN;
+    });
+    if (planMinorUpgrade(release, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
+      // Work in a directory, so that the next attempt can delete whatever a crash has left.
+      const [path, unfinished] = [join(dataPath, BACKUP_FILE), join(dataPath, `${BACKUP_FILE}.part`)];
+      await rm(unfinished, { recursive: true, force: true });
+      await mkdir(unfinished);
+      await database.backUp(join(unfinished, BACKUP_FILE), BACKUP);
+      await rename(join(unfinished, BACKUP_FILE), path);
+      await rm(unfinished, { recursive: true });
+    }
+    if (drain) await kubernetes()?.drain();
+  }
+}
+
+/** Resolves with 0 on a system without dpkg. */
+async function packagesChangedMs(): Promise<number> {
+  return (await stat(DPKG_STATUS).catch(() => null))?.mtimeMs ?? 0;
+}
