@@ -1,8 +1,8 @@
-import { freePorts } from "../cluster/free-ports.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
-import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
-import { needPrograms } from "../network/need-programs.ts";
-import { untilServed } from "../network/until-served.ts";
+import { untilServed } from "../cluster/network/until-served.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 
 /**
  * `npm run bench -- broker`: three agents without brokers of their own lose both Mosquittos, and then one returns. Measures the time until

@@ -8,13 +8,13 @@ import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { encryptMessage } from "../../agent/services/fleet/private-message.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
-import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
-import { BUNDLE } from "../cluster/agent-process.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
-import { until } from "../cluster/until.ts";
-import { Mosquitto } from "../network/mosquitto.ts";
-import { pathOf } from "../network/need-programs.ts";
+import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
+import { BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
+import { pathOf } from "../harness/programs.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 
 /**

@@ -11,11 +11,11 @@ import { signJson } from "../../agent/services/fleet/signature.ts";
 import type { Enrolment } from "../../agent/services/fleet/site/enrolment.ts";
 import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
 import { Uplink } from "../../agent/services/fleet/site/uplink.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { until } from "../cluster/until.ts";
-import { Mosquitto } from "../network/mosquitto.ts";
-import { selfSigned } from "../network/self-signed.ts";
-import { testScope } from "../platform/test-scope.ts";
+import { selfSigned } from "../cluster/network/self-signed.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
+import { testScope } from "../harness/test-scope.ts";
+import { until } from "../harness/until.ts";
 
 /**
  * Measures the load that a fleet puts on its broker. Many sites, each with an agent's uplink, run in this process against one Mosquitto

@@ -4,11 +4,11 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
-import { newKeyFile } from "../cluster/key-cluster.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
-import { HostClient } from "../network/host-client.ts";
-import { VirtualNetwork } from "../network/virtual-network.ts";
+import { VirtualNetwork } from "../system/network/virtual-network.ts";
+import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { newKeyFile } from "../harness/key-cluster.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { HostClient } from "../system/network/host-client.ts";
 
 /**
  * `npm run bench -- idle`: the cost of three (or `--boxes`) idle agents with a cluster key. Each agent has its own network namespace, so

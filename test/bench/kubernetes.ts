@@ -2,7 +2,7 @@ import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
+import { type Box, kubernetesObstacle, Shop } from "../system/kubernetes/shop.ts";
 
 /**
  * `npm run bench -- kubernetes`: the cost of three boxes with Kubernetes and no pods, by process. The root program is left out, because

@@ -3,9 +3,9 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { until } from "../cluster/until.ts";
+import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { until } from "../harness/until.ts";
 import type { LightRequest, LoadTarget } from "./contender.ts";
 import { CREATE_TABLE, WRITE } from "./trivet-contender.ts";
 

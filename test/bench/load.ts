@@ -2,13 +2,14 @@ import { execFile } from "node:child_process";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { projectPath } from "../harness/project.ts";
 import type { LightRequest, LoadTarget } from "./contender.ts";
 import { cpuMsOf } from "./process-memory.ts";
 
 const run = promisify(execFile);
 
 const LIGHT_CLIENT = join(import.meta.dirname, "light-client");
-const LIGHT_SOURCE = join(import.meta.dirname, "../../../test/bench/light-client.c");
+const LIGHT_SOURCE = projectPath("test/bench/light-client.c");
 const COUNT_MAX = 5_000_000;
 
 /** Each client sends its next request when the previous one is answered, until `seconds` or `count` is reached. */

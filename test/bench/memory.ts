@@ -2,8 +2,8 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { connect, type Socket } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import type { AgentProcess } from "../cluster/agent-process.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 
 /**

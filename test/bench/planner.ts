@@ -1,6 +1,6 @@
 import { plan } from "../../agent/core/placement/plan/plan.ts";
 import type { PlannerInput } from "../../agent/core/placement/plan/plan-types.ts";
-import { PlanWorld } from "../placement/plan-world.ts";
+import { PlanWorld } from "../unit/placement/plan-world.ts";
 
 /**
  * `npm run bench -- planner`: the CPU time that one plan takes on the leader's main thread. It measures a stable cluster, and one in which

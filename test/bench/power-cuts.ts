@@ -3,9 +3,9 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { requireTool } from "../../agent/privileged/kubernetes-host/run-tool.ts";
-import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "../failover/scene.ts";
-import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
-import { listOf } from "../kubernetes/workloads.ts";
+import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "../system/failover/scene.ts";
+import { type Box, kubernetesObstacle, Shop } from "../system/kubernetes/shop.ts";
+import { listOf } from "../system/kubernetes/workloads.ts";
 import { median } from "./compare.ts";
 
 /**

@@ -3,9 +3,9 @@ import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import type { AgentProcess } from "../cluster/agent-process.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
 import { Watcher } from "../cluster/watcher.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 import { memoryOf } from "./process-memory.ts";
 
 /**

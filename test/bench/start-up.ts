@@ -1,9 +1,9 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { AgentProcess } from "../cluster/agent-process.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { until } from "../cluster/until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { until } from "../harness/until.ts";
 
 const DEADLINE_MS = 30_000;
 

@@ -1,10 +1,10 @@
 import { Agent, request } from "node:http";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
-import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { newKeyFile } from "../cluster/key-cluster.ts";
-import { TestCluster } from "../cluster/test-cluster.ts";
+import { type AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { newKeyFile } from "../harness/key-cluster.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 import {
   type Contender,
   etcdRequestOf,

@@ -5,12 +5,12 @@ import { text } from "node:stream/consumers";
 import { type Test, t } from "tap";
 import { sendRequest } from "../../agent/cli/api-client.ts";
 import type { ApiAddress } from "../../agent/cli/api-flags.ts";
-import { newCertificate } from "../api/new-certificate.ts";
-import type { AgentProcess } from "./agent-process.ts";
-import { newKeyFile, operate } from "./key-cluster.ts";
-import { plugIn } from "./plug-in.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { newKeyFile, operate } from "../harness/key-cluster.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { until } from "../harness/until.ts";
+import { newCertificate } from "../unit/api/new-certificate.ts";
 
 const DEADLINE_MS = 30_000;
 const INSERT = '["INSERT INTO t VALUES (1)"]';

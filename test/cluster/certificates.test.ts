@@ -3,11 +3,11 @@ import { once } from "node:events";
 import { setTimeout as delay } from "node:timers/promises";
 import { connect } from "node:tls";
 import { t } from "tap";
-import { IS_LONG } from "../platform/long-form.ts";
-import type { AgentProcess } from "./agent-process.ts";
-import { newKeyFile } from "./key-cluster.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { newKeyFile } from "../harness/key-cluster.ts";
+import { IS_LONG } from "../harness/time-goal.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 import { Writer } from "./writer.ts";
 
 const CLUSTER = "renewed";

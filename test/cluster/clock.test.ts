@@ -3,11 +3,11 @@ import { mkdtemp, readdir, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { needPrograms } from "../network/need-programs.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 
 const HOUR_S = 3_600;
 const YEAR_S = 365 * 24 * HOUR_S;

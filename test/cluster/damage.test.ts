@@ -4,10 +4,10 @@ import { basename, join } from "node:path";
 import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
 import { PageSums, pageSum } from "../../agent/core/store/engine/page-sums.ts";
-import { loseLastBatches } from "../log/lose-batches.ts";
-import type { AgentProcess } from "./agent-process.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
+import { loseLastBatches } from "../unit/log/lose-batches.ts";
 
 /** Enough rows that the databases have pages to damage, and the log can be damaged in the middle. */
 const WRITES = 30;

@@ -3,10 +3,10 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { inboxTopic, presenceFilter } from "../../agent/core/bus/topics.ts";
-import { rawClient } from "../bus/bus-fixture.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { TestCluster } from "./test-cluster.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { rawClient } from "../unit/bus/bus-fixture.ts";
 
 const CLUSTER = "sealed";
 

@@ -3,16 +3,16 @@ import { once } from "node:events";
 import { copyFile, mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { join } from "node:path";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
-import { needPrograms, pathOf } from "../network/need-programs.ts";
-import { freePorts } from "./free-ports.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { needPrograms, pathOf } from "../harness/programs.ts";
+import { projectPath } from "../harness/project.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 
-const EXAMPLES = fileURLToPath(new URL("../../../examples/", import.meta.url));
+const EXAMPLES = projectPath("examples/");
 const TIMEOUT_MS = 60_000;
 const run = promisify(execFile);
 

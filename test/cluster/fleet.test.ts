@@ -3,29 +3,29 @@ import { createPrivateKey, generateKeyPairSync } from "node:crypto";
 import { mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
 import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
-import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
-import { needPrograms } from "../network/need-programs.ts";
-import { selfSigned } from "../network/self-signed.ts";
-import { IS_LONG } from "../platform/long-form.ts";
-import { AgentProcess, BUNDLE } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { newKeyFile, operate } from "./key-cluster.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { newKeyFile, operate } from "../harness/key-cluster.ts";
+import { IS_LONG } from "../harness/time-goal.ts";
+import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { projectPath } from "../harness/project.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
+import { selfSigned } from "./network/self-signed.ts";
 
 /** A site that has lost the broker reconnects after a random delay of up to a minute. */
 const RETURN_MS = 90_000;
 const ROLLOUT_MS = 120_000;
 const KILLS = IS_LONG ? 20 : 3;
-const EXAMPLES = fileURLToPath(new URL("../../../examples/fleet/", import.meta.url));
+const EXAMPLES = projectPath("examples/fleet/");
 
 async function reportOf({ url }: AgentProcess): Promise<FleetReport | null> {
   return ((await (await fetch(`${url}/fleet`)).json()) as { report: FleetReport | null }).report;
@@ -450,7 +450,7 @@ t.test("the opening example of docs/fleet.md runs two sites on a laptop", async 
     t.plan(0, missing);
     return;
   }
-  const page = await readFile(new URL("../../../docs/fleet.md", import.meta.url), "utf8");
+  const page = await readFile(projectPath("docs/fleet.md"), "utf8");
   const [begin = "", look = ""] = [...page.matchAll(/^```sh laptop\n(.*?)^```$/gms)].map(
     ([, text = ""]) => text,
   );

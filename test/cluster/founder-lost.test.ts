@@ -1,8 +1,8 @@
 import { rm } from "node:fs/promises";
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { until } from "../harness/until.ts";
 
 t.setTimeout(300_000);
 t.jobs = 2;

@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { generate, type Packet } from "mqtt-packet";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
-import { nodeIdOf } from "../bus/bus-fixture.ts";
+import { nodeIdOf } from "../unit/bus/bus-fixture.ts";
 
 const KIB = 1024;
 const STRANGER = nodeIdOf("e");

@@ -9,13 +9,13 @@ import { t } from "tap";
 import { CHANNEL_ID_BYTES, ENCRYPTED_DATAGRAM } from "../../agent/core/bus/encryption/cluster-cipher.ts";
 import { inboxTopic } from "../../agent/core/bus/topics.ts";
 import { memoryOf } from "../bench/process-memory.ts";
-import { nodeIdOf, rawClient } from "../bus/bus-fixture.ts";
-import { IS_LONG, reaches } from "../platform/long-form.ts";
-import type { AgentProcess } from "./agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { IS_LONG, reaches } from "../harness/time-goal.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
+import { nodeIdOf, rawClient } from "../unit/bus/bus-fixture.ts";
 import { attacksOn } from "./hostile-attacks.ts";
 import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 
 /** `npm test` runs one in `SAMPLE` attacks. CI runs all of them in a separate step. */
 const SAMPLE = IS_LONG || process.env["TRIVET_EVERY_ATTACK"] === "1" ? 1 : 3;

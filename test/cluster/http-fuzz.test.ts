@@ -2,8 +2,8 @@ import { request } from "node:http";
 import { text } from "node:stream/consumers";
 import fc from "fast-check";
 import { t } from "tap";
-import { IS_LONG } from "../platform/long-form.ts";
-import { TestCluster } from "./test-cluster.ts";
+import { IS_LONG } from "../harness/time-goal.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 
 /** Whatever a client sends, a real agent responds without an internal error. */
 

@@ -3,10 +3,10 @@ import { join } from "node:path";
 import { t } from "tap";
 import { openIdentity } from "../../agent/core/membership/data/identity.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { plugIn } from "./plug-in.ts";
-import { TestCluster } from "./test-cluster.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 
 /** Creates an agent that has only the identity key of `node`, and connects to the other nodes. */
 async function copyOf(cluster: TestCluster, node: AgentProcess, name: string): Promise<AgentProcess> {

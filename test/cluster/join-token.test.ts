@@ -3,12 +3,12 @@ import { mkdtemp, readdir, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { SiteBroker } from "../network/site-broker.ts";
-import { AgentProcess, type AgentProcessOptions, BUNDLE } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { keysOf, newKeyFile, operate, untilOneKey } from "./key-cluster.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { until } from "./until.ts";
+import { AgentProcess, type AgentProcessOptions, BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { SiteBroker } from "../harness/site-broker.ts";
+import { until } from "../harness/until.ts";
 
 /** Simulates a box whose clock starts in 1970. */
 const WITHOUT_CLOCK = "data:text/javascript,const now=Date.now;const start=now();Date.now=()=>now()-start;";

@@ -1,7 +1,7 @@
 import type { Test } from "tap";
-import type { AgentProcess } from "./agent-process.ts";
-import type { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import type { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { Writer } from "./writer.ts";
 
 /** Gives each writer its own range of IDs. */

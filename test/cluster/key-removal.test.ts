@@ -8,12 +8,12 @@ import { UNAUTHENTICATED_REQUEST } from "../../agent/core/bus/unauthenticated-re
 import { openIdentity } from "../../agent/core/membership/data/identity.ts";
 import { KEYS_FILE, parseStoredKeys } from "../../agent/core/security/keys/cluster-keys.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { presenceOf, rawClient } from "../bus/bus-fixture.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { keysOf, newKeyFile, untilOneKey } from "./key-cluster.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { keysOf, newKeyFile, untilOneKey } from "../harness/key-cluster.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { until } from "../harness/until.ts";
+import { presenceOf, rawClient } from "../unit/bus/bus-fixture.ts";
 
 const CLUSTER = "removing";
 const DEADLINE_MS = 60_000;

@@ -2,12 +2,12 @@ import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import type { AgentProcess } from "./agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
-import { keysOf, newKeyFile, operate, untilOneKey } from "./key-cluster.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 
 async function showKey({ directory }: AgentProcess): Promise<string> {
   return (await runTrivet(["key", "show", "--data", directory])).stdout.trim();

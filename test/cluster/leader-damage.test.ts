@@ -1,8 +1,8 @@
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { Writer } from "./writer.ts";
 
 const RETAIN_BYTES = 64 * 1024;

@@ -1,9 +1,9 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
-import type { AgentProcess } from "./agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { until } from "../harness/until.ts";
 import { areSettled } from "./are-settled.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
 
 t.setTimeout(300_000);
 

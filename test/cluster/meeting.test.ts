@@ -2,9 +2,9 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { until } from "./until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { until } from "../harness/until.ts";
 
 t.setTimeout(300_000);
 

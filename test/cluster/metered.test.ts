@@ -1,5 +1,5 @@
 import t from "tap";
-import { TestCluster } from "./test-cluster.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
 
 t.test("status reports a frozen voter, although metered links are rarely pinged", async (t) => {
   const cluster = await TestCluster.start(3, [

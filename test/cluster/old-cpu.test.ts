@@ -1,10 +1,10 @@
 import { join } from "node:path";
 import t from "tap";
-import { needPrograms } from "../network/need-programs.ts";
-import { IS_LONG } from "../platform/long-form.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { until } from "./until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { IS_LONG } from "../harness/time-goal.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { until } from "../harness/until.ts";
 
 /** V8 can simulate such a CPU. qemu's default CPU really does fault on these instructions. */
 const node = IS_LONG

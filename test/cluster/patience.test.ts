@@ -1,8 +1,8 @@
 import { t } from "tap";
+import { newKeyFile } from "../harness/key-cluster.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
-import { newKeyFile } from "./key-cluster.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 
 /** The election timeout: how long followers wait for a leader that is merely silent. */
 const ELECTION_TIMEOUT_MS = 20_000;

@@ -7,10 +7,10 @@ import { foundCluster } from "../../agent/core/replica/consensus/log-startup.ts"
 import { NodeStorage } from "../../agent/core/startup/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { needPrograms } from "../network/need-programs.ts";
-import { freePorts } from "./free-ports.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { until } from "../harness/until.ts";
 
 t.setTimeout(300_000);
 

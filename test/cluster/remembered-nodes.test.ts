@@ -3,11 +3,11 @@ import { MqttClient } from "mqtt";
 import { t } from "tap";
 import { ENCRYPTED_PRESENCE } from "../../agent/core/bus/encryption/cluster-cipher.ts";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
-import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
-import { needPrograms } from "../network/need-programs.ts";
-import { freePorts } from "./free-ports.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { until } from "../harness/until.ts";
 
 t.setTimeout(300_000);
 

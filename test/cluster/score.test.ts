@@ -3,11 +3,11 @@ import type { AgentScore } from "../../agent/core/membership/view/agent-status.t
 import { parseScoreNote } from "../../agent/core/placement/score-note.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
-import type { AgentProcess } from "./agent-process.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
+import { identityOf, openTestBus } from "../unit/bus/bus-fixture.ts";
 
 const DEADLINE_MS = 60_000;
 

@@ -1,4 +1,4 @@
-import type { AgentProcess } from "./agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
 
 const REQUEST_MS = 5_000;
 

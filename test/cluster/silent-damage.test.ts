@@ -1,8 +1,8 @@
 import { join } from "node:path";
 import { t } from "tap";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { flipInRow } from "./flip-in-row.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 
 /** Small enough that the databases cannot be rebuilt from the log. */
 const RETAIN_BYTES = 64 * 1024;

@@ -3,10 +3,10 @@ import { readdir, readFile } from "node:fs/promises";
 import { get, type IncomingMessage } from "node:http";
 import { json } from "node:stream/consumers";
 import { t } from "tap";
-import { reaches } from "../platform/long-form.ts";
-import type { AgentProcess } from "./agent-process.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { reaches } from "../harness/time-goal.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { Watcher } from "./watcher.ts";
 
 const MIB = 1024 * 1024;

@@ -1,8 +1,8 @@
 import { t } from "tap";
-import type { AgentProcess } from "./agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 
 const RETAIN_BYTES = 64 * 1024;
 /** Enough data that a snapshot takes many chunks, so the kills happen mid-transfer. Each row is larger than the log retains. */

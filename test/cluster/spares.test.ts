@@ -1,11 +1,11 @@
 import { join } from "node:path";
 import { t } from "tap";
 import { READ_LEVELS } from "../../agent/core/replica/sql-service.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { insertKept, putNote, SessionWriter } from "./session-writer.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 import { Watcher } from "./watcher.ts";
 
 const KILLS = 3;

@@ -3,10 +3,10 @@ import { once } from "node:events";
 import { readFile, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { t } from "tap";
-import { missingPrograms } from "../network/need-programs.ts";
-import { BUNDLE } from "./agent-process.ts";
-import { plugIn } from "./plug-in.ts";
-import { until } from "./until.ts";
+import { BUNDLE } from "../harness/agent-process.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { missingPrograms } from "../harness/programs.ts";
+import { until } from "../harness/until.ts";
 
 const DEADLINE_MS = 20_000;
 const ENDLESS =

@@ -5,11 +5,11 @@ import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { t } from "tap";
 import { formatJoinToken, newTokenKey } from "../../agent/core/security/keys/join-tokens.ts";
-import { AgentProcess, BUNDLE } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 
 /**
  * Each truncation starts an agent, so `npm test` takes a sample: odd and even offsets, in headers and in payloads. The log's own

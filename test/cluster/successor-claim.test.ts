@@ -3,8 +3,8 @@ import { t } from "tap";
 import { newSuccessorId } from "../../agent/core/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
-import { plugIn } from "./plug-in.ts";
+import { plugIn } from "../harness/plug-in.ts";
+import { identityOf, openTestBus } from "../unit/bus/bus-fixture.ts";
 
 /** An agent reconciles twice a second. */
 const SEVERAL_TICKS_MS = 3_000;

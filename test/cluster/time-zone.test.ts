@@ -2,12 +2,12 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t from "tap";
-import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
-import { needPrograms } from "../network/need-programs.ts";
-import { AgentProcess } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { until } from "./until.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { needPrograms } from "../harness/programs.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { until } from "../harness/until.ts";
 
 const NOON = "SELECT time('2026-07-01 12:00', 'localtime')";
 

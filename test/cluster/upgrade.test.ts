@@ -1,25 +1,26 @@
 import { execFile } from "node:child_process";
 import { cp, mkdtemp, readFile, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
+import { join } from "node:path";
 import { promisify } from "node:util";
 import t from "tap";
 import { ALL_KEYS } from "../../agent/core/store/data/kv.ts";
 import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../agent/core/store/data/kv-messages.ts";
 import { FORMAT } from "../../agent/platform/format.ts";
 import { GrpcClient } from "../bench/grpc-client.ts";
-import { AgentProcess, BUNDLE } from "./agent-process.ts";
-import { freePorts } from "./free-ports.ts";
+import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { projectPath } from "../harness/project.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
 import { type Seen, Watcher } from "./watcher.ts";
 
 const NODES = ["n1", "n2", "n3", "spare"] as const;
 const NEXT_FORMAT = FORMAT + 1;
 const DEADLINE_MS = 60_000;
 const run = promisify(execFile);
-const root = join(dirname(BUNDLE), "..");
+const root = projectPath();
 
 /** Builds this tree with the next format in `directory`, and resolves with the path of its bundle. */
 async function buildNext(directory: string): Promise<string> {

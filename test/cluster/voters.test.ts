@@ -3,11 +3,11 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { DEFAULT_PLACEMENT_POLICY } from "../../agent/core/placement/plan/plan-types.ts";
-import { type AgentProcess, BUNDLE } from "./agent-process.ts";
-import { newKeyFile, operate } from "./key-cluster.ts";
-import { type PlugInOptions, plugIn } from "./plug-in.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { until } from "./until.ts";
+import { type AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { newKeyFile, operate } from "../harness/key-cluster.ts";
+import { type PlugInOptions, plugIn } from "../harness/plug-in.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { until } from "../harness/until.ts";
 
 t.setTimeout(600_000);
 

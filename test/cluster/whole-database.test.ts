@@ -5,10 +5,10 @@ import { buffer } from "node:stream/consumers";
 import { gunzipSync } from "node:zlib";
 import { BackupApiClient } from "rqlite-js";
 import { type Test, t } from "tap";
-import type { AgentProcess } from "./agent-process.ts";
-import { runTrivet } from "./run-trivet.ts";
-import { TestCluster } from "./test-cluster.ts";
-import { until } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { runTrivet } from "../harness/run-trivet.ts";
+import { TestCluster } from "../harness/test-cluster.ts";
+import { until } from "../harness/until.ts";
 
 /** About 20 MiB, which takes dozens of entries. */
 const ROWS = 40_000;

@@ -1,6 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
-import type { AgentProcess } from "./agent-process.ts";
-import { POLL_MS } from "./until.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
+import { POLL_MS } from "../harness/until.ts";
 
 /** When a write was sent and when its response arrived, in milliseconds of `performance.now()`. */
 export interface Acknowledged {

@@ -1,8 +1,8 @@
 import { type Browser, chromium, type Page } from "playwright-core";
 import type { Test } from "tap";
-import { needPrograms, pathOf } from "../../network/need-programs.ts";
-import type { AgentProcess } from "../agent-process.ts";
-import type { TestCluster } from "../test-cluster.ts";
+import type { AgentProcess } from "../../harness/agent-process.ts";
+import { needPrograms, pathOf } from "../../harness/programs.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
 
 /** Tests the dashboard in a real browser against real agents. */
 

@@ -1,5 +1,5 @@
 import type { Test } from "tap";
-import type { TestCluster } from "../test-cluster.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
 
 /** Each statement writes values that depend on randomness or time. All nodes must end up with the same data. */
 const STATEMENTS = [

@@ -2,15 +2,15 @@ import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import type { Test } from "tap";
-import { runTrivet } from "../../cli/run-trivet.ts";
-import { needPrograms } from "../../network/need-programs.ts";
-import { BUNDLE } from "../agent-process.ts";
-import type { TestCluster } from "../test-cluster.ts";
+import { BUNDLE } from "../../harness/agent-process.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
+import { runTrivet } from "../cli/run-trivet.ts";
 
-const ROOT = fileURLToPath(new URL("../../../../", import.meta.url));
+const ROOT = projectPath();
 /** The default API address, which the documents use. */
 const USUAL = "127.0.0.1:4001";
 /** A command that never ends fails with its script in the error, instead of timing out the whole file. */

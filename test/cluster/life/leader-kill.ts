@@ -1,8 +1,8 @@
 import type { Test } from "tap";
-import { IS_LONG } from "../../platform/long-form.ts";
+import { IS_LONG } from "../../harness/time-goal.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
+import { until } from "../../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "../kept-rows.ts";
-import type { TestCluster } from "../test-cluster.ts";
-import { until } from "../until.ts";
 
 const KILLS = IS_LONG ? 50 : 6;
 const KILLS_OF_ALL = IS_LONG ? 20 : 2;

@@ -1,7 +1,7 @@
 import { type Test, t } from "tap";
-import { IS_LONG } from "../../platform/long-form.ts";
-import { newKeyFile } from "../key-cluster.ts";
-import { TestCluster } from "../test-cluster.ts";
+import { newKeyFile } from "../../harness/key-cluster.ts";
+import { IS_LONG } from "../../harness/time-goal.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
 
 type Chapter = readonly [title: string, chapter: (t: Test, cluster: TestCluster) => Promise<void>];
 

@@ -3,8 +3,8 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
-import { runTrivet } from "../run-trivet.ts";
-import type { TestCluster } from "../test-cluster.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
 
 /** Tests the CLI commands that an operator uses. */
 export async function operatorCommands(t: Test, cluster: TestCluster): Promise<void> {

@@ -1,8 +1,8 @@
 import { request } from "node:http";
 import type { Test } from "tap";
-import type { AgentProcess, Answer } from "../agent-process.ts";
-import { runTrivet } from "../run-trivet.ts";
-import type { TestCluster } from "../test-cluster.ts";
+import type { AgentProcess, Answer } from "../../harness/agent-process.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
 
 /** Counts forever without touching a table, in a way that the query planner cannot optimize away. */
 const ENDLESS_QUERY =

@@ -1,17 +1,17 @@
 import { execFile } from "node:child_process";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { DataApiClient, StatusApiClient } from "rqlite-js";
 import type { Test } from "tap";
-import { needPrograms } from "../../network/need-programs.ts";
-import type { TestCluster } from "../test-cluster.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
 
 /** The number of concurrent writers while the leader dies. */
 const CLIENTS = 8;
 const WRITES_AFTER_KILL = 25;
 /** The path under Debian's system Python, the only Python that sees Debian's packages. */
 const SQLALCHEMY = "/usr/lib/python3/dist-packages/sqlalchemy/__init__.py";
-const SCRIPT = fileURLToPath(new URL("../../../../test/cluster/life/rqlite-sqlalchemy.py", import.meta.url));
+const SCRIPT = projectPath("test/cluster/life/rqlite-sqlalchemy.py");
 
 /** rqlite's own client. */
 export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void> {

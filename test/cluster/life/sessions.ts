@@ -1,7 +1,7 @@
 import type { Test } from "tap";
+import type { TestCluster } from "../../harness/test-cluster.ts";
+import { until } from "../../harness/until.ts";
 import { insertKept, putNote, SessionWriter } from "../session-writer.ts";
-import type { TestCluster } from "../test-cluster.ts";
-import { until } from "../until.ts";
 import { Watcher } from "../watcher.ts";
 
 const KILLS = 6;

@@ -1,8 +1,8 @@
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
-import type { TestCluster } from "../test-cluster.ts";
-import { until } from "../until.ts";
+import type { TestCluster } from "../../harness/test-cluster.ts";
+import { until } from "../../harness/until.ts";
 
 /** Enough rows that even a short log takes seconds to replay. */
 const ROWS = 50_000;

@@ -13,7 +13,7 @@ import {
   modelEventOf,
   stepKv,
   within,
-} from "../../store/kv-model.ts";
+} from "../../unit/store/kv-model.ts";
 import type { Effect } from "../model/model-file.ts";
 import type { LeaseWatch } from "./lease-watch.ts";
 import { check } from "./violation.ts";

@@ -1,5 +1,5 @@
 import { UNFINISHED_SEGMENT_NAME } from "../../../agent/core/log/log-types.ts";
-import type { DiskCall, DiskVerdict } from "../../platform/memory-directory.ts";
+import type { DiskCall, DiskVerdict } from "../../harness/memory-directory.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import type { FaultMix } from "./fault-mix.ts";
 

@@ -2,7 +2,7 @@ import { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import type { LogContent } from "../../../agent/core/log/log-types.ts";
 import type { StorePositions } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { MemoryDirectory } from "../../platform/memory-directory.ts";
+import type { MemoryDirectory } from "../../harness/memory-directory.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import type { WriteMemory, WrittenPlace } from "./write-memory.ts";
 

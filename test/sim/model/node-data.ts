@@ -1,5 +1,5 @@
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
-import { MemoryDirectory } from "../../platform/memory-directory.ts";
+import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import type { MediumFault } from "../faults/medium-damage.ts";
 import { WriteMemory } from "../faults/write-memory.ts";
 import { ModelFiles } from "./model-files.ts";

@@ -1,5 +1,5 @@
 import type { DiskSpace } from "../../../agent/platform/files/disk-space.ts";
-import { systemError } from "../../platform/memory-directory.ts";
+import { systemError } from "../../harness/memory-directory.ts";
 import type { SimRandom } from "./sim-random.ts";
 
 /** Only a little larger than the snapshots of some runs, so that an incoming snapshot can fill a disk. */

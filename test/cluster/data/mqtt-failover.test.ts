@@ -1,0 +1,140 @@
+import { connectAsync, type MqttClient } from "mqtt";
+import { t } from "tap";
+import { freePorts } from "../../harness/free-ports.ts";
+import { IS_LONG } from "../../harness/time-goal.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { until } from "../../harness/until.ts";
+import { publishOf, RawClient } from "./raw-client.ts";
+
+const DEADLINE_MS = 90_000;
+const KILLS = IS_LONG ? 24 : 3;
+
+t.test("MQTT on three boxes", { timeout: 1_800_000 }, async (t) => {
+  const ports = await freePorts(3);
+  const cluster = await TestCluster.start(3, (_, nth) => ["--device-mqtt", `127.0.0.1:${ports[nth]}`]);
+  t.teardown(() => cluster.end());
+  const { agents } = cluster;
+  const untilWhole = () =>
+    Promise.all(
+      agents.map((agent) =>
+        agent.untilStatus("three voters", ({ cluster }) => cluster.failuresTolerated === 1),
+      ),
+    );
+  await untilWhole();
+  const at = (nth: number) => ({ port: ports[nth] ?? 0 });
+
+  await t.test(
+    "every acknowledged message arrives in order, while boxes and leaders are killed",
+    async (t) => {
+      const device = async (clientId: string, first: number): Promise<MqttClient> => {
+        const servers = ports.map((_, nth) => ({ host: "127.0.0.1", ...at((first + nth) % 3) }));
+        const client = await connectAsync({
+          servers,
+          clientId,
+          clean: false,
+          reconnectPeriod: 200,
+          resubscribe: false,
+        });
+        t.teardown(() => client.endAsync(true));
+        return client.on("error", () => undefined);
+      };
+      const screen = await device("screen", 0);
+      await screen.subscribeAsync("sale/+", { qos: 1 });
+      const topics = ["sale/1a", "sale/1b", "sale/2a", "sale/2b", "sale/2c"];
+      /** The highest number that has arrived on each topic. A repeat is allowed, but not a gap. */
+      const highest = new Map(topics.map((topic) => [topic, 0]));
+      const gaps: string[] = [];
+      screen.on("message", (topic, payload) => {
+        const [number, before = 0] = [Number(payload), highest.get(topic)];
+        if (number > before + 1) gaps.push(`${topic}: ${number} after ${before}`);
+        highest.set(topic, Math.max(before, number));
+      });
+      const acknowledged = new Map(highest);
+      let isDone = false;
+      const publishing = topics.map(async (topic, nth) => {
+        const [client, qos] = [await device(topic, nth), topic.includes("2") ? 2 : 1] as const;
+        for (let sent = 0; !isDone; acknowledged.set(topic, sent))
+          await Promise.all([1, 2, 3].map(() => client.publishAsync(topic, `${++sent}`, { qos })));
+      });
+      const untilProgress = (): Promise<unknown> => {
+        const before = new Map(acknowledged);
+        return until(
+          "all publishers get on",
+          DEADLINE_MS,
+          async () =>
+            topics.every((topic) => Number(acknowledged.get(topic)) > Number(before.get(topic)) + 20) || null,
+        );
+      };
+      for (let nth = 0; nth < KILLS; nth++) {
+        await untilProgress();
+        const victim =
+          nth % 2 === 0 ? await cluster.untilLed() : agents[ports.indexOf(Number(screen.options.port))];
+        await victim?.kill();
+        await untilProgress();
+        victim?.start();
+        await untilWhole();
+      }
+      isDone = true;
+      await Promise.all(publishing);
+      await until(
+        "the subscriber has everything",
+        DEADLINE_MS,
+        async () => topics.every((topic) => highest.get(topic) === acknowledged.get(topic)) || null,
+      );
+      t.strictSame(gaps, [], JSON.stringify([...acknowledged]));
+
+      for (const topic of topics.filter((each) => each.includes("2"))) {
+        const last = Number(acknowledged.get(topic));
+        let text = "";
+        for await (const chunk of (await fetch(`${agents[0]?.url}/stream?topic=${topic}&from=0`)).body ??
+          []) {
+          text += Buffer.from(chunk);
+          if (text.includes(`"payload":${last}}`)) break;
+        }
+        const stored = [...text.matchAll(/"payload":(\d+)/g)].map(([, number]) => Number(number));
+        t.strictSame(
+          stored,
+          Array.from({ length: last }, (_, nth) => nth + 1),
+          `${topic} is stored once`,
+        );
+      }
+    },
+  );
+
+  await t.test("a session and retained messages are found on any box", async (t) => {
+    const session = {
+      clientId: "roaming",
+      clean: false,
+      protocolVersion: 5,
+      properties: { sessionExpiryInterval: 600 },
+    } as const;
+    const [old] = await RawClient.connect(at(0), session);
+    await old.publish("state", "open", { retain: true });
+    const [next, connack] = await RawClient.connect(at(1), session);
+    t.match(connack, { sessionPresent: true });
+    t.match(await old.next(), { cmd: "disconnect", reasonCode: 0x8e });
+    await next.subscribe("state");
+    t.match(await next.next(), { retain: true, payload: Buffer.from("open") });
+  });
+
+  await t.test("without a quorum nothing is acknowledged, but QoS 0 still flows", async (t) => {
+    const [[far], [near], [sender], [keeper]] = await Promise.all([
+      RawClient.connect(at(1)),
+      RawClient.connect(at(0)),
+      RawClient.connect(at(0)),
+      RawClient.connect(at(0)),
+    ]);
+    // A box that has just restarted gets QoS 0 messages only after the others have heard that it serves devices.
+    const [probed] = await RawClient.connect(at(1));
+    await probed.subscribe("probe");
+    const probing = setInterval(() => sender.send(publishOf("probe", "", { qos: 0 })), 100);
+    await probed.receive().finally(() => clearInterval(probing));
+    await Promise.all([far.subscribe("live"), near.subscribe("live")]);
+    sender.send(publishOf("live", "1", { qos: 0 }));
+    t.strictSame(await far.receive(), ["live=1"], "it reaches another box");
+    await Promise.all(agents.slice(1).map((agent) => agent.kill()));
+    t.equal(await keeper.publish("kept", "x"), null);
+    sender.send(publishOf("live", "2", { qos: 0 }));
+    t.strictSame(await near.receive(2), ["live=1", "live=2"]);
+  });
+});

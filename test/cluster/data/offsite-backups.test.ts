@@ -1,0 +1,160 @@
+import { execFile, spawn } from "node:child_process";
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
+import { mkdir, readdir, readFile, readlink, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { join } from "node:path";
+import { Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
+import { setTimeout as delay } from "node:timers/promises";
+import { promisify } from "node:util";
+import { t } from "tap";
+import { decryptAge, encryptAge } from "../../../agent/services/backup/age.ts";
+import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { freePorts } from "../../harness/free-ports.ts";
+import { operate } from "../../harness/key-cluster.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { until } from "../../harness/until.ts";
+
+const DEADLINE_MS = 90_000;
+const RCLONE = process.env["TRIVET_RCLONE"];
+const run = promisify(execFile);
+const skip = (await needPrograms({ age: "age", sqlite3: "sqlite3" })) ?? false;
+
+async function newKey(path: string): Promise<string> {
+  await run("age-keygen", ["-o", path]);
+  return (await run("age-keygen", ["-y", path])).stdout.trim();
+}
+
+t.test("our files and those of age are the same format", { skip }, async (t) => {
+  const desk = t.testdir();
+  const [key, other, file] = ["key", "other", "file"].map((name) => join(desk, name)) as [
+    string,
+    string,
+    string,
+  ];
+  const [recipient, stranger] = [await newKey(key), await newKey(other)];
+  const identity = await readFile(key, "utf8");
+  const encrypt = (to: string, plain: Buffer) =>
+    buffer(Readable.from(encryptAge(to, Readable.from([plain]))));
+  const decrypt = (encrypted: Buffer) =>
+    buffer(Readable.from(decryptAge(identity, Readable.from([encrypted]))));
+  for (const size of [0, 1, 65_536, 65_537, 131_072]) {
+    const plain = randomBytes(size);
+    await writeFile(file, await encrypt(recipient, plain));
+    t.ok(
+      (await run("age", ["-d", "-i", key, file], { encoding: "buffer" })).stdout.equals(plain),
+      `age reads ${size} bytes`,
+    );
+    await writeFile(file, plain);
+    const { stdout } = await run("age", ["-r", stranger, "-r", recipient, file], { encoding: "buffer" });
+    t.ok((await decrypt(stdout)).equals(plain), `age has written ${size} bytes`);
+  }
+  const whole = await encrypt(recipient, randomBytes(131_072));
+  await t.rejects(decrypt(whole.subarray(0, -65_552)), /corrupt or incomplete/, "cut off after a chunk");
+  await t.rejects(decrypt(await encrypt(stranger, whole)), /not encrypted for this key/);
+  const mistyped = recipient.replace(/(?<=^.{20})./, (letter) => (letter === "q" ? "p" : "q"));
+  await t.rejects(encrypt(mistyped, whole), /not a valid age public key/);
+});
+
+t.test("a failed upload is reported, and leaves nothing behind", { skip, timeout: 300_000 }, async (t) => {
+  // Web frameworks add a weak ETag to every response.
+  const server = createServer((request, response) =>
+    request.resume().on("end", () => response.setHeader("etag", 'W/"1"').end()),
+  ).on("checkContinue", (request, response) => {
+    if (request.url?.startsWith("/early/")) return void response.setHeader("etag", '"1"').end();
+    response.writeContinue();
+    server.emit("request", request, response);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => void server.close());
+  const recipient = await newKey(join(t.testdir(), "backup.key"));
+  const fails = async (bucket: string, key: string, reason: RegExp) => {
+    const to = `http://shop:secret@127.0.0.1:${(server.address() as AddressInfo).port}/${bucket}`;
+    const cluster = await TestCluster.start(1, ["--backup-to", to, "--backup-recipient", key]);
+    t.teardown(() => cluster.end());
+    const agent = await cluster.untilLed();
+    await agent.execute(["CREATE TABLE sale (what)", "INSERT INTO sale VALUES (randomblob(900000))"]);
+    await agent.untilStatus("the failure", ({ node }) => reason.test(JSON.stringify(node.conditions)));
+    const descriptors = `/proc/${agent.pid}/fd`;
+    await until("no scratch file is open", DEADLINE_MS, async () => {
+      const names = await readdir(descriptors);
+      const paths = await Promise.all(names.map((name) => readlink(join(descriptors, name)).catch(String)));
+      return !/scratch/.test(paths.join()) || null;
+    });
+    t.pass(bucket);
+  };
+  await Promise.all([
+    fails("early", recipient, /HTTP 200 \(no S3 error\)/),
+    fails("application", recipient, /HTTP 200 \(no S3 error\)/),
+    fails("mistyped", `age1${"q".repeat(58)}`, /not a valid age public key/),
+  ]);
+});
+
+const noServer =
+  skip || (RCLONE === undefined && "set TRIVET_RCLONE to an rclone that has `serve s3`: see docs/develop.md");
+
+t.test(
+  "a backup from the S3 server is restored on an empty box",
+  { skip: noServer, timeout: 300_000 },
+  async (t) => {
+    const desk = t.testdir();
+    const [port = 0] = await freePorts(1);
+    await mkdir(join(desk, "s3", "bucket"), { recursive: true });
+    const [program = "", ...args] = [...KILL_WITH_PARENT, RCLONE ?? "", "serve", "s3", join(desk, "s3")];
+    const server = spawn(program, [...args, "--addr", `127.0.0.1:${port}`, "--auth-key", "shop,se/cret"], {
+      stdio: "ignore",
+    });
+    t.teardown(() => void server.kill("SIGKILL"));
+    await until("rclone listens", DEADLINE_MS, () => fetch(`http://127.0.0.1:${port}`).catch(() => null));
+    const recipient = await newKey(join(desk, "backup.key"));
+    const start = async (secret: string) => {
+      const to = `http://shop:${encodeURIComponent(secret)}@127.0.0.1:${port}/bucket/0421`;
+      const cluster = await TestCluster.start(1, ["--backup-to", to, "--backup-recipient", recipient]);
+      t.teardown(() => cluster.end());
+      const agent = await cluster.untilLed();
+      await agent.execute([
+        "CREATE TABLE sale (what)",
+        "INSERT INTO sale VALUES ('tea'), (randomblob(900000))",
+      ]);
+      return agent;
+    };
+    const [shop, refused] = await Promise.all([start("se/cret"), start("wrong")]);
+    await until(
+      "the upload",
+      DEADLINE_MS,
+      async () => shop.lines.find((line) => line.includes("Uploaded a backup.")) ?? null,
+    );
+    await refused.untilStatus("the failure", ({ node }) =>
+      /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(node.conditions)),
+    );
+    const refusedMs = performance.now();
+    t.notMatch(
+      [...shop.lines, await operate(shop, "config", "show", "--json").catch(() => "")].join(),
+      /cret\b.*@/,
+      "the secret is not shown",
+    );
+
+    const names = await readdir(join(desk, "s3", "bucket", "0421"));
+    t.match(names, [/^trivet-\d{8}T\d{6}Z-\w{8}\.db\.gz\.age$/]);
+    const path = join(desk, "s3", "bucket", "0421", names[0] ?? "");
+    const script = `age -d -i backup.key ${path} | gunzip > plain.db && sqlite3 plain.db 'SELECT count(*) FROM sale'`;
+    t.equal((await run("sh", ["-c", script], { cwd: desk })).stdout, "2\n", "standard tools open it");
+
+    const empty = await TestCluster.start(1);
+    t.teardown(() => empty.end());
+    const box = await empty.untilLed();
+    const restore = (...more: readonly string[]) =>
+      runTrivet(["restore", path, "--yes", "--no-backup", ...more, ...box.adminFlags]);
+    t.match(await restore(), { code: 2, stderr: /Pass its age key with --identity/ });
+    t.match(await restore("--identity", join(desk, "backup.key")), { code: 0, stdout: /2 rows/ });
+    t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
+
+    // An upload waits up to ten seconds for "100 Continue". After a refusal, the end of that wait must have no effect.
+    await delay(Math.max(0, refusedMs + 11_000 - performance.now()));
+    t.ok(refused.isRunning, "the agent survives a refusal");
+  },
+);

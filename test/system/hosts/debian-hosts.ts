@@ -1,0 +1,222 @@
+import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { chmod, copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { basename, join } from "node:path";
+import { promisify } from "node:util";
+import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
+import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { until } from "../../harness/until.ts";
+import { baseOf, type DebianRelease, makeBase } from "./debian-base.ts";
+import { OwnCgroup } from "./own-cgroup.ts";
+
+const run = promisify(execFile);
+const SUBNET = "10.77.0";
+const DISK_BYTES = 512 * 1024 * 1024;
+const DEADLINE_MS = 120_000;
+/** The exit code with which systemd-nspawn asks its caller to restart it (systemd's EXIT_FORCE_RESTART). */
+const REBOOT_EXIT_CODE = 133;
+/** Root's PATH on Debian. */
+const PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
+/**
+ * Grants what a real box has but a container lacks. The final script runs before systemd, because the cgroup v1 controllers are
+ * mounted read-only.
+ */
+const FOR_CONTAINERS = [
+  ...["--capability=all", "--system-call-filter=@keyring bpf", "--bind=/dev/kmsg", "sh", "-ec"],
+  'for each in $(findmnt -nl -t cgroup -o TARGET); do mount -o remount,bind,rw "$each"; done; exec /sbin/init',
+];
+
+/** Debian machines on one network, each with its own systemd. They are systemd-nspawn containers whose disks are overlays on one base. */
+export class DebianHosts {
+  readonly network: VirtualNetwork;
+  readonly hosts: readonly DebianHost[];
+  readonly #directory: string;
+
+  /** Why such hosts cannot run here and what to do about it, or null if they can. Creates the base if it is missing. */
+  static async obstacle(release: DebianRelease): Promise<string | null> {
+    const obstacle =
+      (await VirtualNetwork.obstacle()) ??
+      (await needPrograms({
+        "systemd-nspawn": "systemd-container",
+        debootstrap: "debootstrap",
+        nsenter: "util-linux",
+        "dpkg-deb": "dpkg",
+      }));
+    if (obstacle !== null) return obstacle;
+    return makeBase(release).then(
+      () => null,
+      (error: unknown) => `debootstrap could not make a ${release}: ${String(error)}`,
+    );
+  }
+
+  static async boot(count: number, release: DebianRelease): Promise<DebianHosts> {
+    const directory = await mkdtemp(join(tmpdir(), "trivet-hosts-"));
+    const network = await VirtualNetwork.create(count, SUBNET);
+    const booted = new DebianHosts(directory, network, release);
+    await Promise.all(booted.hosts.map((host) => host.boot()));
+    return booted;
+  }
+
+  private constructor(directory: string, network: VirtualNetwork, release: DebianRelease) {
+    this.#directory = directory;
+    this.network = network;
+    this.hosts = network.hosts.map(
+      (host, nth) => new DebianHost(join(directory, `shop-${nth + 1}`), `shop-${nth + 1}`, host, release),
+    );
+  }
+
+  async end(): Promise<void> {
+    await Promise.all(this.hosts.map((host) => host.scrap()));
+    await this.network.remove();
+    await rm(this.#directory, { recursive: true });
+  }
+}
+
+export class DebianHost {
+  readonly name: string;
+  readonly place: VirtualHost;
+  readonly #directory: string;
+  readonly #release: DebianRelease;
+  readonly #cgroup: OwnCgroup;
+  #machine: ChildProcess | null = null;
+  #isMounted = false;
+
+  constructor(directory: string, name: string, place: VirtualHost, release: DebianRelease) {
+    this.#directory = directory;
+    this.name = name;
+    this.place = place;
+    this.#release = release;
+    this.#cgroup = new OwnCgroup(basename(place.namespace), this.#runsContainers);
+  }
+
+  /** Boots the host. Resolves once systemd is up. */
+  async boot(): Promise<void> {
+    if (!this.#isMounted) await this.#mount();
+    this.#switchOn();
+    await until(`${this.name} has booted`, DEADLINE_MS, async () => {
+      const state = await this.run("systemctl", "is-system-running").catch(
+        (error: { stdout?: string }) => error.stdout,
+      );
+      return /running|degraded/.test(state ?? "") ? true : null;
+    });
+  }
+
+  #switchOn(): void {
+    const [program = "", ...args] = [
+      ...KILL_WITH_PARENT,
+      ...this.#cgroup.enter,
+      ...["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe"],
+      ...["--directory", this.#root, "--hostname", this.name, "--resolv-conf=off"],
+      `--network-namespace-path=${this.place.namespace}`,
+      ...(this.#runsContainers ? FOR_CONTAINERS : ["--boot"]),
+    ];
+    const env = { ...process.env, ...(this.#runsContainers && { SYSTEMD_NSPAWN_API_VFS_WRITABLE: "1" }) };
+    const machine = spawn(program, args, { stdio: "ignore", env });
+    this.#machine = machine;
+    machine.once("exit", (code) => {
+      if (code === REBOOT_EXIT_CODE && this.#machine === machine) this.#switchOn();
+    });
+  }
+
+  /** Runs a command on the host, as root. Rejects if it fails. */
+  async run(...command: readonly string[]): Promise<string> {
+    const init = await this.#initOf(this.#machine);
+    const namespaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
+    const options = { maxBuffer: OUTPUT_BYTES_MAX, env: { PATH } };
+    // Do not let nsenter fork the command: it would stop forever if systemd stops that command for a reboot.
+    const started = ["--no-fork", "sh", "-c", '"$@"; exit', "sh", ...command];
+    const { stdout } = await run("nsenter", ["--target", init, ...namespaces, ...started], options);
+    return stdout;
+  }
+
+  /** Copies a file from this machine to `path` on the host. */
+  async put(file: string, path: string): Promise<void> {
+    await copyFile(file, join(this.#root, path));
+  }
+
+  async write(path: string, text: string): Promise<void> {
+    await mkdir(join(this.#root, path, ".."), { recursive: true });
+    await writeFile(join(this.#root, path), text, { mode: 0o600 });
+  }
+
+  /** Puts the agent's data into a directory of this machine. To be called while the host is off. */
+  async useDataDisk(path: string): Promise<void> {
+    await chmod(path, 0o700);
+    await run("mount", ["--bind", path, join(this.#root, "var/lib/private")]);
+  }
+
+  /** Cuts the power. */
+  async kill(): Promise<void> {
+    const machine = this.#machine;
+    this.#machine = null;
+    if (machine === null || machine.exitCode !== null || machine.signalCode !== null) return;
+    const closed = once(machine, "close");
+    // Killing the init process kills all others (pid_namespaces(7)). Killing systemd-nspawn might leave its children running.
+    process.kill(Number(await this.#initOf(machine)), "SIGKILL");
+    await closed;
+  }
+
+  async shutDown(): Promise<void> {
+    const machine = this.#machine;
+    if (machine === null) return;
+    const closed = once(machine, "close", { signal: AbortSignal.timeout(DEADLINE_MS) });
+    await this.run("systemctl", "poweroff", "--no-block");
+    await closed;
+    this.#machine = null;
+  }
+
+  /** Kills the host and deletes its files. */
+  async scrap(): Promise<void> {
+    await this.kill();
+    if (!this.#isMounted) return;
+    await run("umount", ["--recursive", this.#root]);
+    await this.#cgroup.remove();
+  }
+
+  get #runsContainers(): boolean {
+    return this.#release === "trixie+kubernetes";
+  }
+
+  get #root(): string {
+    return join(this.#directory, "root");
+  }
+
+  async #mount(): Promise<void> {
+    const [upper, work] = ["upper", "work"].map((name) => join(this.#directory, name));
+    for (const path of [upper, work, this.#root]) await mkdir(path ?? "", { recursive: true });
+    const layers = `lowerdir=${baseOf(this.#release)},upperdir=${upper},workdir=${work}`;
+    await this.#cgroup.create();
+    await run("mount", ["-t", "overlay", "overlay", "-o", layers, this.#root]);
+    this.#isMounted = true;
+    // The data gets its own disk, so that a test can fill it.
+    const data = join(this.#root, "var/lib/private");
+    await mkdir(data, { recursive: true, mode: 0o700 });
+    if (!this.#runsContainers)
+      await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
+    else {
+      // The package trivet-kubernetes gives the agent the reserved blocks of ext4.
+      const image = join(this.#directory, "data");
+      await run("mkfs.ext4", ["-q", image, "1G"]);
+      await run("mount", ["-o", "loop", image, data]);
+      await chmod(data, 0o700);
+      // containerd's overlays cannot be on top of another overlay.
+      const [disk, state] = [join(this.#directory, "disk"), join(this.#root, "var/lib/trivet-kubernetes")];
+      for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });
+      await run("mount", ["--bind", disk, state]);
+    }
+    await this.write("etc/machine-id", "");
+    await this.write("etc/hostname", this.name);
+  }
+
+  /** The PID of the container's init process. */
+  async #initOf(machine: ChildProcess | null): Promise<string> {
+    const pid = machine?.pid;
+    const children = await readFile(`/proc/${pid}/task/${pid}/children`, "latin1");
+    const [init = ""] = children.trim().split(" ");
+    if (init === "") throw new Error(`${this.name} is off`);
+    return init;
+  }
+}

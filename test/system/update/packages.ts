@@ -1,0 +1,30 @@
+import { execFileSync } from "node:child_process";
+import { readdirSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { projectPath } from "../../harness/project.ts";
+
+const { version: VERSION } = JSON.parse(readFileSync(projectPath("package.json"), "utf8"));
+
+/** Returns a shell command that replaces a box's verify hook with a copy that has other limits, in seconds. */
+export function shortenVerify(steadyS: number, deadlineS: number): string {
+  return `sed 's/^steady=.*/steady=${steadyS} deadline=${deadlineS}/' /usr/lib/trivet/firmware-hooks/agent-answers |
+    install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/verify/90-agent`;
+}
+
+/** The package that `npm run deb` has built. */
+export function agentPackage(): string {
+  const name = readdirSync(projectPath("dist")).find((each) => /^trivet_.*\.deb$/.test(each));
+  if (name === undefined) throw new Error("npm run deb makes the package");
+  return join(projectPath("dist"), name);
+}
+
+/** Writes the agent's package under another version into `directory`, and returns its file name. `edit` runs in `/usr/lib/trivet`. */
+export function repackAgent(directory: string, version: string, edit = ""): string {
+  const name = `trivet_${version}_all.deb`;
+  const script = `rm -rf tree; dpkg-deb --raw-extract "$1" tree
+    sed -i 's/^Version: .*/Version: ${version}/' tree/DEBIAN/control
+    (cd tree/usr/lib/trivet; sed -i 's/"${VERSION}"/"${version}"/' *.mjs; ${edit})
+    dpkg-deb -Zgzip --build --root-owner-group tree ${name}`;
+  execFileSync("sh", ["-ec", script, "sh", agentPackage()], { cwd: directory });
+  return name;
+}

@@ -1,0 +1,128 @@
+import { randomBytes } from "node:crypto";
+import { readFile } from "node:fs/promises";
+import { basename } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
+import type { StatusResponse } from "../../../agent/services/format-status.ts";
+import type { HeadOffice } from "../../cluster/update/head-office.ts";
+import type { DebianHost } from "../hosts/debian-hosts.ts";
+import { API } from "../hosts/sale-writer.ts";
+import { eventually } from "../kubernetes/shop.ts";
+import { HostClient } from "../network/host-client.ts";
+import { shortenVerify } from "./packages.ts";
+
+export const WAIT_MS = 600_000;
+const POLL_MS = 500;
+const SALE_GAP_MS = 100;
+
+/** One site of Debian hosts with systemd, which is enrolled in the head office's fleet. */
+export class SystemdSite {
+  readonly name: string;
+  readonly hosts: readonly DebianHost[];
+  /** The ids of the acknowledged sales, and why each other sale has failed. */
+  readonly sales = { ids: [] as number[], failures: [] as string[] };
+  readonly #clients: readonly HostClient[];
+  #selling: Promise<void> | null = null;
+  #isSelling = true;
+
+  constructor(name: string, hosts: readonly DebianHost[]) {
+    this.name = name;
+    this.hosts = hosts;
+    this.#clients = hosts.map(({ place }) => new HostClient(place));
+  }
+
+  /** Installs the packages by hand, and resolves once all hosts are members. */
+  async install(office: HeadOffice, packages: readonly string[]): Promise<void> {
+    const files = {
+      "etc/credstore/trivet-key": randomBytes(32).toString("hex"),
+      "etc/credstore/trivet-site": await readFile(await office.enrol(this.name), "utf8"),
+      "root/shop.key.pem": await readFile(office.path("shop.key.pem"), "utf8"),
+      "etc/default/trivet": `TRIVET_CLUSTER=${this.name}\nTRIVET_BOOTSTRAP_EXPECT=${this.hosts.length}\n`,
+    };
+    const install = async (host: DebianHost): Promise<void> => {
+      for (const [path, text] of Object.entries(files)) await host.write(path, text);
+      for (const path of packages) await host.put(path, `root/${basename(path)}`);
+      await sh(host, "apt-get install -y --no-install-recommends /root/*.deb");
+      await sh(host, "install -m 644 /root/shop.key.pem /etc/trivet/artifact-keys");
+      await sh(host, shortenVerify(5, 40));
+    };
+    await Promise.all(this.hosts.map(install));
+    await this.untilAll(
+      "the site has formed",
+      ({ members, fleet }) => members.length === this.hosts.length && fleet?.isLinked === true,
+    );
+  }
+
+  /** Resolves with null if the host's agent does not respond. */
+  async statusOf(host: DebianHost): Promise<StatusResponse | null> {
+    const answer = await this.#clients[this.hosts.indexOf(host)]
+      ?.request(`${API}/status`, { method: "GET", deadlineMs: 5_000 })
+      .catch(() => null);
+    return answer?.status === 200 ? JSON.parse(answer.body) : null;
+  }
+
+  /** Waits until the status of every host meets the condition. */
+  async untilAll(what: string, isMet: (status: StatusResponse) => boolean): Promise<void> {
+    const poll = async (): Promise<true> => {
+      for (const host of this.hosts) {
+        const status = await this.statusOf(host);
+        if (status === null || !isMet(status))
+          throw new Error(
+            `${host.name}: ${JSON.stringify([status?.version, status?.cluster.health, status?.fleet])}`,
+          );
+      }
+      return true;
+    };
+    await eventually(what, poll, WAIT_MS, POLL_MS);
+  }
+
+  /** Waits until the status of some host meets the condition, and resolves with that host. */
+  untilOne(what: string, isMet: (status: StatusResponse) => boolean): Promise<DebianHost> {
+    const poll = async (): Promise<DebianHost | null> => {
+      const statuses = await Promise.all(this.hosts.map((host) => this.statusOf(host)));
+      return this.hosts[statuses.findIndex((status) => status !== null && isMet(status))] ?? null;
+    };
+    return eventually(what, poll, WAIT_MS, POLL_MS / 5);
+  }
+
+  /** Starts a till. Like Trivet's own clients, it moves on to the next box if one is down or unavailable. It never tries a box twice. */
+  async startSelling(): Promise<void> {
+    await sh(this.hosts[0] as DebianHost, "trivet sql 'CREATE TABLE sale (id INTEGER PRIMARY KEY)'");
+    this.#selling = (async () => {
+      for (let id = 1; this.#isSelling; id++) {
+        const faults = await this.#sell(id);
+        if (faults === null) this.sales.ids.push(id);
+        else this.sales.failures.push(faults);
+        await delay(SALE_GAP_MS);
+      }
+    })();
+  }
+
+  async end(): Promise<void> {
+    await this.stopSelling();
+    await Promise.all(this.#clients.map((client) => client.end()));
+  }
+
+  async stopSelling(): Promise<void> {
+    this.#isSelling = false;
+    await this.#selling;
+  }
+
+  /** Resolves with null if the sale was acknowledged. */
+  async #sell(id: number): Promise<string | null> {
+    const body = JSON.stringify([["INSERT INTO sale VALUES (?)", id]]);
+    const faults: string[] = [];
+    for (const client of this.#clients) {
+      const answer = await client
+        .request(`${API}/db/execute`, { method: "POST", body, deadlineMs: 15_000 })
+        .catch((error: Error) => ({ status: 503, body: error.message }));
+      if (answer.status === 200 && !answer.body.includes('"error"')) return null;
+      faults.push(answer.body);
+      if (answer.status !== 503) break;
+    }
+    return faults.join("; ");
+  }
+}
+
+export async function sh(host: DebianHost, script: string): Promise<string> {
+  return (await host.run("sh", "-ec", script)).trim();
+}

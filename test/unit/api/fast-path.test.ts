@@ -1,0 +1,196 @@
+import { subscribe } from "node:diagnostics_channel";
+import { once } from "node:events";
+import { connect, type Socket } from "node:net";
+import t from "tap";
+import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
+import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { SimRandom } from "../../sim/model/sim-random.ts";
+import { readUntil, start, statusOf } from "./api-fixture.ts";
+import { noObjects } from "./no-objects.ts";
+
+const BODY = '["SELECT 1"]';
+const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${BODY.length}\r\n\r\n`;
+const LIVE = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+/** Responds immediately with the statements that it was given. */
+const echo = (asked: unknown): CommandResult => [
+  { kind: "rows", columns: ["asked"], types: ["text"], values: [[JSON.stringify(asked)]] },
+];
+const sql: SqlService = {
+  execute: async (statements) => echo(statements),
+  query: async ({ json }) => echo(json),
+  openSession: async () => 1,
+};
+
+let readByNode = 0;
+subscribe("http.server.request.start", () => readByNode++);
+
+async function open(port: number): Promise<Socket> {
+  const socket = connect({ port, host: "127.0.0.1", noDelay: true }).setEncoding("latin1");
+  await once(socket, "connect");
+  return socket;
+}
+
+async function ask(socket: Socket, text: string): Promise<string> {
+  socket.write(text, "latin1");
+  return (await once(socket, "data"))[0];
+}
+
+t.test("a connection uses the fast path until its first unsupported request", async (t) => {
+  const { port } = await start(t, { sql, clock: new ManualClock() });
+  const socket = await open(port);
+  t.teardown(() => socket.destroy());
+  readByNode = 0;
+  for (const [request, count] of [
+    [HEAD + BODY, 0],
+    [HEAD + BODY, 0],
+    [LIVE, 1],
+    [HEAD + BODY, 2],
+  ] as const)
+    t.strictSame([statusOf(await ask(socket, request)), readByNode], [200, count]);
+});
+
+t.test(
+  "a body may arrive after its headers; if it is late, node:http gets everything received so far",
+  async (t) => {
+    const clock = new ManualClock();
+    const { port } = await start(t, { sql, clock });
+    const [socket, other] = [await open(port), await open(port)];
+    t.teardown(() => [socket, other].map((each) => each.destroy()));
+    for (const isLate of [false, true]) {
+      socket.write(HEAD + BODY.slice(0, 3));
+      // Once this response arrives, the server has read the earlier bytes.
+      await ask(other, LIVE);
+      if (isLate) await clock.advance(1_000);
+      await ask(other, LIVE);
+      t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
+      readByNode = 0;
+      await ask(socket, HEAD + BODY);
+      t.equal(readByNode, Number(isLate));
+    }
+  },
+);
+
+t.test("a pipelined request waits for the response to the previous one", async (t) => {
+  const begun: (() => void)[] = [];
+  const execute: SqlService["execute"] = (...request) =>
+    new Promise((resolve) => begun.push(() => resolve(sql.execute(...request))));
+  const { port } = await start(t, { sql: { ...sql, execute }, clock: new ManualClock() });
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => other.destroy());
+  for (const request of [HEAD + BODY, HEAD.replace("execute", "query") + BODY.replace("1", "2"), LIVE]) {
+    socket.write(request);
+    await ask(other, LIVE);
+    await ask(other, LIVE);
+  }
+  t.equal(socket.readableLength, 0);
+  begun[0]?.();
+  t.match(await readUntil(socket, (text) => text.includes("node ok")), /SELECT 1.*SELECT 2.*node ok/s);
+});
+
+t.test("a pipelined request is not run once its connection is closed", async (t) => {
+  let writes = 0;
+  const execute: SqlService["execute"] = async () => [
+    { kind: "changed", lastInsertId: ++writes, rowsAffected: 1 },
+  ];
+  const object = {
+    kind: "a",
+    namespace: "b",
+    name: "c",
+    uid: "u",
+    revision: 1,
+    createdRevision: 1,
+    body: Buffer.alloc(20_000_000),
+  };
+  const objects = { ...noObjects, get: async () => ({ revision: 1, object }) };
+  const clock = new ManualClock();
+  const { port } = await start(t, { sql: { ...sql, execute }, objects, clock });
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => [socket, other].map((each) => each.destroy()));
+  socket.on("error", () => undefined).write(LIVE.replace("/livez", "/objects/a/b/c"));
+  await once(socket, "readable");
+  socket.write(HEAD + BODY);
+  for (let round = 0; round < 2; round++) await ask(other, LIVE);
+  // Let the client miss the deadline for reading its response.
+  clock.advance(3_600_000);
+  for (let round = 0; round < 2; round++) await ask(other, LIVE);
+  t.equal(writes, 0);
+});
+
+const FIELDS = [
+  ...[
+    "Host: localhost",
+    "Host: evil.example",
+    "Content-Length: 0",
+    "Content-Length: 012",
+    "Content-Length: +12",
+  ],
+  ...["Transfer-Encoding: chunked", "Transfer-Encoding : chunked", "Expect: 100-continue", "Expect: more"],
+  ...[
+    "Connection: close",
+    "Connection: Keep-Alive",
+    "Connection: upgrade",
+    "Upgrade: h2c",
+    "Proxy-Connection: close",
+  ],
+  ...[
+    "Origin: http://evil.example",
+    "Sec-Fetch-Site: cross-site",
+    "Content-Encoding: gzip",
+    "Authorization: Bearer x",
+  ],
+  ...["Constructor: 1", "__proto__: 1", "Empty:", "Folded: a\r\n b", `Long: ${"x".repeat(17_000)}`],
+];
+const TARGETS = [
+  ...[
+    "/db/query",
+    "/db/query?q=SELECT+2",
+    "/db/request?pretty",
+    "/db/execute?timeout=0",
+    "/db/execute#",
+    "/db/execute/",
+  ],
+  ...["/objects/a/b/..", "/objects/a/b/%ff", "/objects/node/b/c", "http://localhost/db/execute"],
+];
+const BYTES = ["", " ", "\t", "\r", "\n", "\r\n", "\0", ":", ",", "0", "9", "%", "\x7f", "\xff"];
+
+function mutate(text: string, random: SimRandom): string {
+  const at = Math.floor(random.float() * text.length);
+  return random.pick([
+    () => text.replace("\r\n", `\r\n${random.pick(FIELDS)}\r\n`),
+    () => text.replace("\r\n\r\n", `\r\n${random.pick(FIELDS)}\r\n\r\n`),
+    () => text.replace("/db/execute", random.pick(TARGETS)),
+    () => text.replace("POST", random.pick(["GET", "PUT", "DELETE", "HEAD", "post"])),
+    () => text.slice(0, at) + random.pick(BYTES) + text.slice(at + random.pick([0, 1])),
+    () => text + random.pick([HEAD + BODY, "\r\n"]),
+  ])();
+}
+
+t.test("both parsers give the same responses to 1,500 mutated requests", async (t) => {
+  const { port } = await start(t, { sql, clock: new ManualClock() });
+  const answerTo = async (request: string, parser: "plain" | "node"): Promise<string> => {
+    const socket = await open(port);
+    if (parser === "node") await ask(socket, LIVE);
+    socket.end(request, "latin1");
+    return (await readUntil(socket, () => false)).replaceAll(/^Date: .*$/gm, "Date");
+  };
+  const random = new SimRandom(22);
+  const plainStatuses = new Set<number>();
+  for (let nth = 0; nth < 1_500; nth++) {
+    let request = HEAD + BODY;
+    for (let changes = 0; changes <= nth % 3; changes++) request = mutate(request, random);
+    readByNode = 0;
+    const answer = await answerTo(request, "plain");
+    const isPlain = readByNode === 0 && answer.includes("keep-alive");
+    if (isPlain) plainStatuses.add(statusOf(answer));
+    const other = await answerTo(request, "node");
+    // If a request has two errors, `node:http` may report either. Garbage may close a connection before a queued request runs.
+    const outcomeOf = (text: string) =>
+      JSON.stringify([statusOf(text) >= 400, text.match(/^\{"results".*?\]\]\}\]\}/m)]);
+    if (isPlain ? answer !== other : outcomeOf(answer) !== outcomeOf(other))
+      t.equal(answer, other, JSON.stringify(request.slice(0, 300)));
+  }
+  for (const status of [200, 400, 403, 405, 415])
+    t.ok(plainStatuses.has(status), `the fast path has responded with ${status}`);
+});

@@ -1,0 +1,8 @@
+import type { ClusterControl } from "../../../agent/core/api/routes/cluster-routes.ts";
+
+function none(): never {
+  throw new Error("this test has no cluster to change");
+}
+
+/** A stub for tests that do not change the membership. */
+export const noControl: ClusterControl = { leave: none, lead: none, remove: none, recover: none, keys: null };

@@ -1,0 +1,156 @@
+import { IncomingMessage, ServerResponse } from "node:http";
+import { Socket } from "node:net";
+import { t } from "tap";
+import { parseRequestTarget } from "../../../agent/core/api/http/api-request.ts";
+import { QueryString } from "../../../agent/core/api/http/query-string.ts";
+import { Router } from "../../../agent/core/api/http/router.ts";
+import { Services } from "../../../agent/core/membership/view/service.ts";
+import { AccessTokens, ROLES } from "../../../agent/core/security/access-tokens.ts";
+import { systemClock as clock } from "../../../agent/platform/clock.ts";
+import { systemRandom as random } from "../../../agent/platform/random.ts";
+import { ClusterStream } from "../../../agent/services/cluster-stream.ts";
+import { FleetService } from "../../../agent/services/fleet/site/fleet-service.ts";
+import { scopeFor } from "../../harness/test-scope.ts";
+import { until } from "../../harness/until.ts";
+import { NO_UPDATES } from "../fleet/sample-release.ts";
+import { ServiceTrio } from "../replica/service-trio.ts";
+import { start, statusOf, talk } from "./api-fixture.ts";
+import { noDatabase } from "./no-database.ts";
+import { sampleObserver } from "./sample-observer.ts";
+import { sampleStatus } from "./sample-status.ts";
+
+const DEADLINE_MS = 30_000;
+
+/** Every route and method, grouped by who may use it. Add new routes here. */
+const ROUTES = {
+  anyone: ["GET /livez", "GET /readyz"],
+  monitor: [
+    ...["GET /status", "GET /nodes", "GET /leader", "GET /score", "GET /metrics", "GET /overview", "GET /"],
+    "GET /fleet",
+  ],
+  reader: [
+    ...["GET /db/query", "POST /db/query", "GET /db/backup", "GET /stream"],
+    ...["GET /objects", "GET /objects/a", "GET /objects/a/b", "GET /objects/a/b/c"],
+  ],
+  writer: [
+    ...["POST /db/execute", "POST /db/request", "POST /db/session", "POST /db/add"],
+    ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c", "POST /stream/capture", "POST /stream/resend"],
+  ],
+  admin: [
+    ...["POST /db/load", "POST /boot", "GET /settings", "POST /fleet/join"],
+    ...[
+      "POST /cluster/leave",
+      "POST /cluster/lead",
+      "POST /cluster/remove",
+      "POST /cluster/recover",
+      "POST /cluster/key/rotate",
+    ],
+    ...["GET /cluster/tokens", "POST /cluster/tokens", "DELETE /cluster/tokens/a"],
+    ...["GET /cluster/access", "POST /cluster/access", "DELETE /cluster/access/a"],
+  ],
+} as const;
+const ALL_ROLES = ["anyone", ...ROLES] as const;
+
+t.test("a route is open only to clients with the required role", async (t) => {
+  const { objects } = (await ServiceTrio.start(t)).get(0);
+  const logger = { log: () => undefined };
+  const scope = scopeFor(t, clock);
+  const access = new AccessTokens({ objects, clusterId: () => "one", scope, logger });
+  const fleet = new FleetService({
+    scope,
+    objects,
+    clusterId: () => "one",
+    nodeName: "n1",
+    apply: async () => [],
+    updates: NO_UPDATES,
+    stream: noDatabase.stream,
+    inspect: async () => ({ node: "n1", isOk: true, text: "" }),
+    backupMs: () => 0,
+    appDirectory: null,
+    siteFile: null,
+    bus: { peers: () => new Map() },
+    names: () => new Map(),
+    serviceProblems: () => [],
+    clock,
+    random,
+    logger,
+  });
+  const services = new Services();
+  services.add("fleet", fleet);
+  const settings = { capture: null, streamLimitBytes: 0 };
+  services.add("stream", new ClusterStream({ ...noDatabase, scope, logger, settings, status: sampleStatus }));
+  const parts = { access, objects, services, observer: sampleObserver(), loopbackRole: "anyone" } as const;
+  const { url, port } = await start(t, parts);
+  const tokens = await Promise.all(
+    ROLES.map(async (role) => [role, await access.create(role, role)] as const),
+  );
+  const proofs = new Map<string, string>(tokens);
+  const ask = async (route: string, role: string): Promise<{ status: number; text: string }> => {
+    const [method = "", path = ""] = route.split(" ");
+    const token = proofs.get(role);
+    const headers = token === undefined ? {} : { authorization: `Bearer ${token}` };
+    const response = await fetch(`${url}${path}`, { method, headers });
+    return { status: response.status, text: await response.text() };
+  };
+  await until("the tokens are known", DEADLINE_MS, async () =>
+    (await ask("GET /status", "admin")).status === 200 ? true : null,
+  );
+
+  for (const [height, needed] of ALL_ROLES.entries()) {
+    for (const route of ROUTES[needed]) {
+      for (const [nth, role] of ALL_ROLES.entries()) {
+        const { status } = await ask(route, role);
+        const wanted = role === "anyone" ? 401 : 403;
+        if (nth < height) t.equal(status, wanted, `${route} is not for ${role}`);
+        else t.notOk([401, 403].includes(status), `${route} is for ${role}`);
+      }
+    }
+  }
+
+  const open = await start(t, { ...parts, loopbackRole: "writer" });
+  for (const [needed, routes] of Object.entries(ROUTES)) {
+    for (const route of routes) {
+      const [method = "", path = ""] = route.split(" ");
+      const { status } = await fetch(`${open.url}${path}`, { method });
+      t.equal(status === 403, needed === "admin", `${route} on the port without a token`);
+    }
+  }
+
+  for (const kind of ["access", "cluster", "token"]) {
+    for (const path of [kind, `${kind}/-`, `${kind}/-/reader`, `${kind}?watch`]) {
+      const route = `GET /objects/${path}`;
+      t.equal((await ask(route, "writer")).status, 403, `${route} is for admins`);
+    }
+  }
+  t.match(await ask("GET /objects/access", "admin"), { status: 200, text: /"name":"writer"/ });
+
+  const upload =
+    "POST /db/load HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
+  const refused = await talk(port, upload, (received) => received.includes("}"));
+  t.equal(statusOf(refused), 401, "an unauthorized client is not asked to upload its file");
+
+  t.match(await ask("GET /nothing", "anyone"), { status: 401 });
+  const { text } = await ask("GET /nothing", "reader");
+  const listed = /Available paths: (.*)\./.exec(text)?.[1]?.split(", ") ?? [];
+  const known = Object.values(ROUTES).flatMap((routes) => routes.map((route) => route.replace(/^\w+ /, "")));
+  const paths = known.map((path) => path.replace(/\/a\b.*/, ""));
+  t.same(new Set(listed), new Set(paths), "no route is missing here");
+});
+
+t.test("Router denies a method that has no role", async (t) => {
+  const router = new Router();
+  router.route("/new", {}, () => {
+    throw new Error("it was reached");
+  });
+  const incoming = Object.assign(new IncomingMessage(new Socket()), { method: "GET" });
+  const target = parseRequestTarget("/new");
+  const request = {
+    incoming,
+    outgoing: new ServerResponse(incoming),
+    target,
+    parameters: new QueryString(""),
+    listener: "loopback",
+    admit: () => undefined,
+  } as const;
+  t.match(await router.dispatch(request), { status: 405 });
+});

@@ -1,0 +1,107 @@
+import { t } from "tap";
+import { ClockWatch } from "../../../agent/core/membership/lifecycle/clock-watch.ts";
+import type { Clock } from "../../../agent/platform/clock.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { MemoryNetwork } from "../replica/memory-network.ts";
+
+const HOUR_MS = 3_600_000;
+
+/** Nodes whose wall clocks are ahead by configurable amounts. */
+class Clocks {
+  readonly #time = new ManualClock();
+  readonly network = new MemoryNetwork(this.#time);
+  readonly aheadMs: number[];
+  readonly watches: readonly ClockWatch[];
+  readonly said: string[] = [];
+
+  constructor(...aheadMs: number[]) {
+    this.aheadMs = aheadMs;
+    const ids = aheadMs.map((_, nth) => `${nth}`);
+    this.watches = ids.map((nodeId, nth) => {
+      const clock: Clock = {
+        nowMs: () => this.#time.nowMs() + 1_000 * nth,
+        wallMs: () => 1_000 * HOUR_MS + this.#time.nowMs() + (this.aheadMs[nth] ?? 0),
+        setTimer: (delayMs, callback) => this.#time.setTimer(delayMs, callback),
+        defer: (callback) => this.#time.defer(callback),
+      };
+      const others = (): readonly string[] => ids.filter((id) => id !== nodeId);
+      const logger = { log: (_: string, text: string) => this.said.push(`${nodeId}: ${text}`) };
+      return new ClockWatch({
+        bus: this.network.transportOf(nodeId),
+        nodeId,
+        others,
+        scope: testScope(clock),
+        clock,
+        logger,
+      });
+    });
+  }
+
+  /** How far each thinks that its own clock is off, in minutes. */
+  get off(): readonly number[] {
+    return this.watches.map((watch) => Math.round(watch.offMs() / 60_000));
+  }
+
+  async pass(ms: number): Promise<void> {
+    for (let passed = 0; passed < ms; passed += 1_000) {
+      this.#time.advance(1_000);
+      for (let turn = 0; turn < 5; turn++) await new Promise((resolve) => setImmediate(resolve));
+    }
+  }
+}
+
+t.test("ClockWatch identifies a wrong clock once most other nodes agree on a different time", async (t) => {
+  const clocks = new Clocks(0, 2_000, 0);
+  await clocks.pass(10_000);
+  t.strictSame(clocks.off, [0, 0, 0]);
+  clocks.aheadMs[2] = 10 * HOUR_MS;
+  t.strictSame(clocks.off, [0, 0, 0], "it asks the others first, because their clocks may have been set too");
+  await clocks.pass(3_000);
+  t.strictSame(clocks.off, [0, 0, 600]);
+  await clocks.pass(70_000);
+  t.strictSame(clocks.off, [0, 0, 600]);
+  t.not(clocks.watches[0]?.offMs("2"), 0, "and the others know it, too");
+  t.equal(clocks.watches[0]?.offMs("1"), 0);
+  clocks.aheadMs[2] = -600_000;
+  t.strictSame(clocks.off, [0, 0, 0]);
+  await clocks.pass(3_000);
+  t.strictSame(clocks.off, [0, 0, -10]);
+  clocks.aheadMs[2] = 0;
+  await clocks.pass(10_000);
+  t.strictSame(clocks.off, [0, 0, 0]);
+  t.match(clocks.said, [/^2: Clock skew/, /^2: This node's clock is back in sync/]);
+});
+
+t.test("ClockWatch retries soon if a response is lost", async (t) => {
+  const clocks = new Clocks(0, 0, 10 * HOUR_MS);
+  for (const id of ["0", "1"]) clocks.network.cut(id, "2");
+  await clocks.pass(4_000);
+  t.strictSame(clocks.off, [0, 0, 0]);
+  clocks.network.heal();
+  await clocks.pass(10_000);
+  t.strictSame(clocks.off, [0, 0, 600]);
+});
+
+t.test("ClockWatch blames no node if all clocks are set together", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(10_000);
+  clocks.aheadMs.fill(500_000 * HOUR_MS);
+  for (let second = 0; second < 70; second++) {
+    t.strictSame(clocks.off, [0, 0, 0]);
+    await clocks.pass(1_000);
+  }
+});
+
+t.test(
+  "ClockWatch blames no node without a majority, and reports how far apart the clocks are",
+  async (t) => {
+    for (const aheadMs of [[0], [0, HOUR_MS], [0, HOUR_MS, 2 * HOUR_MS], [0, 0, HOUR_MS, HOUR_MS]]) {
+      const clocks = new Clocks(...aheadMs);
+      await clocks.pass(10_000);
+      t.ok(clocks.off.every((minutes) => minutes === 0));
+      const apart = Math.max(...aheadMs);
+      t.ok(clocks.watches.every(({ apartMs }) => Math.abs(apartMs - apart) < 5_000));
+    }
+  },
+);

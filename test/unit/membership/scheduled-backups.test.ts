@@ -1,0 +1,146 @@
+import { readdir, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import t, { type Test } from "tap";
+import { MetricsText } from "../../../agent/platform/metrics-text.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { scopeFor } from "../../harness/test-scope.ts";
+import { until } from "../../harness/until.ts";
+
+const HOUR_S = 3_600;
+const HOUR_MS = 3_600_000;
+
+/** A node whose backups contain `content`, or fail if that is null. */
+async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
+  const node = { content: "data" as string | null, log: [] as string[] };
+  const scope = scopeFor(t, clock);
+  const backups = new ScheduledBackups({
+    scope,
+    database: {
+      async backUp(path) {
+        await writeFile(path, node.content ?? "half of it").catch((error: unknown) => {
+          // Throw the same error as the store.
+          throw new TrivetError("backup-failed", String(error));
+        });
+        if (node.content === null) throw new Error("the disk is tired");
+      },
+    },
+    ...{ directory, clock, prefix: "shop-n1", schedule: { backupIntervalS: HOUR_S, backupKeep: keep } },
+    logger: { log: (_level, message) => node.log.push(message) },
+  });
+  return { node, backups, scope };
+}
+
+const asleep = (clock: ManualClock): Promise<true> =>
+  until("it waits for the next one", 5_000, async () => (clock.timers > 0 ? true : null));
+
+t.test("ScheduledBackups makes a backup whenever one is due, and keeps the newest", async (t) => {
+  const clock = new ManualClock();
+  const directory = join(t.testdir(), "new");
+  const { scope } = await start(t, clock, directory);
+  await asleep(clock);
+  await writeFile(join(directory, "shop-n2-19700101T000000Z.db"), "of another node");
+  for (const names of [
+    ["19700101T000000Z", "19700101T010000Z"],
+    ["19700101T010000Z", "19700101T020000Z"],
+  ]) {
+    clock.advance(HOUR_MS);
+    await asleep(clock);
+    const expected = [...names.map((stamp) => `shop-n1-${stamp}.db`), "shop-n2-19700101T000000Z.db"];
+    t.strictSame((await readdir(directory)).sort(), expected);
+  }
+  await scope.close();
+  t.equal(clock.timers, 0);
+});
+
+t.test("ScheduledBackups continues the schedule of an earlier process", async (t) => {
+  const clock = new ManualClock();
+  clock.jump(HOUR_MS);
+  const directory = t.testdir({
+    "shop-n1-19700101T003000Z.db": "half an hour old",
+    "shop-n1-19700101T004500Z.db.part": "cut off",
+    "shop-n1-19710101T000000Z.db": "made while the clock was wrong",
+  });
+  const { backups } = await start(t, clock, directory);
+  await asleep(clock);
+  t.strictSame(await readdir(directory), ["shop-n1-19700101T003000Z.db", "shop-n1-19710101T000000Z.db"]);
+  t.equal(backups.report.newestMs, HOUR_MS / 2);
+  t.equal(clock.nextTimerMs, HOUR_MS / 2);
+  clock.advance(HOUR_MS / 2);
+  await asleep(clock);
+  const left = ["shop-n1-19700101T003000Z.db", "shop-n1-19700101T013000Z.db"];
+  t.strictSame(await readdir(directory), left, "the one with the wrong date goes first");
+});
+
+t.test("ScheduledBackups retries after a failure, and removes no old backup", async (t) => {
+  const clock = new ManualClock();
+  const directory = t.testdir({ "shop-n1-19700101T000000Z.db": "old" });
+  const { node, backups } = await start(t, clock, directory, 1);
+  await asleep(clock);
+  node.content = null;
+  clock.advance(HOUR_MS);
+  await asleep(clock);
+  t.match(node.log, [/Backup failed/]);
+  const fault = /latest backup is .*19700101T000000Z\.db\. the disk is tired/;
+  t.match(backups.report, { newestMs: 0, failures: 1, fault });
+  t.match(backups.conditions(), [{ code: "backup-failed", text: fault }]);
+  t.ok((await readdir(directory)).includes("shop-n1-19700101T000000Z.db"));
+  node.content = "data";
+  clock.advance(HOUR_MS / 12);
+  await asleep(clock);
+  const left = (await readdir(directory)).filter((name) => name.endsWith(".db"));
+  t.strictSame(left, ["shop-n1-19700101T010500Z.db"]);
+  t.strictSame(backups.report, { newestMs: HOUR_MS + HOUR_MS / 12, failures: 1, fault: null });
+  t.strictSame(backups.conditions(), []);
+  const metrics = new MetricsText();
+  backups.metrics(metrics);
+  t.match(metrics.toString(), /^trivet_backup_last_success_timestamp_seconds 3900$/m);
+  t.match(metrics.toString(), /^trivet_backup_failures_total 1$/m);
+});
+
+t.test("ScheduledBackups checks the clock hourly, and reports no age if the node has no data", async (t) => {
+  const clock = new ManualClock();
+  clock.jump(9 * HOUR_MS);
+  const backups = new ScheduledBackups({
+    scope: scopeFor(t, clock),
+    database: { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) },
+    ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
+    ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
+  });
+  await asleep(clock);
+  t.equal(clock.nextTimerMs, HOUR_MS, "the clock may be set to the next day at any time");
+  t.equal(backups.report.newestMs, 0);
+  clock.jump(15 * HOUR_MS);
+  clock.advance(0);
+  await asleep(clock);
+  t.strictSame(backups.report, { newestMs: null, failures: 0, fault: null });
+});
+
+t.test("ScheduledBackups detects a hung disk, and reports no fault if the node has no data", async (t) => {
+  const clock = new ManualClock();
+  const directory = t.testdir();
+  const start = (backUp: () => Promise<void>) => {
+    const backups = new ScheduledBackups({
+      scope: scopeFor(t, clock),
+      ...{
+        database: { backUp },
+        directory,
+        clock,
+        prefix: "n",
+        schedule: { backupIntervalS: HOUR_S, backupKeep: 1 },
+      },
+      logger: { log: () => undefined },
+    });
+    return backups;
+  };
+  const hanging = start(() => new Promise(() => undefined));
+  t.equal(hanging.report.fault, null);
+  clock.advance(2 * HOUR_MS + 1);
+  t.match(hanging.report.fault, /disk is not responding/);
+  const spare = start(() => Promise.reject(new TrivetError("not-serving", "It has no data.")));
+  await asleep(clock);
+  clock.advance(3 * HOUR_MS);
+  await asleep(clock);
+  t.strictSame(spare.report, { newestMs: null, failures: 0, fault: null });
+});

@@ -1,0 +1,560 @@
+import { t } from "tap";
+import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
+import type { Damage } from "../../../agent/core/membership/data/open-storage.ts";
+import { type ConditionCode, findConditions } from "../../../agent/core/membership/view/conditions.ts";
+import { describeHealth } from "../../../agent/core/membership/view/health.ts";
+import { announcedFormat, buildPresence } from "../../../agent/core/membership/view/presence.ts";
+import { buildStatus, type StatusInput } from "../../../agent/core/membership/view/status.ts";
+import type { ReplicaStatus } from "../../../agent/core/replica/member/replica-status.ts";
+import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
+import { SQL_MEMORY_BYTES } from "../../../agent/core/replica/proposal.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { formatStatus } from "../../../agent/services/format-status.ts";
+
+const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
+const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
+const [a = "", b = "", c = ""] = voters;
+
+function peer(nodeId: string, memberId: string, options: { readonly up?: boolean } = {}): [string, Peer] {
+  const raft = { term: 1, leader: A };
+  const known = { version: "1", clusterId: "one", broker: null, role: "voter", raft };
+  const presence = { ...known, name: `name-${nodeId[0]}`, memberId, api: `http://${nodeId[0]}` };
+  return [nodeId, { nodeId, epoch: 1, presence, up: options.up ?? true, suspect: false }];
+}
+
+function input(peers: readonly [string, Peer][]): StatusInput {
+  return {
+    node: { version: "1", name: "name-a", api: "http://a", https: null, etcd: null, broker: null },
+    identity: { id: A, memberId: a },
+    uptimeMs: 1,
+    clusterName: "shop",
+    clusterId: "one",
+    expect: 3,
+    size: 0,
+    conditions: [],
+    keys: null,
+    replica: {
+      ...{
+        memberId: a,
+        role: "leader",
+        term: 1,
+        leader: a,
+        firstIndex: 1,
+        lastIndex: 9,
+        logBytes: 900,
+        commitIndex: 9,
+        appliedIndex: 9,
+        stalledMs: 0,
+        hungMs: 0,
+        lagMs: 0,
+      },
+      ...{
+        voters,
+        outgoing: [],
+        learners: [],
+        snapshot: null,
+        replicaFault: null,
+        snapshotLackBytes: 0,
+        replicaDamage: null,
+        entryWait: null,
+      },
+      timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
+      peers: [
+        {
+          member: b,
+          match: 9,
+          next: 10,
+          state: "replicate",
+          isActive: true,
+          isResting: false,
+          rttMs: 0.3456,
+        },
+        { member: c, match: 2, next: 3, state: "snapshot", isActive: true, isResting: false, rttMs: null },
+      ],
+    },
+    peers: new Map(peers),
+    awayMs: () => null,
+    decision: [],
+    names: new Map(),
+    links: [],
+    keyMismatches: [],
+  };
+}
+
+t.test("buildStatus() counts the reachable voters", async (t) => {
+  const { cluster, members, raft } = buildStatus(input([peer(B, b), peer(C, c)]));
+  t.match(cluster, { health: "HA: yes, 3 of 3 voters, tolerates 1 more failure", failuresTolerated: 1 });
+  t.strictSame(
+    members.map(({ name, reachable }) => [name, reachable]),
+    [
+      ["name-a", true],
+      ["name-b", true],
+      ["name-c", true],
+    ],
+  );
+  t.strictSame(raft.leader, { nodeId: A, name: "name-a", api: "http://a" });
+});
+
+t.test("buildStatus() reports the leader's view of the other logs, and an incoming snapshot", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
+  if (replica === null) throw new Error("a replica");
+  const position = { index: 7, term: 1 };
+  const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
+  const { members, raft } = buildStatus({
+    ...rest,
+    replica: { ...replica, snapshot, replicaFault: "empty" },
+  });
+  t.strictSame(
+    members.map(({ replication }) => replication),
+    [
+      null,
+      { matchIndex: 9, state: "replicate", isActive: true, isResting: false, rttMs: 0.3 },
+      { matchIndex: 2, state: "snapshot", isActive: true, isResting: false, rttMs: null },
+    ],
+  );
+  t.match(raft, {
+    firstIndex: 1,
+    logBytes: 900,
+    heartbeatMs: 150,
+    electionTimeoutMs: 900,
+    replicaFault: "empty",
+  });
+  t.strictSame(raft.snapshot, { from: B, index: 7, receivedBytes: 10, totalBytes: 40 });
+});
+
+t.test("buildStatus() does not count a node that came back as a new member: its vote is lost", async (t) => {
+  const { cluster } = buildStatus(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
+  t.match(cluster, {
+    votersReachable: 2,
+    failuresTolerated: 0,
+    health: /^degraded: 2 of 3 voters/,
+    problems: ["name-c is unreachable"],
+  });
+});
+
+t.test("buildStatus() counts both sets while the voters are being changed", async (t) => {
+  const D = "d".repeat(32);
+  const d = memberIdOf(D, "00000001");
+  const { replica, ...rest } = input([peer(B, b), peer(C, c, { up: false }), peer(D, d, { up: false })]);
+  if (replica === null) throw new Error("a replica");
+  const joint = buildStatus({ ...rest, replica: { ...replica, voters: [a, b], outgoing: [a, c, d] } });
+  t.strictSame(
+    joint.members.map(({ nodeId, role }) => [nodeId[0], role]),
+    [
+      ["a", "voter"],
+      ["b", "incoming"],
+      ["c", "outgoing"],
+      ["d", "outgoing"],
+    ],
+  );
+  const { extra } = buildPresence(joint, []);
+  t.strictSame(
+    extra,
+    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
+    "the leader announces the new set of voters",
+  );
+  t.match(joint.cluster, {
+    ...{ voters: 3, votersReachable: 1, failuresTolerated: -1 },
+    health: "no quorum: 1 of 3 voters; a membership change is in progress",
+    problems: ["name-c and name-d are unreachable", /trivet recover/],
+  });
+});
+
+t.test("buildStatus() says what is missing without a quorum, and before there is a cluster", async (t) => {
+  const alone = buildStatus(input([peer(B, b, { up: false })]));
+  t.match(alone.cluster, {
+    failuresTolerated: -1,
+    health: /^no quorum: 1 of 3 voters$/,
+    problems: ["name-b and cccccccc are unreachable"],
+  });
+  const restarted = { ...input([]), uptimeMs: 40_000, names: new Map([[B, "shop-2"]]) };
+  t.match(
+    describeHealth(buildStatus(restarted).cluster),
+    /^no quorum: 1 of 3 voters\. shop-2 and cccccccc are unreachable \(for 40 s\)/,
+    "a node that has not been seen since startup is still shown by name",
+  );
+  const [, other] = peer(B, b);
+  const newcomer: Peer = { ...other, presence: other.presence && { ...other.presence, clusterId: null } };
+  const waiting = { ...input([[B, newcomer]]), clusterId: null, replica: null };
+  t.match(buildStatus(waiting), {
+    raft: { role: "waiting", leader: null },
+    cluster: { health: /^waiting: too few nodes .*\(2 of 3 are up\)/ },
+  });
+  const enough = { ...waiting, expect: 2 };
+  t.match(buildStatus(enough).cluster.health, /^waiting: this node will create a cluster unless/);
+  const second = { ...enough, identity: { id: C, memberId: c } };
+  t.match(buildStatus(second).cluster.health, /^waiting: name-b will create the cluster/);
+  const met = buildStatus({ ...waiting, peers: new Map([peer(B, b)]), expect: 1 });
+  t.match(met.cluster.health, /^waiting: a cluster was found/);
+});
+
+t.test("buildStatus() does not count a voter that could not take over", async (t) => {
+  const reported = (...conditions: string[]): string => {
+    const [, other] = peer(B, b);
+    const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { conditions } } };
+    return describeHealth(buildStatus(input([[B, sick], peer(C, c)])).cluster);
+  };
+  t.match(reported("behind"), /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\.$/);
+  t.match(reported("log-full"), /^degraded: .* no failure\. name-b cannot append to its log\.$/);
+  t.match(reported("disk-low"), /^HA: yes, 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/);
+  const own = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: [{ code: "stuck", text: "it is" }],
+  });
+  t.match(own.cluster, { failuresTolerated: 0, health: /^degraded: /, problems: ["it is"] });
+  const full = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: [{ code: "disk-low", text: "so" }],
+  });
+  t.match(full.cluster.health, /^no writes: 3 of 3 voters, the leader is low on disk space$/);
+});
+
+t.test("findConditions() says what keeps a member from following", async (t) => {
+  const { replica } = input([]);
+  if (replica === null) throw new Error("a replica");
+  const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
+  const conditions = (change: Partial<ReplicaStatus>) =>
+    findConditions({
+      duplicate: null,
+      damage: null,
+      isRejoining: false,
+      disk,
+      replica: { ...replica, ...change },
+    });
+  t.strictSame(conditions({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
+  t.match(conditions({ stalledMs: 61_000, hungMs: 61_000 }), [
+    { code: "stuck", text: /stuck at log entry 9 for 61 s/ },
+  ]);
+  t.match(conditions({ stalledMs: 61_000 }), [{ code: "behind", text: /applying one large write for 61 s/ }]);
+  t.strictSame(conditions({ lagMs: 300 }), [], "normal under load");
+  t.match(conditions({ lagMs: 30_000, appliedIndex: 2 }), [
+    { code: "behind", text: /catching up: .* entry 2\./ },
+  ]);
+  t.match(conditions({ entryWait: { ms: 12_000, reason: "No room." } }), [
+    { code: "log-full", text: /for 12 s\. No room\./ },
+  ]);
+  const position = { index: 7, term: 1 };
+  const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
+  t.match(conditions({ snapshot }), [{ code: "behind" }]);
+  t.match(
+    conditions({ snapshot, replicaFault: "empty" }),
+    [{ code: "incomplete" }],
+    "the snapshot condition already covers it",
+  );
+});
+
+t.test("findConditions() reports a wrong clock, which does not stop a node from taking over", async (t) => {
+  const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
+  const reported = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
+    findConditions({
+      ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
+      time: { offMs, apartMs, steppedBackMs },
+    });
+  t.strictSame(reported(0), []);
+  t.match(reported(-7_200_000), [
+    {
+      code: "clock-off",
+      text: /clock is 2 h behind most other nodes, so this node avoids becoming the leader/,
+    },
+  ]);
+  t.match(reported(600_000, 3_600_000), [
+    { text: /10 min ahead of/ },
+    { code: "time-back", text: /1 h ahead/ },
+  ]);
+  t.match(reported(0, 0, 3_600_000), [{ code: "clocks-apart", text: /are 1 h apart, and it is unclear/ }]);
+  const { cluster, unready } = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: reported(600_000),
+  });
+  t.match(cluster, {
+    health: /^HA: yes, 3 of 3 voters, tolerates 1 more failure$/,
+    problems: [/^This node's clock/],
+  });
+  t.equal(unready.leader, null);
+});
+
+t.test("buildStatus() names nodes that are unreachable because their cluster key differs", async (t) => {
+  const keyMismatches = ["1", "2", "3", "4", "5"].map((digit) => {
+    return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
+  });
+  const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches }).cluster;
+  t.match(health, /^HA: yes/);
+  t.match(problems, [
+    /11111111, 22222222, 33333333 and 1 more: .* another cluster key/,
+    /55555555: .* not encrypted/,
+  ]);
+});
+
+t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
+  const { replica, ...rest } = input([]);
+  if (replica === null) throw new Error("a replica");
+  const keyMismatches = [{ nodeId: B, fault: "wrong-key" }] as const;
+  const keys = { inUse: 1, isChanging: false, lacking: [] };
+  const outcast = buildStatus({
+    ...rest,
+    keys,
+    keyMismatches,
+    replica: { ...replica, leader: null, peers: null },
+  });
+  t.match(
+    describeHealth(outcast.cluster),
+    /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
+  );
+  t.notMatch(
+    describeHealth(outcast.cluster),
+    /recover/,
+    "the cluster is healthy, so there is nothing to recover",
+  );
+  const alone = { ...replica, voters: [a] };
+  const apart = describeHealth(buildStatus({ ...rest, keys, keyMismatches, replica: alone }).cluster);
+  t.match(
+    apart,
+    /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
+  );
+  const lost = { ...replica, leader: null, peers: null };
+  const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
+  const stranded = describeHealth(
+    buildStatus({ ...rest, keys, keyMismatches: strangers, replica: lost }).cluster,
+  );
+  t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
+  const keyless = describeHealth(buildStatus({ ...rest, replica: alone }).cluster);
+  t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
+  t.strictSame(buildStatus({ ...rest, keys, replica: alone }).cluster.problems, []);
+});
+
+t.test("buildStatus() reports a stuck database, and another cluster with the same name", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
+  if (replica === null) throw new Error("a replica");
+  t.ok(buildStatus({ ...rest, replica: { ...replica, stalledMs: 61_000, hungMs: 61_000 } }).raft.isStuck);
+  t.notOk(
+    buildStatus({ ...rest, replica: { ...replica, stalledMs: 61_000 } }).raft.isStuck,
+    "slow is not stuck",
+  );
+  const apart = buildStatus({ ...rest, clusterId: "two", replica });
+  t.match(
+    describeHealth(apart.cluster),
+    /name-b is in another cluster with the same name\. name-c is in another/,
+  );
+});
+
+t.test("buildStatus() reports the problems of this node and of others", async (t) => {
+  const [, other] = peer(B, b);
+  const extra = { conditions: ["disk-low", "from-a-later-version", 7] };
+  const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra } };
+  const gone: Peer = { ...sick, up: false };
+  const conditions = [{ code: "damaged", text: "a bit flipped" }] as const;
+  const status = buildStatus({ ...input([[B, sick], peer(C, c)]), conditions });
+  t.strictSame(status.node.conditions, ["a bit flipped"]);
+  t.strictSame(status.cluster.problems, ["a bit flipped", "name-b is low on disk space."]);
+  t.notMatch(
+    buildStatus(input([[B, gone], peer(C, c)])).cluster.problems.join(),
+    /disk/,
+    "the earlier problems of a node that is down are not shown",
+  );
+  const alone = buildStatus({ ...input([]), replica: null, conditions });
+  t.match(alone.cluster.health, /^damaged: .* out of service/);
+});
+
+t.test("findConditions() reports damaged databases once, whichever part detected them", async (t) => {
+  const disk = { state: "ok", freeBytes: 1, watermarkBytes: 0 } as const;
+  const error = new TrivetError("store-damaged", "a bit flipped");
+  const { replica } = input([]);
+  if (replica === null) throw new Error("a replica");
+  const codesOf = (damage: Damage | null) =>
+    findConditions({
+      duplicate: null,
+      damage,
+      isRejoining: false,
+      disk,
+      replica: { ...replica, replicaFault: "damaged" },
+    }).map(({ code }) => code);
+  t.strictSame(codesOf({ error, waitsFor: "the leader" }), ["damaged"]);
+  t.strictSame(codesOf(null), ["damaged"]);
+});
+
+t.test("a damaged page that the others cannot repair now is reported, with advice", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c, { up: false })]);
+  if (replica === null) throw new Error("a replica");
+  const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
+  const replicaDamage = "app.db: page 4 of 9 is not what was written";
+  const damaged = { ...replica, replicaDamage };
+  const conditions = findConditions({
+    duplicate: null,
+    damage: null,
+    isRejoining: false,
+    disk,
+    replica: damaged,
+  });
+  t.match(conditions, [
+    { code: "page-damaged", text: /app\.db: page 4 .* keeps serving .*Bring back the missing nodes/ },
+  ]);
+  const status = buildStatus({ ...rest, replica: damaged, conditions });
+  t.equal(status.raft.replicaDamage, replicaDamage);
+  t.match(status.node.conditions, [/page 4/]);
+  t.match(formatStatus(status), [
+    /^degraded/,
+    /^- name-c is unreachable/,
+    /^- Corrupt page on this node \(app\.db: page 4/,
+  ]);
+  const { peers } = input([peer(B, b), peer(C, c)]);
+  const tolerated = (own: typeof conditions) =>
+    buildStatus({ ...rest, peers, replica: damaged, conditions: own }).cluster.failuresTolerated;
+  t.strictSame(
+    [tolerated([]), tolerated(conditions)],
+    [1, 0],
+    "one more failure may leave no intact replica",
+  );
+  const fetching = { ...damaged, replicaFault: "doubtful" } as const;
+  t.match(findConditions({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
+    { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
+  ]);
+});
+
+t.test("buildPresence() does not announce a damaged member", async (t) => {
+  const status = buildStatus(input([]));
+  t.equal(buildPresence(status, []).memberId, a);
+  const { extra } = buildPresence(status, []);
+  t.strictSame(
+    extra,
+    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
+    "a leader announces the members",
+  );
+  const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
+  const reported = buildPresence(status, [{ code: "damaged", text: "" }], absent);
+  t.match(reported, { memberId: null, clusterId: "one", extra: { conditions: ["damaged"] } });
+  const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
+  t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
+  t.ok(announcedFormat(low));
+  t.notOk(announcedFormat(null), "a node that was never seen has none");
+});
+
+t.test("buildStatus() reports the state of a new member before it knows the membership", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
+  if (replica === null) throw new Error("a replica");
+  const assessHealth = (change: Partial<ReplicaStatus>) =>
+    buildStatus({ ...rest, replica: { ...replica, role: "learner", leader: b, ...change } }).cluster;
+  const nobody = { voters: [], appliedIndex: 0 };
+  t.match(assessHealth(nobody).health, /^waiting: this node is downloading the data/);
+  t.match(assessHealth({ ...nobody, leader: null }).health, /^waiting: .* has not reached a leader yet$/);
+  // The log starts with an old configuration, whose members have all been replaced since.
+  const old = [A, B, C].map((nodeId) => memberIdOf(nodeId, "99999999"));
+  t.match(assessHealth({ voters: old }), { voters: 0, health: /^waiting: this node is downloading/ });
+  t.match(assessHealth({}).health, /^HA: yes/);
+});
+
+t.test("buildStatus() reports that no broker is reachable if this node runs none", async (t) => {
+  const { node, ...rest } = input([peer(B, b, { up: false }), peer(C, c, { up: false })]);
+  const links = [1, 2].map((port) => ({
+    url: `mqtt://site:${port}`,
+    nodeId: null,
+    up: false,
+    reason: "refused",
+    code: "disconnected" as const,
+  }));
+  const healthWith = (given: Partial<StatusInput>, broker: string | null = null): string =>
+    describeHealth(buildStatus({ ...rest, node: { ...node, broker }, links, ...given }).cluster);
+  const why = /No broker is connected \(mqtt:\/\/site:1: refused, mqtt:\/\/site:2: refused\)/;
+  t.match(healthWith({}), why);
+  t.notMatch(healthWith({}), /trivet recover/, "it may be the only one that is cut off");
+  t.match(healthWith({ replica: null, clusterId: null }), why);
+  t.match(healthWith({}, "mqtt://here:1"), /trivet recover/);
+  t.match(healthWith({ links: links.map((link, nth) => ({ ...link, up: nth === 0 })) }), /trivet recover/);
+});
+
+t.test("buildStatus() says why a read or a write would not be served here", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
+  if (replica === null) throw new Error("a replica");
+  const unready = (change: Partial<ReplicaStatus>, codes: readonly ConditionCode[] = []) => {
+    const conditions = codes.map((code) => ({ code, text: "" }));
+    return buildStatus({
+      ...rest,
+      conditions,
+      replica: { ...replica, leader: b, role: "follower", ...change },
+    }).unready;
+  };
+  const ready = { leader: null, store: null };
+  t.strictSame(unready({}), ready);
+  t.strictSame(unready({ lagMs: 300 }), ready, "normal under load");
+  t.match(unready({ leader: null }), { leader: /^is missing \(no leader: 3 of 3/, store: null });
+  const position = { index: 7, term: 1 };
+  const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40, isPaused: false };
+  t.match(unready({ snapshot }), { leader: null, store: /^is downloading a snapshot/ });
+  t.strictSame(unready({ replicaFault: "diverged" }), ready, "other nodes serve its reads");
+  t.match(unready({ appliedIndex: 0 }), { store: "has no data yet" });
+  t.match(unready({ lagMs: Number.POSITIVE_INFINITY }), { store: /^is catching up from log entry 9/ });
+  t.match(unready({ stalledMs: 60_000, hungMs: 60_000 }), { store: "is stuck at log entry 9" });
+  t.strictSame(unready({}, ["disk-critical"]), ready, "nothing has been written since");
+  t.match(unready({ lagMs: 1 }, ["disk-critical"]), { store: /^has no free space for entries after 9$/ });
+  const entryWait = { ms: 2_000, reason: "No room." };
+  t.match(unready({ lagMs: 1, entryWait }), { store: /^has no free space/ });
+  t.match(unready({ leader: a }, ["disk-low"]), {
+    leader: "cannot accept writes: name-a is low on disk space",
+  });
+  t.match(unready({ leader: a }, ["page-damaged"]), ready, "it still serves");
+  const full = ([nodeId, { presence, ...known }]: [string, Peer], code = "disk-critical"): [string, Peer] => [
+    nodeId,
+    { ...known, presence: presence && { ...presence, extra: { conditions: [code] } } },
+  ];
+  t.strictSame(buildStatus(input([full(peer(B, b)), peer(C, c)])).unready, ready);
+  for (const third of [full(peer(C, c)), full(peer(C, c), "disk-low"), peer(C, c, { up: false })])
+    t.match(buildStatus(input([full(peer(B, b)), third])).unready, {
+      leader: /only 1 of 3 voters can store/,
+    });
+  const diverged = { ...replica, replicaFault: "diverged" } as const;
+  t.match(buildStatus({ ...rest, peers: new Map(), replica: diverged }).unready, {
+    store: /^is downloading a snapshot/,
+  });
+  t.match(buildStatus({ ...rest, clusterId: null, replica: null }).unready, {
+    leader: /^is missing \(waiting: a cluster was found/,
+    store: "is waiting to join a cluster",
+  });
+});
+
+t.test(
+  "buildStatus() of a spare reports what the leader announces, but does not announce it itself",
+  async (t) => {
+    const { replica, ...rest } = input([]);
+    if (replica === null) throw new Error("a replica");
+    const nothing = { voters: [], appliedIndex: 0, lastIndex: 0, commitIndex: 0, peers: null } as const;
+    const blank: ReplicaStatus = { ...replica, ...nothing, role: "learner", leader: null, term: 0 };
+    const statusWith = (peers: readonly [string, Peer][], change: Partial<ReplicaStatus> = {}) =>
+      buildStatus({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
+
+    const reported = { members: { voters: [b, c], learners: [] as string[] } };
+    const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
+      if (presence === null) throw new Error("a presence");
+      const raft = { term: 7, leader: nodeId };
+      const extra = id === nodeId ? { extra: reported } : {};
+      return [id, { ...known, presence: { ...presence, raft, ...extra } }];
+    };
+    const cluster = [leaderIs(B, peer(B, b)), leaderIs(B, peer(C, c))];
+    const status = statusWith(cluster);
+    t.match(status, {
+      raft: { role: "spare", term: 7, leader: { nodeId: B, name: "name-b" }, appliedIndex: 0 },
+      cluster: { health: /^HA: no, 2 of 2 voters, .*; this node holds no data/, votersReachable: 2 },
+      unready: { leader: null, store: null },
+    });
+    t.strictSame(
+      status.members.map(({ name }) => name),
+      ["name-b", "name-c"],
+    );
+    t.match(buildPresence(status, []), { role: "spare", raft: { leader: null } });
+
+    // The node has not learned that it was removed.
+    t.equal(statusWith(cluster, { voters: [a, b, c], appliedIndex: 9 }).raft.role, "spare");
+    const away = [leaderIs(B, peer(B, b, { up: false })), peer(C, c, { up: false })];
+    t.match(statusWith(away), {
+      raft: { role: "spare", leader: null },
+      cluster: {
+        health: /^no quorum: 0 of 2 voters/,
+        problems: ["name-b and name-c are unreachable"],
+        votersReachable: 0,
+      },
+      unready: { leader: /^is missing/, store: "has no data, and no replica is reachable" },
+    });
+
+    // The leader was about to give it a replica, and is gone. Other nodes must not wait for data that it does not have.
+    reported.members.learners.push(a);
+    t.equal(buildPresence(statusWith(away), []).role, "spare");
+  },
+);

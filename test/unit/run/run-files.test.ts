@@ -1,0 +1,98 @@
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { type Test, t } from "tap";
+import { type RunOptions, runFiles } from "../../run/run-files.ts";
+
+t.setTimeout(300_000);
+
+const TAP = `import { t } from "${import.meta.resolve("tap")}";`;
+
+/** Runs test files with these sources, by name. */
+async function run(t: Test, sources: Readonly<Record<string, string>>, options: Partial<RunOptions> = {}) {
+  const directory = t.testdir();
+  const files = Object.entries(sources).map(([name, source]) => {
+    const path = join(directory, `${name}.mjs`);
+    writeFileSync(path, source);
+    return { name, path };
+  });
+  const printed: string[] = [];
+  const hasPassed = await runFiles(files, {
+    jobs: 2,
+    timeoutSeconds: 120,
+    env: {},
+    outputDirectory: directory,
+    retryLog: null,
+    print: (text) => printed.push(text),
+    ...options,
+  });
+  return { hasPassed, output: printed.join("\n") };
+}
+
+t.test("runFiles() sums up files that pass, with the reasons of skipped tests and any warning", async (t) => {
+  const { hasPassed, output } = await run(t, {
+    good: `${TAP}
+      t.test("story", async (t) => { t.pass("quiet"); t.comment("quiet"); console.error("a warning"); });
+      t.test("skipped", { skip: "needs root" }, () => {});
+      t.test("gives up", async (t) => t.plan(0, "needs curl"));`,
+    absent: `${TAP} t.plan(0, "needs Wine");`,
+  });
+  t.ok(hasPassed);
+  t.match(
+    output,
+    "SKIP absent: needs Wine\nSKIP good: needs curl\nSKIP good: needs root\nSTDERR good: a warning",
+  );
+  t.match(output, "Assertions: 1 passed, 0 failed, 3 skipped\nFiles: 2 passed, 0 failed");
+  t.notMatch(output, "quiet");
+});
+
+t.test("runFiles() prints a failed assertion with its test, comments, diff and place", async (t) => {
+  const { hasPassed, output } = await run(t, {
+    wrong: `${TAP}
+      t.test("story", async (t) => { t.comment("seed 7"); t.strictSame({ rows: 1 }, { rows: 2 }, "rows"); });
+      t.test("throws", async () => { throw new Error("no leader"); });`,
+  });
+  t.notOk(hasPassed);
+  t.match(output, "FAIL wrong: 2 of 2 assertions failed");
+  t.match(output, /Subtest: story\s+# seed 7\s+not ok 1 - rows.*- +"rows": 2.*wrong\.mjs:2/s);
+  t.match(output, /Subtest: throws\s+not ok 1 - no leader/);
+});
+
+t.test("runFiles() fails a file that crashes or ends early", async (t) => {
+  const { hasPassed, output } = await run(t, {
+    unloadable: `throw new Error("cannot load");`,
+    killed: `${TAP} t.test("last words", async (t) => { t.pass(); setTimeout(() => process.kill(process.pid, "SIGKILL"), 50); await new Promise(() => {}); });`,
+    silent: "",
+    truncated: `console.log("TAP version 14\\nok 1 - fine");`,
+    late: `console.log("TAP version 14\\nok 1 - fine\\n1..1"); process.exitCode = 3;`,
+  });
+  t.notOk(hasPassed);
+  t.match(output, /FAIL unloadable: exited with code 1.*Error: cannot load/s);
+  t.match(output, /FAIL killed: killed by SIGKILL.*\s+.*Subtest: last words/);
+  t.match(output, "FAIL silent: its report is incomplete");
+  t.match(output, "FAIL truncated: its report is incomplete");
+  t.match(output, "FAIL late: exited with code 3");
+  t.match(output, "Files: 0 passed, 5 failed");
+});
+
+t.test("runFiles() ends a file at its own timeout, even if its event loop is blocked", async (t) => {
+  const { hasPassed, output } = await run(t, {
+    waiting: `${TAP} t.test("for ever", () => new Promise(() => { t.setTimeout(500); setInterval(() => {}, 1000); }));`,
+    blocked: `${TAP} t.setTimeout(500); Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);`,
+  });
+  t.notOk(hasPassed);
+  t.match(output, /FAIL waiting: .*\s+.*Subtest: for ever\s+not ok 1 - timeout!/);
+  t.match(output, /FAIL blocked: timed out \(\d\d? s\)/);
+});
+
+t.test("runFiles() retries a failed file once if it has a retry log", async (t) => {
+  const retryLog = join(t.testdir(), "retried");
+  const racy = `import { existsSync } from "node:fs";
+    console.log((existsSync(${JSON.stringify(retryLog)}) ? "ok" : "not ok") + " 1 - the race\\n1..1");`;
+  await t.test("and passes if the retry does", async (t) => {
+    t.ok((await run(t, { racy }, { retryLog })).hasPassed);
+    t.match(readFileSync(retryLog, "utf8"), /^FAIL racy: .*\n +not ok 1 - the race/);
+  });
+  await t.test("and fails otherwise", async (t) => {
+    t.notOk((await run(t, { racy, broken: "process.exit(1)" }, { retryLog })).hasPassed);
+  });
+});

@@ -1,0 +1,125 @@
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { t } from "tap";
+import { IS_LONG } from "../../harness/time-goal.ts";
+import { projectPath } from "../../harness/project.ts";
+import { isProgramError, Violation } from "../../sim/checks/violation.ts";
+import { dismiss } from "../../sim/mutations/hunt.ts";
+import { editsOf } from "../../sim/mutations/mutation.ts";
+import { MUTATIONS } from "../../sim/mutations/mutations.ts";
+import { marksIn, rewriteSource } from "../../sim/rewrite-source.ts";
+import { runSeed } from "../../sim/run-seed.ts";
+import { runSimulator } from "../../sim/run-simulator.ts";
+
+/** One bug each that causes wrong behaviour, loses acknowledged data, and stops progress. `npm run sim -- --mutations` runs all bugs. */
+const QUICK_MUTATIONS = [
+  "acknowledge before the sync",
+  "grant a vote to a log that is behind",
+  "a read is never settled",
+];
+
+/** A sample: `.ci/run` runs the first 400 seeds. */
+const SEEDS = IS_LONG ? 1_000 : 20;
+
+// On a busy machine these tests take minutes.
+t.setTimeout(1_200_000);
+
+t.test("a sample of seeds finds no violation", async (t) => {
+  const { code, lines } = await runSimulator("--first", "1", "--seeds", String(SEEDS));
+  t.equal(code, 0, lines.join("\n"));
+  t.match(lines.join("\n"), new RegExp(`^${SEEDS} seeds, 0 violations, `, "m"));
+});
+
+t.test("a seed replays exactly", async (t) => {
+  const logs: string[][] = [[], []];
+  const runs = [
+    await runSeed(11, (line) => logs[0]?.push(line)),
+    await runSeed(11, (line) => logs[1]?.push(line)),
+  ];
+  t.strictSame(runs[0], runs[1]);
+  t.strictSame(logs[0], logs[1]);
+  t.ok((logs[0]?.length ?? 0) > 100);
+  const quiet = await runSeed(11, null);
+  t.equal(quiet.traceHash, runs[0]?.traceHash, "and does not depend on its log");
+  const other = await runSeed(5, null);
+  t.not(other.traceHash, quiet.traceHash);
+  const { code, lines } = await runSimulator("--seed", "5");
+  t.equal(code, 0);
+  t.match(lines.at(-2), new RegExp(`"traceHash":${other.traceHash},`), "--seed, in a process of its own");
+});
+
+/** Each of these seeds once exposed a bug. It reproduces that scenario only while the fault mix is unchanged. */
+const REGRESSIONS = {
+  782: "a bug in the simulator itself",
+  3517: "a refused write is mistaken for a retry after a clock jump",
+};
+for (const [seed, bug] of Object.entries(REGRESSIONS)) {
+  t.test(`seed ${seed} still passes: ${bug}`, async (t) => {
+    const { violation } = await runSeed(Number(seed), null);
+    t.equal(violation, null);
+  });
+}
+
+for (const mutation of QUICK_MUTATIONS) {
+  t.test(`a planted bug is found: ${mutation}`, async (t) => {
+    // The first seeds find these bugs, so parallel jobs would only waste work.
+    const { code, lines } = await runSimulator("--mutations", "--mutation", mutation, "--jobs", "1");
+    t.equal(code, 0, lines.join("\n"));
+    t.match(lines[0], /caught by seed \d+/);
+  });
+}
+
+t.test("--mutations exits with 1 and names the bug that no seed has found", async (t) => {
+  const rare = "trust the last batch that is found after a crash";
+  const { code, lines } = await runSimulator("--mutations", "--mutation", rare, "--seeds", "1");
+  t.equal(code, 1);
+  t.match(lines.at(-1), new RegExp(`^1 mutations, 0 caught, 1 survived in \\d+ s: ${rare}$`));
+});
+
+t.test("dismiss() rejects a seed that also fails without the bug, or that fails for another reason", (t) => {
+  const wrong = { failure: "wrong" } as const;
+  const sound = { violation: null };
+  t.equal(dismiss({}, wrong, sound), null);
+  t.match(dismiss({}, wrong, { violation: "x" }), "fails without the bug");
+  t.match(dismiss({}, { failure: "stuck" }, sound), "not to stop the cluster");
+  t.equal(dismiss({ stops: true }, { failure: "stuck" }, sound), null);
+  const broken = new Error("the log failed", { cause: new TypeError("x is not a function") });
+  t.ok(isProgramError(broken) && !isProgramError(new Violation("two leaders", { cause: new Error() })));
+  t.match(dismiss({}, { failure: "program-error" }, sound), "does not run");
+  t.match(dismiss({}, { failure: "undecided" }, sound), "nobody knows");
+  t.end();
+});
+
+t.test("--mutation exits with 1 and reports the violation when a seed finds the bug", async (t) => {
+  const mutation = "read before what was asked for is applied";
+  const { code, lines } = await runSimulator("--seeds", "4", "--mutation", mutation);
+  t.equal(code, 1);
+  t.match(lines.join("\n"), /seed \d+: VIOLATION: /);
+  t.match(lines.at(-1), /^4 seeds, [1-9]\d* violations/);
+});
+
+t.test("rewriteSource() turns marks into calls and plants the bug", (t) => {
+  const text = "if (a) {\n    // mark: raft: rare\n    b();\n}\nlet c = `// mark: not one`;\n";
+  t.strictSame(marksIn(text), ["raft: rare"]);
+  const mutation = { file: "f.ts", find: "b(); }", replace: "}" };
+  t.equal(
+    rewriteSource(text, [mutation]),
+    'if (a) {\n    globalThis.simulatorMark("raft: rare");\n    }\nlet c = `// mark: not one`;\n',
+  );
+  t.throws(() => rewriteSource(text, [{ ...mutation, find: "d();" }]), /finds its place 0 times in f.ts/);
+  t.throws(() => rewriteSource(`${text}${text}`, [mutation]), /finds its place 2 times/);
+  t.end();
+});
+
+t.test("every mutation finds its place in the agent, once", (t) => {
+  const root = projectPath(".build/agent");
+  for (const mutation of MUTATIONS) {
+    for (const edit of editsOf(mutation)) {
+      const text = readFileSync(join(root, edit.file.replace(/\.ts$/, ".js")), "utf8");
+      t.not(rewriteSource(text, [edit]), rewriteSource(text, []), mutation.name);
+      t.not(edit.replace, "", `${mutation.name}: an "if" without braces would take the next statement`);
+    }
+  }
+  t.equal(new Set(MUTATIONS.map(({ name }) => name)).size, MUTATIONS.length);
+  t.end();
+});

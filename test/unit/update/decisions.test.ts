@@ -1,0 +1,249 @@
+import { deepStrictEqual } from "node:assert";
+import { generateKeyPairSync } from "node:crypto";
+import { readFile } from "node:fs/promises";
+import { join } from "node:path";
+import fc from "fast-check";
+import { load } from "js-yaml";
+import { t } from "tap";
+import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
+import { withSoftware } from "../../../agent/head-office/fleet/build-artifact.ts";
+import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
+import {
+  checkOrder,
+  type InstalledRelease,
+  releaseAfter,
+} from "../../../agent/services/fleet/artifact-policy.ts";
+import { desiredState, ruleMatches } from "../../../agent/services/fleet/document/desired-state.ts";
+import {
+  checkDocument,
+  type FleetDocument,
+  openDocument,
+} from "../../../agent/services/fleet/document/fleet-document.ts";
+import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
+import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { MANIFEST } from "../fleet/sample-release.ts";
+
+const entryOf = (version: number) => ({
+  from: "https://files.example/a.tvt",
+  sha256: `${version}`.repeat(64),
+  bytes: 1,
+});
+
+t.test("the update window follows the clock of its zone, and may span midnight", async (t) => {
+  const isOpen = (updateWindow: string, time: string, timeZone: string | null = null): boolean =>
+    whyOutsideWindow({ updateWindow, timeZone }, Date.parse(time)) === null;
+  const vienna = "02:00-05:00 Europe/Vienna";
+  t.strictSame(
+    ["00:59", "01:00", "03:59", "04:00"].map((time) => isOpen(vienna, `2027-01-10T${time}Z`)),
+    [false, true, true, false],
+  );
+  t.ok(isOpen(vienna, "2027-07-10T00:00Z"), "in summer");
+  t.strictSame(
+    ["22:59", "23:00", "00:30", "01:00"].map((time) => isOpen("23:00-01:00 UTC", `2027-01-10T${time}Z`)),
+    [false, true, true, false],
+  );
+  t.ok(isOpen("09:00-10:00", "2027-01-10T00:30Z", "Asia/Tokyo"), "without a zone, the site's applies");
+  for (const wrong of ["2:00-5:00", "02:00-02:00", "02:00-24:00", "02:00-05:00 Mars/Base", 2])
+    t.equal(optionalTimeWindow.parse(wrong), undefined, `${wrong}`);
+});
+
+t.test("the agent may install a newer release or the previous one, but nothing older", async (t) => {
+  const release = (number: number, after = 0) => ({ ...MANIFEST, number, version: `${number}`, after });
+  const installAll = (...numbers: readonly number[]) =>
+    numbers.reduce<InstalledRelease | undefined>((present, number) => {
+      checkOrder(release(number), present);
+      return releaseAfter(present, release(number), "");
+    }, undefined);
+  t.equal(installAll(11, 12, 11, 13, 11)?.number, 11);
+  t.throws(() => installAll(12, 3), { code: "wrong-release" });
+  t.throws(() => installAll(10, 11, 12, 10), { code: "wrong-release" });
+  t.throws(
+    () => installAll(10, 11, 12, 11, 10),
+    { code: "wrong-release" },
+    "going back does not open the way further back",
+  );
+  t.throws(
+    () => checkOrder(release(20, 15), installAll(12)),
+    /First install a release whose number is at least 15/,
+  );
+  t.doesNotThrow(() => checkOrder(release(20, 15), installAll(15)));
+});
+
+t.test("Kubernetes goes up one minor version at a time", async (t) => {
+  const plan = (version: string, ...minors: readonly number[]) =>
+    planMinorUpgrade(
+      { name: "trivet-kubernetes", version },
+      minors.map((minor, nth) => ({ nodeId: `${nth}`, version: `v1.${minor}.1` })),
+      "0",
+    );
+  t.strictSame(plan("1.33.0+0.1.0", 33, 33), { needsDrain: false, needsBackup: false });
+  t.strictSame(plan("1.34.0+0.1.0", 33, 33), { needsDrain: true, needsBackup: true });
+  t.strictSame(plan("1.34.0+0.1.0", 33, 34), { needsDrain: true, needsBackup: false });
+  t.throws(() => plan("1.35.0", 34, 33), /Install 1.34 on all boxes first/);
+  t.throws(() => plan("1.33.9", 34, 34), /cannot go back/);
+});
+
+t.test("withSoftware() gives each architecture the last artifact that runs on it", async (t) => {
+  const architectures = ["arm64", "armhf", "amd64"];
+  fc.assert(
+    fc.property(fc.array(fc.subarray(architectures), { maxLength: 5 }), (compatibles) => {
+      const artifacts = compatibles.map((compatible, nth) => ({
+        manifest: { ...MANIFEST, compatible },
+        entry: entryOf(nth),
+      }));
+      let fleet: FleetDocument = { fleet: "shop", version: 1 };
+      for (const artifact of artifacts) fleet = withSoftware(fleet, artifact);
+      for (const arch of architectures) {
+        const { software } = desiredState(
+          { fleet, site: null },
+          { fleet: "shop", site: "1", node: null, arch },
+        );
+        const last = artifacts.findLast(
+          ({ manifest: { compatible } }) => compatible.length === 0 || compatible.includes(arch),
+        );
+        deepStrictEqual(software.get(MANIFEST.name), last?.entry);
+      }
+    }),
+  );
+  t.pass();
+});
+
+t.test(
+  "each step of a rollout gives its sites exactly the new software, and the others the old",
+  async (t) => {
+    const { privateKey: key, publicKey } = generateKeyPairSync("ed25519");
+    const sites = ["1", "2", "3", "4", "5", "6"];
+    const software = fc.dictionary(
+      fc.constantFrom("a", "b"),
+      fc.option(fc.integer({ min: 1, max: 3 }).map(entryOf)),
+      { noNullPrototype: true },
+    );
+    const condition = fc.record(
+      {
+        arch: fc.constantFrom("arm64", "amd64"),
+        site: fc.subarray(sites),
+        share: fc.integer({ min: 0, max: 100 }),
+      },
+      { requiredKeys: [], noNullPrototype: true },
+    );
+    const document = fc.tuple(software, fc.array(fc.tuple(condition, software), { maxLength: 3 })).map(
+      ([software, rules]): FleetDocument => ({
+        fleet: "shop",
+        version: 1,
+        software,
+        rules: rules.map(([each, software]) => ({ for: each, set: { software } })),
+      }),
+    );
+    fc.assert(
+      fc.property(document, document, (before, after) => {
+        for (const step of prepareRollout({
+          file: "a",
+          before,
+          after,
+          pilots: ["2"],
+          shares: [50],
+          key,
+          version: 2,
+        }).steps) {
+          const { content } = openDocument(Buffer.from(step.document, "base64"), [publicKey]);
+          for (const place of sites.flatMap((site) =>
+            ["arm64", "amd64"].map((arch) => ({ fleet: "shop", site, node: null, arch })),
+          )) {
+            const isIn =
+              step.for.length === 0 ||
+              step.for.some((each) => ruleMatches({ for: each, set: {} }, place, {}));
+            const of = (fleet: FleetDocument) =>
+              Object.fromEntries(desiredState({ fleet, site: null }, place).software);
+            deepStrictEqual(of(content), of(isIn ? after : before));
+          }
+        }
+      }),
+    );
+    const before = { fleet: "shop", version: 1, software: { a: entryOf(1) } };
+    const { steps, undo } = prepareRollout({
+      file: "a",
+      before,
+      after: { ...before, software: { a: entryOf(2) } },
+      pilots: ["2"],
+      shares: [],
+      key,
+      version: 2,
+    });
+    for (const { document, label } of [...steps, undo])
+      t.match(Buffer.from(document, "base64").toString(), '"upgrade-delay":"14d"', label);
+    t.throws(
+      () => checkDocument({ ...before, software: { a: { ...entryOf(1), from: "file:///etc/shadow" } } }),
+      /software\/a must have `from`/,
+    );
+  },
+);
+
+t.test("a rollout of pods is complete when kubectl says so", async (t) => {
+  const stateOf = (spec: object, status: object) =>
+    rolloutState(
+      JSON.stringify({ metadata: { generation: 2 }, spec, status: { observedGeneration: 2, ...status } }),
+    );
+  const deployment = (status: object) =>
+    stateOf({ replicas: 2 }, { replicas: 2, updatedReplicas: 2, availableReplicas: 2, ...status });
+  t.equal(deployment({}), "complete");
+  for (const status of [
+    { observedGeneration: 1 },
+    { replicas: 3 },
+    { updatedReplicas: 1 },
+    { availableReplicas: 1 },
+  ])
+    t.equal(deployment(status), "running", JSON.stringify(status));
+  t.equal(deployment({ replicas: 3, conditions: [{ reason: "ProgressDeadlineExceeded" }] }), "failed");
+  const daemons = (numberAvailable: number) =>
+    stateOf({}, { desiredNumberScheduled: 3, updatedNumberScheduled: 3, numberAvailable });
+  t.strictSame([daemons(3), daemons(2)], ["complete", "running"]);
+});
+
+t.test("an app becomes a Secret only where a workload refers to it", async (t) => {
+  const pod = {
+    apiVersion: "v1",
+    kind: "Pod",
+    metadata: { name: "p", namespace: "shop" },
+    spec: { secretName: "trivet-app-till" },
+  };
+  const [secret, ...others] = appSecrets([pod], {
+    till: { vat: 7, printer: {} },
+    til: {},
+    bank: { pin: "1" },
+  });
+  t.strictSame(
+    [secret?.metadata, Object.keys(Object(secret?.["data"])), others],
+    [{ name: "trivet-app-till", namespace: "shop" }, ["vat", "config.json"], []],
+  );
+});
+
+t.test("trivet artifact build and trivet fleet add", async (t) => {
+  const map = "apiVersion: v1\nkind: ConfigMap\nmetadata: { name: a }\n";
+  const cwd = t.testdir({
+    "menu_31.yaml": `---\n# empty\n---\n${map}mode: 0644\nday: 2027-01-01\n`,
+    "hook_1.yaml": map.replace("name: a", 'name: a, annotations: { "helm.sh/hook": test }'),
+    "nameless_1.yaml": "apiVersion: v1\nkind: Pod\n",
+    "till_12_arm64.deb": "",
+    "fleet.yaml": "# All shops.\nfleet: shop\napps:\n  till: { vat: 7 } # since July\n",
+  });
+  const run = (...args: readonly string[]) => runTrivet(args, { cwd });
+  const build = (file: string) =>
+    run("artifact", "build", `${file.split("_")[0]}.tvt`, file, "--key", "shop.key");
+  await run("artifact", "keygen", "shop.key");
+  t.match(await build("hook_1.yaml"), { code: 2, stderr: /ConfigMap a is a Helm hook.*--no-hooks/ });
+  t.match(await build("nameless_1.yaml"), { code: 2, stderr: /object 1 lacks/ });
+  t.match(await build("menu_31.yaml"), { code: 0, stdout: /^menu 31, for any board\n {2}kind workload/ });
+  t.match(await readObjects(join(cwd, "menu.tvt")), [{ mode: 0o644, day: "2027-01-01" }]);
+  t.match((await build("till_12_arm64.deb")).stdout, /^till 12, for arm64\n {2}kind packages/);
+  for (const name of ["menu", "till", "till"])
+    t.equal((await run("fleet", "add", `${name}.tvt`, "--at", "https://files.example/")).code, 0);
+  const text = await readFile(join(cwd, "fleet.yaml"), "utf8");
+  t.match(text, /^# All shops.*# since July\n/s, "the comments stay");
+  const { software, rules } = load(text) as FleetDocument;
+  t.match(software, { menu: { from: "https://files.example/menu.tvt", version: "31" } });
+  t.strictSame(
+    rules?.map((rule) => [rule.for, Object.keys(rule.set.software ?? {})]),
+    [[{ arch: ["arm64"] }, ["till"]]],
+  );
+});
