@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      # .ci/run installs Kubernetes and actionlint from conda-forge if micromamba is on the PATH.
+      # .ci/run installs Kubernetes and actionlint from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -1,7 +1,6 @@
 import { untilServed } from "../cluster/network/until-served.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
-import { needPrograms } from "../harness/programs.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 
 /**
@@ -10,8 +9,6 @@ import { TestCluster } from "../harness/test-cluster.ts";
  */
 const GOAL_MS = 1_000;
 
-const missing = await needPrograms(MOSQUITTO);
-if (missing !== null) throw new Error(`The benchmark cannot run: ${missing}.`);
 const brokers = await Promise.all((await freePorts(2)).map((port) => Mosquitto.start({ port, users: null })));
 const peers = brokers.flatMap(({ url }) => ["--peer", url]);
 const cluster = await TestCluster.start(3, peers, { hasBrokers: false });

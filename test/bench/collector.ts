@@ -9,10 +9,10 @@ import { encryptMessage } from "../../agent/services/fleet/private-message.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
-import { BUNDLE } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
-import { pathOf } from "../harness/programs.ts";
+import { findProgram } from "../harness/programs.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { until } from "../harness/until.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
@@ -156,7 +156,7 @@ async function measure(parts: number): Promise<void> {
 console.log(`\n${SITES} sites, ${MESSAGES_EACH} sales in a batch\n\n| | |\n|---|---|`);
 try {
   for (const parts of [1, 2]) await measure(parts);
-  const executablePath = await pathOf("chromium");
+  const executablePath = findProgram("chromium");
   const browser = executablePath === null ? null : await chromium.launch({ executablePath });
   const page = await browser?.newPage();
   if (page) {

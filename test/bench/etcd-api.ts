@@ -4,7 +4,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import { below, EtcdClient, repeat, untilEvents } from "../cluster/etcd/etcd-client.ts";
-import { missingPrograms } from "../harness/programs.ts";
+import { findProgram } from "../harness/programs.ts";
 import { CLIENTS, compare, compareLoad, KIB, print, warmUp } from "./compare.ts";
 import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
@@ -38,7 +38,7 @@ const keyOf = (nth: number): Buffer => Buffer.from(`/registry/${nth % WATCHES}/$
 const contenders: Contender[] = [];
 try {
   contenders.push(await TrivetContender.start());
-  if ((await missingPrograms(["etcd"])).length === 0) contenders.push(await EtcdContender.start());
+  if (findProgram("etcd") !== null) contenders.push(await EtcdContender.start());
   else console.log("Skipping etcd, which is not installed. The Debian package is etcd-server.");
   print(
     "By the etcd API",

@@ -1,7 +1,7 @@
 import { execFile } from "node:child_process";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
-import { BUNDLE } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 
 const SECONDS = 21;
 /** Renews the lease as an agent does, and prints the nanoseconds of CPU that the fence has used meanwhile. */

@@ -4,11 +4,12 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { VirtualNetwork } from "../system/network/virtual-network.ts";
-import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { newKeyFile } from "../harness/key-cluster.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { HostClient } from "../system/network/host-client.ts";
+import { VirtualNetwork } from "../system/network/virtual-network.ts";
 
 /**
  * `npm run bench -- idle`: the cost of three (or `--boxes`) idle agents with a cluster key. Each agent has its own network namespace, so
@@ -37,8 +38,6 @@ interface Usage {
   readonly sentBytes: number;
 }
 
-const obstacle = await VirtualNetwork.obstacle();
-if (obstacle !== null) throw new Error(`The benchmark cannot run: ${obstacle}.`);
 const commands = [BUNDLE, ...(values.beside ?? [])];
 const network = await VirtualNetwork.create(SIZE * commands.length, "10.77.0");
 const hosts = network.hosts.map((host) => new HostClient(host));

@@ -2,7 +2,7 @@ import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { type Box, kubernetesObstacle, Shop } from "../system/kubernetes/shop.ts";
+import { type Box, Shop } from "../system/kubernetes/shop.ts";
 
 /**
  * `npm run bench -- kubernetes`: the cost of three boxes with Kubernetes and no pods, by process. The root program is left out, because
@@ -30,8 +30,6 @@ interface Usage {
   readonly writtenMb: number;
 }
 
-const obstacle = await kubernetesObstacle();
-if (obstacle !== null) throw new Error(`The benchmark cannot run: ${obstacle}`);
 const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
 try {
   const startMs = performance.now();

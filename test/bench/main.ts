@@ -1,6 +1,7 @@
 import { spawnSync } from "node:child_process";
 import { join } from "node:path";
-import { exitWithUsage, ROOT, runOrExit } from "../run/command-line.ts";
+import { projectPath } from "../harness/project.ts";
+import { exitWithUsage, runOrExit } from "../run/command-line.ts";
 
 /** `npm run bench`. Exits with the code of the first script that fails, and with 2 if the name is wrong. */
 
@@ -43,6 +44,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     about: "the time until writes resume when a site's broker returns",
     scripts: ["broker-return.js"],
   },
+  goals: { about: "the time goals of the scenarios in the tests", scripts: ["goals.js"] },
   memory: { about: "memory, when idle and after load", scripts: ["memory.js"] },
   idle: { about: "CPU, wake-ups and traffic of three idle agents", scripts: ["idle.js"] },
   fleet: { about: "10,000 sites and their broker", scripts: ["fleet.js"] },
@@ -69,7 +71,7 @@ for (const line of scripts) {
   const [script = "", ...own] = line.split(" ");
   const command = [join(import.meta.dirname, script), ...own, ...(line === scripts.at(-1) ? flags : [])];
   const { status } = spawnSync(process.execPath, command, {
-    cwd: ROOT,
+    cwd: projectPath(),
     env: { ...process.env, ...env },
     stdio: "inherit",
   });

@@ -4,7 +4,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { requireTool } from "../../agent/privileged/kubernetes-host/run-tool.ts";
 import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "../system/failover/scene.ts";
-import { type Box, kubernetesObstacle, Shop } from "../system/kubernetes/shop.ts";
+import { type Box, Shop } from "../system/kubernetes/shop.ts";
 import { listOf } from "../system/kubernetes/workloads.ts";
 import { median } from "./compare.ts";
 
@@ -25,8 +25,6 @@ const CALM_MS = { min: 4_000, spread: 3_000 };
 const GOOD_RUN = 20;
 const COLUMNS = ["Deployment", "StatefulSet", "Service fails", "no sales"];
 
-const obstacle = await kubernetesObstacle();
-if (obstacle !== null) throw new Error(`The benchmark cannot run: ${obstacle}`);
 const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
 const [first] = shop.boxes as [Box];
 try {

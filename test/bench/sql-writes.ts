@@ -1,5 +1,5 @@
 import { parseArgs } from "node:util";
-import { BUNDLE } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { CLIENTS, compare, median, print, warmUp } from "./compare.ts";
 import { type LoadFigures, measureLoad } from "./load.ts";
 import { TrivetContender } from "./trivet-contender.ts";

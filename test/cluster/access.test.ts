@@ -9,10 +9,9 @@ import type { AgentProcess } from "../harness/agent-process.ts";
 import { newKeyFile, operate } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { newCertificate } from "../unit/api/new-certificate.ts";
 
-const DEADLINE_MS = 30_000;
 const INSERT = '["INSERT INTO t VALUES (1)"]';
 
 interface Answer {
@@ -68,7 +67,7 @@ async function clusterOfTwo(t: Test, directory: string): Promise<readonly [Agent
   return [first, second];
 }
 
-t.test("the network API requires TLS and access tokens", { timeout: 270_000 }, async (t) => {
+t.test("the network API requires TLS and access tokens", async (t) => {
   const directory = t.testdir();
   const [first, second] = await clusterOfTwo(t, directory);
   const [here, there] = [await networkOf(first), await networkOf(second)];

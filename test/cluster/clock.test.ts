@@ -7,16 +7,15 @@ import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { needPrograms } from "../harness/programs.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
+
+needPrograms("faketime");
 
 const HOUR_S = 3_600;
 const YEAR_S = 365 * 24 * HOUR_S;
-const DEADLINE_MS = 60_000;
 /** Debian has one library directory per architecture under `LIBRARIES`. `FAKETIME` is relative to one of them. */
 const LIBRARIES = "/usr/lib";
 const FAKETIME = "faketime/libfaketimeMT.so.1";
-
-const skip = (await needPrograms({ faketime: "faketime" })) ?? false;
 
 /** Three agents whose wall clocks can be set, each by a file; their monotonic clocks are real. */
 async function startWithClocks() {
@@ -38,7 +37,7 @@ async function startWithClocks() {
     const peers = ports.slice(3).filter((port) => port !== mqtt);
     return new AgentProcess({
       ...{ name, directory: join(directory, name), http: ports[nth] ?? 0, mqtt },
-      args: ["--bootstrap-expect", "3", ...peers.flatMap((port) => ["--peer", `mqtt://127.0.0.1:${port}`])],
+      args: ["--bootstrap-expect", "3", ...peers.flatMap((port) => ["--peer", `mqtts://127.0.0.1:${port}`])],
       node: ["env", ...Object.entries(environment).map((pair) => pair.join("=")), process.execPath],
     });
   });
@@ -46,7 +45,7 @@ async function startWithClocks() {
   return { cluster: await TestCluster.startAll(directory, agents), setClock };
 }
 
-t.test("wrong clocks", { skip, timeout: 180_000 }, async (t) => {
+t.test("wrong clocks", async (t) => {
   const { cluster, setClock } = await startWithClocks();
   t.teardown(() => cluster.end());
   const { agents } = cluster;

@@ -6,7 +6,7 @@ import { t } from "tap";
 import { PageSums, pageSum } from "../../agent/core/store/engine/page-sums.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { loseLastBatches } from "../unit/log/lose-batches.ts";
 
 /** Enough rows that the databases have pages to damage, and the log can be damaged in the middle. */
@@ -17,7 +17,7 @@ const TEXT = "x".repeat(500);
 const RETAIN_BYTES = 64 * 1024;
 const REPAIR_MS = 90_000;
 
-t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t) => {
+t.test("damaged data is repaired automatically", async (t) => {
   const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
   t.teardown(() => cluster.end());
   const [first] = cluster.agents;
@@ -202,7 +202,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
             `is at entry ${lastIndex}, .*leader \\((${behind.name}|${loser.name})\\) is at entry`,
           ),
         });
-        await until("an operator has chosen", 60_000, async () => {
+        await until("an operator has chosen", DEADLINE_MS, async () => {
           const answer = await holder.administer(`/cluster/recover?keep=${kept}`);
           return answer.status === 200 ? answer : null;
         });
@@ -275,7 +275,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       // This updates one row on the other nodes, but none on the victim.
       const update = [["UPDATE kept SET body = ? WHERE id = ?", "after", 1]];
       t.match(await witness.execute(update), { status: 200, results: [{ rows_affected: 1 }] });
-      const found = await until("the row is back", 30_000, async () => {
+      const found = await until("the row is back", DEADLINE_MS, async () => {
         const answer = await victim.query("SELECT body FROM kept WHERE id = 1");
         return (answer.results?.[0]?.values?.length ?? 0) > 0 ? answer : null;
       });
@@ -350,7 +350,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       await untilHealthy();
       await write(repaired, 3);
       await untilHealthy();
-      await until("old data is removed now that the replica is intact", 10_000, async () =>
+      await until("old data is removed now that the replica is intact", DEADLINE_MS, async () =>
         (await quarantineOf(repaired)).length === 2 ? true : null,
       );
     },

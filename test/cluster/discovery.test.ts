@@ -6,12 +6,10 @@ import { t } from "tap";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { withoutMulticast } from "./discovery/loopback-multicast.ts";
 
-t.setTimeout(300_000);
-
-const VOTE_DEADLINE_MS = 120_000;
+const VOTE_DEADLINE_MS = 2 * DEADLINE_MS;
 
 t.test("agents without configured peers", { skip: await withoutMulticast() }, async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));

@@ -32,7 +32,7 @@ function finds(records: readonly Recorded[], text: string): boolean {
   return records.some(({ payload }) => forms.some((form) => payload.includes(form)));
 }
 
-t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
+t.test("a cluster with a key", async (t) => {
   const keys = t.testdir();
   const [key, otherKey] = [join(keys, "key"), join(keys, "other-key")];
   for (const path of [key, otherKey]) await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
@@ -94,6 +94,7 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
       const [http = 0, mqtt = 0] = ports.slice(2 * nth);
       const directory = join(cluster.directory, name);
       return new AgentProcess({
+        key: null,
         ...{ name, directory, http, mqtt },
         args: ["--cluster", CLUSTER, ...urls, ...args],
       });

@@ -12,6 +12,8 @@ import { projectPath } from "../harness/project.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { until } from "../harness/until.ts";
 
+needPrograms("prometheus", "promtool");
+
 const EXAMPLES = projectPath("examples/");
 const TIMEOUT_MS = 60_000;
 const run = promisify(execFile);
@@ -26,8 +28,6 @@ const ARGUMENTS: Readonly<Record<string, readonly string[]>> = {
   "one-at-a-time.sh": ["count", "echo", "250"],
   "retry.sh": ["INSERT INTO node_sale (what, cents) VALUES ('\"250\" \\', 250) RETURNING cents"],
 };
-
-t.setTimeout(300_000);
 
 t.test("every program in examples/ does what it says", async (t) => {
   const [pagePort = 0] = await freePorts(1);
@@ -44,11 +44,7 @@ t.test("every program in examples/ does what it says", async (t) => {
       PROGRAMS[name.slice(name.lastIndexOf("."))] ?? (name.endsWith(".sh") ? ["bash"] : []);
     if (program === undefined) continue;
     await t.test(name, async (t) => {
-      const missing = program.startsWith("/") ? null : await needPrograms({ [program]: program });
-      if (missing !== null) {
-        t.plan(0, missing);
-        return;
-      }
+      needPrograms(program);
       let path = join(EXAMPLES, name);
       if (name === "drizzle.mjs") {
         // This package has too many dependencies to be a dependency of the project.
@@ -72,11 +68,6 @@ t.test("every program in examples/ does what it says", async (t) => {
 });
 
 async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<void> {
-  const missing = await needPrograms({ chromium: "chromium" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const till = await readFile(join(EXAMPLES, "till.html"));
   const apis = Array.from({ length: 32 }, (_, nth) => cluster.agents[nth % 3]?.url);
   const shop = apis.map((api) => `<iframe src="till.html?api=${api}"></iframe>`).join("");
@@ -85,7 +76,7 @@ async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<voi
   });
   await once(server.listen(port, "127.0.0.1"), "listening");
   t.teardown(() => server.close());
-  const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+  const browser = await chromium.launch({ executablePath: pathOf("chromium") });
   t.teardown(() => browser.close());
   const page = await browser.newPage();
   page.setDefaultTimeout(TIMEOUT_MS);
@@ -120,11 +111,6 @@ async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<voi
 }
 
 async function askPrometheus(t: Test, cluster: TestCluster, directory: string): Promise<void> {
-  const missing = await needPrograms({ prometheus: "prometheus", promtool: "prometheus" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const rules = join(EXAMPLES, "prometheus-rules.yml");
   await run("promtool", ["check", "rules", rules]);
   const targets = JSON.stringify(cluster.agents.map(({ url }) => new URL(url).host));

@@ -9,22 +9,25 @@ import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
 import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
-import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { newKeyFile, operate } from "../harness/key-cluster.ts";
-import { IS_LONG } from "../harness/time-goal.ts";
-import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
+import { parameter } from "../harness/parameter.ts";
 import { needPrograms } from "../harness/programs.ts";
 import { projectPath } from "../harness/project.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { selfSigned } from "./network/self-signed.ts";
 
+needPrograms("openssl", "python3");
+
 /** A site that has lost the broker reconnects after a random delay of up to a minute. */
-const RETURN_MS = 90_000;
-const ROLLOUT_MS = 120_000;
-const KILLS = IS_LONG ? 20 : 3;
+const RETURN_MS = DEADLINE_MS;
+const ROLLOUT_MS = 2 * DEADLINE_MS;
+const KILLS = parameter("KILLS", 3);
 const EXAMPLES = projectPath("examples/fleet/");
 
 async function reportOf({ url }: AgentProcess): Promise<FleetReport | null> {
@@ -47,11 +50,6 @@ function untilAll(
 }
 
 t.test("sites apply what their operator publishes on a broker", async (t) => {
-  const missing = await needPrograms({ ...MOSQUITTO, openssl: "openssl", python3: "python3" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const desk = t.testdir({ password: "a/b" });
   const [port = 0] = await freePorts(1);
   const { certificate, key } = await selfSigned(desk);
@@ -243,7 +241,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     for (const agent of other?.agents ?? []) agent.start();
     const isThere = ({ seen, state }: FleetReport): boolean => seen.fleet === version && state === "applied";
     // The other sites may take a minute to reconnect to the broker.
-    const awaited = IS_LONG ? sites : sites.filter((site) => site === other);
+    const awaited = parameter("AWAIT_ALL_SITES", 0) ? sites : sites.filter((site) => site === other);
     await untilAll(awaited, "the next one is applied", isThere);
   });
 
@@ -270,11 +268,6 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
 t.test(
   "a rollout proceeds from the pilots to all sites, and is rolled back if the pilots fail",
   async (t) => {
-    const missing = await needPrograms(MOSQUITTO);
-    if (missing !== null) {
-      t.plan(0, missing);
-      return;
-    }
     const desk = t.testdir({});
     const [port = 0] = await freePorts(1);
     const mosquitto = await Mosquitto.start({ port, users: null });
@@ -445,11 +438,6 @@ t.test(
 );
 
 t.test("the opening example of docs/fleet.md runs two sites on a laptop", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const page = await readFile(projectPath("docs/fleet.md"), "utf8");
   const [begin = "", look = ""] = [...page.matchAll(/^```sh laptop\n(.*?)^```$/gms)].map(
     ([, text = ""]) => text,

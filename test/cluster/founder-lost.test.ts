@@ -2,9 +2,8 @@ import { rm } from "node:fs/promises";
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
-t.setTimeout(300_000);
 t.jobs = 2;
 
 t.test(
@@ -16,7 +15,7 @@ t.test(
       agent.lines.some((line) => line.includes(text));
     const founder = await until(
       "one has founded a cluster, and the others have joined it",
-      60_000,
+      DEADLINE_MS,
       async () =>
         agents.filter(hasLogged("Joined a cluster")).length === 2
           ? (agents.find(hasLogged("Created a cluster")) ?? null)
@@ -25,7 +24,7 @@ t.test(
     founder.signal("SIGSTOP");
     const others = agents.filter((agent) => agent !== founder);
     const untilWritten = (agent: (typeof agents)[number] | undefined, sql: string) =>
-      until("a write", 60_000, async () => {
+      until("a write", DEADLINE_MS, async () => {
         const answer = await agent?.execute([sql], "?timeout=1s").catch(() => null);
         return answer?.status === 200 ? true : null;
       });
@@ -53,7 +52,7 @@ t.test(
       agent.lines.some((line) => line.includes(text));
     const founder = await until(
       "one has founded a cluster, and all others have joined it",
-      60_000,
+      DEADLINE_MS,
       async () => {
         const found = agents.find(hasLogged("Created a cluster"));
         const others = agents.filter((agent) => agent !== found);
@@ -64,11 +63,11 @@ t.test(
     await rm(founder.directory, { recursive: true });
     const [first, ...others] = agents.filter((agent) => agent !== founder);
     if (first === undefined) throw new Error("three are left");
-    await until("a write", 100_000, async () => {
+    await until("a write", 2 * DEADLINE_MS, async () => {
       const answer = await first.execute(["CREATE TABLE IF NOT EXISTS t (x)"], "?timeout=1s");
       return answer.status === 200 ? true : null;
     });
-    await until("all are in one cluster", 60_000, async () => {
+    await until("all are in one cluster", DEADLINE_MS, async () => {
       const statuses = await Promise.all([first, ...others].map((agent) => agent.status()));
       const ids = new Set(statuses.map(({ cluster }) => cluster.id));
       return ids.size === 1 && statuses.every(({ raft }) => raft.leader !== null) ? true : null;
@@ -83,7 +82,7 @@ t.test(
     for (const agent of agents) agent.start();
     const founder = await until(
       "one has founded a cluster, and another one follows it",
-      150_000,
+      2 * DEADLINE_MS,
       async () => {
         const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
         const leader = statuses.find((status) => status?.raft.role === "follower")?.raft.leader;
@@ -93,7 +92,7 @@ t.test(
     await founder.kill();
     await rm(founder.directory, { recursive: true });
     const [first] = agents.filter((agent) => agent !== founder);
-    await until("a write", 100_000, async () => {
+    await until("a write", 2 * DEADLINE_MS, async () => {
       const answer = await first?.execute(["CREATE TABLE IF NOT EXISTS t (x)"], "?timeout=1s");
       return answer?.status === 200 ? true : null;
     });

@@ -10,19 +10,18 @@ import { CHANNEL_ID_BYTES, ENCRYPTED_DATAGRAM } from "../../agent/core/bus/encry
 import { inboxTopic } from "../../agent/core/bus/topics.ts";
 import { memoryOf } from "../bench/process-memory.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
-import { IS_LONG, reaches } from "../harness/time-goal.ts";
+import { parameter } from "../harness/parameter.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { reportTime } from "../harness/time-goal.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { nodeIdOf, rawClient } from "../unit/bus/bus-fixture.ts";
 import { attacksOn } from "./hostile-attacks.ts";
 import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
 
-/** `npm test` runs one in `SAMPLE` attacks. CI runs all of them in a separate step. */
-const SAMPLE = IS_LONG || process.env["TRIVET_EVERY_ATTACK"] === "1" ? 1 : 3;
 const ATTACKER = join(import.meta.dirname, "hostile-child.js");
 const CLUSTER = "attacked";
 /** An attack lasts at least this long, and until each node has acknowledged `WRITES` writes. */
-const ATTACK_MS = IS_LONG ? 20_000 : 3_000;
+const ATTACK_MS = parameter("ATTACK_MS", 3_000);
 const ECHO_MS_MAX = 10_000;
 const WRITES = 10;
 /**
@@ -46,7 +45,7 @@ async function headerOf(agent: AgentProcess): Promise<Buffer> {
   return header;
 }
 
-t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_000 }, async (t) => {
+t.test("an agent whose broker is attacked", async (t) => {
   const key = join(t.testdir(), "key");
   await writeFile(key, randomBytes(32).toString("hex"), { mode: 0o600 });
   const cluster = await TestCluster.start(3, [
@@ -84,7 +83,7 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
   const restMib = memoryOf(leader.pid).own;
 
   const attacks = attacksOn({ cluster: CLUSTER, nodeId: node.id, header });
-  for (const { name } of attacks.filter((_, nth) => nth % SAMPLE === 0)) {
+  for (const { name } of attacks) {
     await t.test(name, async (t) => {
       const echoesMs: number[] = [];
       let peakMib = 0;
@@ -98,7 +97,7 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
       const written = () => writers.map(({ acknowledged }, nth) => acknowledged.length - (known[nth] ?? 0));
       const startMs = performance.now();
       const observeUntil = async (what: string, isDone: () => boolean): Promise<number> => {
-        await until(what, 60_000, async () => {
+        await until(what, DEADLINE_MS, async () => {
           echoesMs.push(await echo());
           peakMib = Math.max(peakMib, memoryOf(leader.pid).own);
           return isDone() || null;
@@ -114,8 +113,8 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
         `${(await count).trim()} connections: ${written()} writes, slowest message of another client ${slowestMs.toFixed(0)} ms, at most ${(peakMib - restMib).toFixed(0)} MiB more`,
       );
       t.equal(attacker.exitCode, 0);
-      reaches(t, ATTACK_MS, writesMs, `${WRITES} writes through each node`);
-      reaches(t, 1_000, slowestMs, "slowest message of another client");
+      reportTime(t, ATTACK_MS, writesMs, `${WRITES} writes through each node`);
+      reportTime(t, 1_000, slowestMs, "slowest message of another client");
       t.ok(peakMib - restMib < GROWTH_MIB_MAX);
     });
   }

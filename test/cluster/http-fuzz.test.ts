@@ -1,13 +1,13 @@
 import { request } from "node:http";
 import { text } from "node:stream/consumers";
-import fc from "fast-check";
 import { t } from "tap";
-import { IS_LONG } from "../harness/time-goal.ts";
+import { fc } from "../harness/fast-check.ts";
+import { parameter } from "../harness/parameter.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 
 /** Whatever a client sends, a real agent responds without an internal error. */
 
-const RUNS = IS_LONG ? 50_000 : 1_500;
+const RUNS = parameter("RUNS", 1_500);
 const ANSWER_MS = 20_000;
 
 const routes = [
@@ -92,7 +92,10 @@ const statements = [
 ];
 
 const value = fc.oneof(fc.constantFrom("", "1", "-1", "5s", "0", "none", "strong", "sql", "on"), fc.string());
-const parameter = fc.tuple(fc.oneof({ weight: 9, arbitrary: fc.constantFrom(...names) }, fc.string()), value);
+const queryParameter = fc.tuple(
+  fc.oneof({ weight: 9, arbitrary: fc.constantFrom(...names) }, fc.string()),
+  value,
+);
 const sql = fc.oneof({ weight: 4, arbitrary: fc.constantFrom(...statements) }, fc.string());
 const parameters = fc.oneof(fc.array(fc.jsonValue()), fc.dictionary(fc.string(), fc.jsonValue()));
 const body = fc.oneof(
@@ -138,13 +141,13 @@ const odd = fc.record({
   path: fc.array(fc.oneof({ weight: 9, arbitrary: fc.constantFrom(...words) }, fc.string()), {
     maxLength: 5,
   }),
-  query: fc.array(parameter, { maxLength: 4 }),
+  query: fc.array(queryParameter, { maxLength: 4 }),
   headers: fc.array(header, { maxLength: 2 }),
   body,
 });
 const usual = fc.record({
   route: fc.constantFrom(...routes),
-  query: fc.array(parameter, { maxLength: 2 }),
+  query: fc.array(queryParameter, { maxLength: 2 }),
   body,
 });
 const sent = fc.oneof(odd, {
@@ -161,7 +164,7 @@ function toJson(found: unknown): string {
   return JSON.stringify(found);
 }
 
-t.test("an agent answers whatever it is sent", { timeout: 3_000_000 }, async (t) => {
+t.test("an agent answers whatever it is sent", async (t) => {
   const cluster = await TestCluster.start(1);
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;

@@ -19,7 +19,7 @@ async function copyOf(cluster: TestCluster, node: AgentProcess, name: string): P
   return new AgentProcess({ name, directory, http, mqtt, args: ["--bootstrap-expect", "3", ...peers] });
 }
 
-t.test("an agent with a copy of a node's key does not cut that node off", { timeout: 180_000 }, async (t) => {
+t.test("an agent with a copy of a node's key does not cut that node off", async (t) => {
   const cluster = await TestCluster.start(3);
   t.teardown(() => cluster.end());
   const leader = await cluster.untilLed();
@@ -95,7 +95,7 @@ t.test(
   },
 );
 
-t.test("new nodes do not wait for two nodes that share the lowest ID", { timeout: 120_000 }, async (t) => {
+t.test("new nodes do not wait for two nodes that share the lowest ID", async (t) => {
   const agents = await plugIn(t, 4);
   const ids = new Map<AgentProcess, string>();
   for (const agent of agents.slice(1)) {

@@ -3,16 +3,16 @@ import { mkdtemp, readdir, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { AgentProcess, type AgentProcessOptions, BUNDLE } from "../harness/agent-process.ts";
+import { AgentProcess, type AgentProcessOptions } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { SiteBroker } from "../harness/site-broker.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /** Simulates a box whose clock starts in 1970. */
 const WITHOUT_CLOCK = "data:text/javascript,const now=Date.now;const start=now();Date.now=()=>now()-start;";
-const DEADLINE_MS = 60_000;
 
 interface Boxes {
   readonly directory: string;
@@ -53,7 +53,7 @@ const isIn = (agent: AgentProcess) =>
     ({ raft, cluster }) => cluster.name === "shop" && raft.leader !== null,
   );
 
-t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
+t.test("new nodes join with a token", async (t) => {
   const { directory, open } = await boxesOf(t);
   const first = await open("n1", ["--cluster", "shop", "--key", await newKeyFile(directory)]);
   await first.untilStatus("it leads", ({ raft }) => raft.role === "leader");
@@ -165,7 +165,7 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
   });
 });
 
-t.test("a node joins, and comes back, over a broker of the site", { timeout: 120_000 }, async (t) => {
+t.test("a node joins, and comes back, over a broker of the site", async (t) => {
   const { directory, open } = await boxesOf(t);
   const broker = await SiteBroker.open();
   t.teardown(() => broker.close());

@@ -1,11 +1,9 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
-t.setTimeout(300_000);
-
-const VOTE_DEADLINE_MS = 120_000;
+const VOTE_DEADLINE_MS = 2 * DEADLINE_MS;
 
 const votersIn = ({ members }: AgentStatus): number => members.filter(({ role }) => role === "voter").length;
 

@@ -12,13 +12,12 @@ import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { keysOf, newKeyFile, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { presenceOf, rawClient } from "../unit/bus/bus-fixture.ts";
 
 const CLUSTER = "removing";
-const DEADLINE_MS = 60_000;
 
-t.test("an attacker with all the data of a removed node", { timeout: 270_000 }, async (t) => {
+t.test("an attacker with all the data of a removed node", async (t) => {
   const key = await newKeyFile(t.testdir());
   // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
   const plain = ["--mqtt-tls", "off"];

@@ -6,14 +6,14 @@ import type { AgentProcess } from "../harness/agent-process.ts";
 import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
 
 async function showKey({ directory }: AgentProcess): Promise<string> {
   return (await runTrivet(["key", "show", "--data", directory])).stdout.trim();
 }
 
-t.test("the cluster key is rotated under load", { timeout: 270_000 }, async (t) => {
+t.test("the cluster key is rotated under load", async (t) => {
   const keys = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const key = await newKeyFile(keys);
   const cluster = await TestCluster.start(3, ["--cluster", "rotating", "--key", key]);
@@ -30,7 +30,7 @@ t.test("the cluster key is rotated under load", { timeout: 270_000 }, async (t) 
   let inUse = await untilOneKey(agents, 1);
   const isRecorded = ({ lines }: AgentProcess): boolean =>
     lines.some((line) => line.includes("stored the current key"));
-  await until("the key is recorded", 20_000, async () => agents.some(isRecorded) || null);
+  await until("the key is recorded", DEADLINE_MS, async () => agents.some(isRecorded) || null);
 
   await t.test("no write fails", async (t) => {
     const writers = startWriters(agents);
@@ -68,7 +68,7 @@ t.test("the cluster key is rotated under load", { timeout: 270_000 }, async (t) 
     third.signal("SIGSTOP");
     await operate(first, "key", "rotate");
     inUse += 1;
-    await until("the others have another key", 60_000, async () => {
+    await until("the others have another key", DEADLINE_MS, async () => {
       const keys = await Promise.all([first, second].map(async (agent) => keysOf(await agent.status())));
       return keys.every((each) => each.inUse === inUse && !each.isChanging) ? true : null;
     });
@@ -82,7 +82,7 @@ t.test("the cluster key is rotated under load", { timeout: 270_000 }, async (t) 
       const said = (): number => leader.lines.filter((line) => line.includes(step)).length;
       const before = said();
       await operate(leader, "key", "rotate");
-      await until(step, 20_000, async () => (said() > before ? true : null));
+      await until(step, DEADLINE_MS, async () => (said() > before ? true : null));
       await leader.kill();
       leader.start();
       inUse = await untilOneKey(agents, inUse + 1);

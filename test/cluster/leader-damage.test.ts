@@ -2,7 +2,7 @@ import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { Writer } from "./writer.ts";
 
 const RETAIN_BYTES = 64 * 1024;
@@ -11,11 +11,9 @@ const BALLAST_ROWS = 30;
 const BALLAST_BYTES = 200_000;
 /** Gives each writer its own range of IDs. */
 const IDS_PER_WRITER = 10_000_000;
-const DEADLINE_MS = 30_000;
 
 t.test(
   "the leader hits a damaged page of app.db: the others continue, and it recovers from a snapshot",
-  { timeout: 120_000 },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
     t.teardown(() => cluster.end());

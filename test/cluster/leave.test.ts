@@ -2,17 +2,15 @@ import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { areSettled } from "./are-settled.ts";
 
-t.setTimeout(300_000);
-
-const DEADLINE_MS = 120_000;
+const WAIT_MS = 2 * DEADLINE_MS;
 
 /** Resolves with the status of `agent` once the cluster consists of exactly `members`, each with a replica or fetching one. */
 function untilMembers(agent: AgentProcess, members: readonly AgentProcess[]): Promise<AgentStatus> {
   const wanted = members.map(({ name }) => name).sort();
-  return until(`${agent.name} sees ${wanted}`, DEADLINE_MS, async () => {
+  return until(`${agent.name} sees ${wanted}`, WAIT_MS, async () => {
     const status = await agent.status().catch(() => null);
     const names = status?.members.map(({ name }) => name).sort() ?? [];
     const isWhole = status?.raft.leader != null && areSettled(status.members);
@@ -37,13 +35,13 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
   const before = members.find(({ name }) => name === "n3")?.memberId;
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
 
-  await until("n1 knows who is there", DEADLINE_MS, async () =>
+  await until("n1 knows who is there", WAIT_MS, async () =>
     (await first.administer("/cluster/remove?node=n4")).code === "busy" ? null : true,
   );
   t.match(await first.administer("/cluster/remove?node=n3"), { status: 409, code: "node-alive" });
   t.match(await first.administer("/cluster/remove?node=n4"), { status: 404, code: "unknown-node" });
   await third.kill();
-  await until("n3 is seen to be gone", DEADLINE_MS, async () => {
+  await until("n3 is seen to be gone", WAIT_MS, async () => {
     const answer = await first.administer("/cluster/remove?node=n3");
     return answer.status === 200 ? true : null;
   });

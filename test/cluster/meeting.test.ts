@@ -4,11 +4,7 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { until } from "../harness/until.ts";
-
-t.setTimeout(300_000);
-
-const DEADLINE_MS = 60_000;
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /** Starts two agents that each found a cluster. `meet` restarts the second one so that it sees the first. */
 async function twoClusters(t: Test) {
@@ -28,7 +24,7 @@ async function twoClusters(t: Test) {
   }
   const meet = async (): Promise<AgentProcess> => {
     await second.stop();
-    second = new AgentProcess({ ...other, args: [...auto, "--peer", `mqtt://127.0.0.1:${mqtt}`] });
+    second = new AgentProcess({ ...other, args: [...auto, "--peer", `mqtts://127.0.0.1:${mqtt}`] });
     second.start();
     return second;
   };
@@ -89,7 +85,7 @@ t.test("all nodes of an empty cluster move to the other cluster", async (t) => {
   const ports = await freePorts(6);
   const agentOf = (nth: number, peer?: number): AgentProcess => {
     const [name, http = 0, mqtt = 0] = [`n${nth}`, ports[2 * nth], ports[2 * nth + 1]];
-    const args = peer === undefined ? [] : ["--peer", `mqtt://127.0.0.1:${ports[2 * peer + 1]}`];
+    const args = peer === undefined ? [] : ["--peer", `mqtts://127.0.0.1:${ports[2 * peer + 1]}`];
     return new AgentProcess({ name, directory: join(directory, name), http, mqtt, args });
   };
   const [first, second] = [agentOf(0), agentOf(1, 0)];

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { newKeyFile } from "../harness/key-cluster.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
 
 /** The election timeout: how long followers wait for a leader that is merely silent. */
@@ -19,7 +19,7 @@ t.test("a killed leader is replaced long before the election timeout", async (t)
   t.teardown(() => cluster.end());
   await createKept(cluster);
   const leader = await cluster.untilLed();
-  await until("three voters", 30_000, async () => {
+  await until("three voters", DEADLINE_MS, async () => {
     const { members } = await leader.status();
     return members.filter(({ role }) => role === "voter").length === 3 ? true : null;
   });
@@ -28,7 +28,7 @@ t.test("a killed leader is replaced long before the election timeout", async (t)
   leader.signal("SIGKILL");
   const next = await until(
     "a write through a survivor",
-    60_000,
+    DEADLINE_MS,
     async () =>
       writers.map((writer) => writer.firstSentAfter(killedMs)).find((write) => write !== null) ?? null,
   );

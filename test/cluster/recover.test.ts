@@ -10,13 +10,11 @@ import { systemRandom } from "../../agent/platform/random.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { needPrograms } from "../harness/programs.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
-t.setTimeout(300_000);
+needPrograms("etcdctl");
 
-const DEADLINE_MS = 120_000;
-
-const withEtcdctl = { skip: (await needPrograms({ etcdctl: "etcd-client" })) ?? false };
+const WAIT_MS = 2 * DEADLINE_MS;
 
 const votersIn = ({ members }: AgentStatus): number => members.filter(({ role }) => role === "voter").length;
 
@@ -32,13 +30,13 @@ t.test(
     const [first, second, third] = agents;
     if (!first || !second || !third) throw new Error("three agents");
     for (const agent of agents) agent.start();
-    await until("three voters", DEADLINE_MS, async () => {
+    await until("three voters", WAIT_MS, async () => {
       const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
       return statuses.every((status) => status !== null && votersIn(status) === 3) ? true : null;
     });
     t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
     t.match(await third.administer("/cluster/recover"), { status: 409, code: "not-lost" });
-    await t.test("the survivor has an etcd key", withEtcdctl, async (t) => {
+    await t.test("the survivor has an etcd key", async (t) => {
       await etcdctl("put", "a", "1");
       t.match(await etcdctl("get", "a"), { header: { revision: 2 } });
     });
@@ -57,12 +55,12 @@ t.test(
       code: "busy",
       error: /started less than/,
     });
-    await until("it continues alone", DEADLINE_MS, async () => {
+    await until("it continues alone", WAIT_MS, async () => {
       const recovered = await third.administer("/cluster/recover");
       return recovered.status === 200 ? true : null;
     });
     t.match(await third.execute(["INSERT INTO t VALUES (3)"]), { status: 200 });
-    await t.test("revisions that the lost nodes may have issued are not reused", withEtcdctl, async (t) => {
+    await t.test("revisions that the lost nodes may have issued are not reused", async (t) => {
       t.match(await etcdctl("get", "a"), { header: { revision: 1_000_000_002 }, count: 1 });
       await t.rejects(etcdctl("get", "a", "--rev=3"), /has been compacted/);
     });
@@ -79,7 +77,7 @@ t.test(
     ]);
     t.ok(second.lines.some((line) => /Quarantined this node's old data/.test(line)));
     first.start();
-    await until("three voters again", DEADLINE_MS, async () => {
+    await until("three voters again", WAIT_MS, async () => {
       const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
       const clusters = new Set(statuses.map((status) => status?.cluster.id));
       return clusters.size === 1 && statuses.every((status) => status !== null && votersIn(status) === 3)

@@ -8,14 +8,13 @@ import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { eventually, openBus } from "../unit/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
 
-const DEADLINE_MS = 60_000;
 const CLUSTER = "removing";
 
-t.test("a removed node cannot rejoin with its old credentials", { timeout: 180_000 }, async (t) => {
+t.test("a removed node cannot rejoin with its old credentials", async (t) => {
   const key = await newKeyFile(t.testdir());
   const args = ["--cluster", CLUSTER, "--key", key, "--log-level", "debug"];
   const agents = await plugIn(t, 3, { args });

@@ -6,10 +6,8 @@ import { systemRandom as random } from "../../agent/platform/random.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { identityOf, openTestBus } from "../unit/bus/bus-fixture.ts";
-
-const DEADLINE_MS = 60_000;
 
 /** Resolves with the output of `trivet score` for the agent's box once it satisfies `isMet`. */
 function untilScored(agent: AgentProcess, isMet: (score: AgentScore) => boolean): Promise<AgentScore> {
@@ -26,7 +24,7 @@ function figureOf({ dimensions }: AgentScore, name: string): string | undefined 
 
 const failures = (score: AgentScore): string => figureOf(score, "time between failures") ?? "";
 
-t.test("three agents measure their boxes and announce their scores", { timeout: 240_000 }, async (t) => {
+t.test("three agents measure their boxes and announce their scores", async (t) => {
   const cluster = await TestCluster.start(3, ["--label", "domain=rack-2", "--voter", "never"]);
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;

@@ -6,19 +6,19 @@ import { join } from "node:path";
 import { t } from "tap";
 import { freePorts } from "../harness/free-ports.ts";
 import { operate } from "../harness/key-cluster.ts";
-import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { needPrograms } from "../harness/programs.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { selfSigned } from "./network/self-signed.ts";
 
-const DEADLINE_MS = 90_000;
+needPrograms("openssl");
+
 const [PIN, PASSWORD] = ["the-pin-of-the-till", "the-password-of-the-site"];
 const RECIPIENT = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
 const UPLOAD = "/objects/backup/-/offsite";
 const APP = "/objects/fleet-app/-/till";
-const skip = (await needPrograms({ ...MOSQUITTO, openssl: "openssl" })) ?? false;
 
 /** Each path shows something to at least one role below `admin`, or would if it leaked. */
 const PATHS = [
@@ -29,7 +29,7 @@ const PATHS = [
   UPLOAD,
 ];
 
-t.test("a site without a cluster key, and with default settings", { skip, timeout: 280_000 }, async (t) => {
+t.test("a site without a cluster key, and with default settings", async (t) => {
   const desk = t.testdir({ password: PASSWORD });
   const [port = 0] = await freePorts(1);
   const { certificate, key } = await selfSigned(desk);

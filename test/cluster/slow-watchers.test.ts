@@ -4,9 +4,9 @@ import { get, type IncomingMessage } from "node:http";
 import { json } from "node:stream/consumers";
 import { t } from "tap";
 import type { AgentProcess } from "../harness/agent-process.ts";
-import { reaches } from "../harness/time-goal.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { reportTime } from "../harness/time-goal.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { Watcher } from "./watcher.ts";
 
 const MIB = 1024 * 1024;
@@ -29,84 +29,80 @@ const GROWTH_BYTES_MAX = 128 * MIB;
 /** The agent has to copy what the kernel buffers for these clients, about 2 MiB each. Writes used to stall for 7 s or more, repeatedly. */
 const MEANWHILE_MS_MAX = 2_000;
 
-t.test(
-  "clients that do not read use little memory and do not slow down others",
-  { timeout: 240_000 },
-  async (t) => {
-    const cluster = await TestCluster.start(1);
-    t.teardown(() => cluster.end());
-    const [agent] = cluster.agents;
-    if (agent === undefined) throw new Error("one agent");
-    await agent.execute(["CREATE TABLE kept (id INTEGER NOT NULL)"]);
-    const names = Array.from({ length: OBJECTS }, (_, nth) => String.fromCharCode(97 + nth));
-    for (const name of names) t.ok((await put(agent, name, name.repeat(MIB))) > 0);
-    const quietMs = median(await writes(agent, (count) => count === WRITES));
-    const before = await residentBytes(agent);
+t.test("clients that do not read use little memory and do not slow down others", async (t) => {
+  const cluster = await TestCluster.start(1);
+  t.teardown(() => cluster.end());
+  const [agent] = cluster.agents;
+  if (agent === undefined) throw new Error("one agent");
+  await agent.execute(["CREATE TABLE kept (id INTEGER NOT NULL)"]);
+  const names = Array.from({ length: OBJECTS }, (_, nth) => String.fromCharCode(97 + nth));
+  for (const name of names) t.ok((await put(agent, name, name.repeat(MIB))) > 0);
+  const quietMs = median(await writes(agent, (count) => count === WRITES));
+  const before = await residentBytes(agent);
 
-    const stalled: IncomingMessage[] = [];
-    let most = 0;
-    // Connect a few at a time, to measure the cost of the watches rather than that of a burst of connections.
-    const stallSome = async (): Promise<void> => {
-      for (let nth = 0; nth < STALLED; nth += AT_A_TIME) stalled.push(await watch(agent, 0));
-    };
-    const stalling = Promise.all(Array.from({ length: AT_A_TIME }, stallSome));
-    const isDone = async (count: number): Promise<boolean> => {
-      most = Math.max(most, await residentBytes(agent));
-      return stalled.length >= STALLED && count >= WRITES;
-    };
-    const meanwhileMs = median(await writes(agent, isDone));
-    await stalling;
-    t.strictSame(new Set(stalled.map(({ statusCode }) => statusCode)), new Set([200]));
-    const afterMs = median(await writes(agent, isDone));
-    const growth = most - before;
-    t.ok(growth < GROWTH_BYTES_MAX, `they cost ${Math.round(growth / MIB)} MiB`);
-    reaches(t, MEANWHILE_MS_MAX, meanwhileMs, "a write while they come");
-    t.ok(
-      afterMs < 10 * quietMs + 100,
-      `${Math.round(afterMs)} ms then, ${Math.round(quietMs)} ms without them`,
-    );
+  const stalled: IncomingMessage[] = [];
+  let most = 0;
+  // Connect a few at a time, to measure the cost of the watches rather than that of a burst of connections.
+  const stallSome = async (): Promise<void> => {
+    for (let nth = 0; nth < STALLED; nth += AT_A_TIME) stalled.push(await watch(agent, 0));
+  };
+  const stalling = Promise.all(Array.from({ length: AT_A_TIME }, stallSome));
+  const isDone = async (count: number): Promise<boolean> => {
+    most = Math.max(most, await residentBytes(agent));
+    return stalled.length >= STALLED && count >= WRITES;
+  };
+  const meanwhileMs = median(await writes(agent, isDone));
+  await stalling;
+  t.strictSame(new Set(stalled.map(({ statusCode }) => statusCode)), new Set([200]));
+  const afterMs = median(await writes(agent, isDone));
+  const growth = most - before;
+  t.ok(growth < GROWTH_BYTES_MAX, `they cost ${Math.round(growth / MIB)} MiB`);
+  reportTime(t, MEANWHILE_MS_MAX, meanwhileMs, "a write while they come");
+  t.ok(
+    afterMs < 10 * quietMs + 100,
+    `${Math.round(afterMs)} ms then, ${Math.round(quietMs)} ms without them`,
+  );
 
-    const revision = await put(agent, "new", "told");
-    const reader = new Watcher([agent], revision - 1);
-    await until("a client that reads gets the event", 30_000, async () => reader.seen[0] ?? null);
-    t.strictSame(reader.seen, [{ revision, name: "new", body: "told" }]);
-    await reader.stop();
+  const revision = await put(agent, "new", "told");
+  const reader = new Watcher([agent], revision - 1);
+  await until("a client that reads gets the event", DEADLINE_MS, async () => reader.seen[0] ?? null);
+  t.strictSame(reader.seen, [{ revision, name: "new", body: "told" }]);
+  await reader.stop();
 
-    const late = stalled.shift();
-    if (late === undefined) throw new Error("one of them");
-    const seen = await bodiesUntil(late, "told");
-    t.strictSame(
-      seen,
-      [...names.map((name) => name.repeat(MIB)), "told"],
-      "a client that resumes reading misses nothing",
-    );
+  const late = stalled.shift();
+  if (late === undefined) throw new Error("one of them");
+  const seen = await bodiesUntil(late, "told");
+  t.strictSame(
+    seen,
+    [...names.map((name) => name.repeat(MIB)), "told"],
+    "a client that resumes reading misses nothing",
+  );
 
-    const sockets = async (): Promise<number> => (await readdir(`/proc/${agent.pid}/fd`)).length;
-    const withAll = (await sockets()) + TOO_MANY;
-    for (let nth = 0; nth < TOO_MANY; nth++) stalled.push(await watch(agent, 0));
-    await until(
-      "some that do not read are cut off",
-      60_000,
-      async () => (await sockets()) < withAll - TOO_MANY / 2 || null,
-    );
+  const sockets = async (): Promise<number> => (await readdir(`/proc/${agent.pid}/fd`)).length;
+  const withAll = (await sockets()) + TOO_MANY;
+  for (let nth = 0; nth < TOO_MANY; nth++) stalled.push(await watch(agent, 0));
+  await until(
+    "some that do not read are cut off",
+    DEADLINE_MS,
+    async () => (await sockets()) < withAll - TOO_MANY / 2 || null,
+  );
 
-    const leaver = await watch(agent, revision);
-    const quiet: IncomingMessage[] = [];
-    while (quiet.length + stalled.length < WATCHES - 5) quiet.push(await watch(agent, revision));
-    t.strictSame(new Set(quiet.map(({ statusCode }) => statusCode)), new Set([200]));
-    // The agent may not have noticed the closed connections yet.
-    const more = await until("the maximum number of watches", 30_000, async () => {
-      const one = await watch(agent, revision);
-      return one.statusCode === 200 ? null : one;
-    });
-    t.match([more.statusCode, await json(more)], [503, { code: "overloaded", error: `${WATCHES} watches` }]);
-    leaver.destroy();
-    await until("a freed watch slot", 30_000, async () => {
-      const one = await watch(agent, revision);
-      return one.statusCode === 200 ? one : null;
-    });
-  },
-);
+  const leaver = await watch(agent, revision);
+  const quiet: IncomingMessage[] = [];
+  while (quiet.length + stalled.length < WATCHES - 5) quiet.push(await watch(agent, revision));
+  t.strictSame(new Set(quiet.map(({ statusCode }) => statusCode)), new Set([200]));
+  // The agent may not have noticed the closed connections yet.
+  const more = await until("the maximum number of watches", DEADLINE_MS, async () => {
+    const one = await watch(agent, revision);
+    return one.statusCode === 200 ? null : one;
+  });
+  t.match([more.statusCode, await json(more)], [503, { code: "overloaded", error: `${WATCHES} watches` }]);
+  leaver.destroy();
+  await until("a freed watch slot", DEADLINE_MS, async () => {
+    const one = await watch(agent, revision);
+    return one.statusCode === 200 ? one : null;
+  });
+});
 
 /** Resolves with the revision. */
 async function put(agent: AgentProcess, name: string, body: string): Promise<number> {

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
 
 const RETAIN_BYTES = 64 * 1024;
@@ -11,7 +11,6 @@ const BALLAST_BYTES = 400_000;
 
 t.test(
   "a member that was down for a long time gets a snapshot under load, even if nodes are killed meanwhile",
-  { timeout: 240_000 },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
     t.teardown(() => cluster.end());
@@ -76,7 +75,7 @@ async function untilReceiving(agent: AgentProcess): Promise<void> {
 }
 
 function leaderAmong(agents: readonly AgentProcess[]): Promise<AgentProcess> {
-  return until("a leader", 30_000, async () => {
+  return until("a leader", DEADLINE_MS, async () => {
     for (const agent of agents) {
       const status = await agent.status().catch(() => null);
       if (status?.raft.role === "leader") return agent;

@@ -4,13 +4,12 @@ import { READ_LEVELS } from "../../agent/core/replica/sql-service.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { insertKept, putNote, SessionWriter } from "./session-writer.ts";
 import { Watcher } from "./watcher.ts";
 
 const KILLS = 3;
 const NOTE_IDS = 10_000_000;
-const DEADLINE_MS = 30_000;
 
 /** Starts three voters and a spare. The spare holds no data because it may never vote and the cluster has enough replicas. */
 async function startWithSpare(): Promise<{ readonly cluster: TestCluster; readonly spare: AgentProcess }> {

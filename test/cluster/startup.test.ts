@@ -1,106 +1,68 @@
-import { once } from "node:events";
-import { chmod, chown, cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { cp, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { basename, dirname, join } from "node:path";
+import { basename, join } from "node:path";
 import { t } from "tap";
 import { formatJoinToken, newTokenKey } from "../../agent/core/security/keys/join-tokens.ts";
-import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
+import { parameter } from "../harness/parameter.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /**
- * Each truncation starts an agent, so `npm test` takes a sample: odd and even offsets, in headers and in payloads. The log's own
- * tests cover every byte, and so does `npm test -- cuts`.
+ * Each truncation starts an agent, so this test takes a sample: odd and even offsets, in headers and in payloads. The log's own
+ * tests cover every byte, and so does the long form.
  */
-const IS_EVERY_CUT = process.env["TRIVET_EVERY_CUT"] === "1";
-const CUT_STRIDE = 29;
+const CUT_STRIDE = parameter("CUT_STRIDE", 29);
 
 /** How many damaged copies are started at the same time. */
 const PARALLEL = 4;
 
-t.test(
-  "an agent that cannot start says why and exits with the right code",
-  { timeout: 60_000 },
-  async (t) => {
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    t.teardown(() => rm(directory, { recursive: true, force: true }));
-    const data = join(directory, "data");
-    const anyPorts = ["--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"];
+t.test("an agent that cannot start says why and exits with the right code", async (t) => {
+  const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
+  t.teardown(() => rm(directory, { recursive: true, force: true }));
+  const data = join(directory, "data");
+  const anyPorts = ["--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"];
 
-    await t.test("a wrong flag", async (t) => {
-      t.match(await runTrivet(["agent", "--dta", data]), { code: 2, stderr: /--dta.*--data/s });
-      t.match(await runTrivet(["frobnicate"]), { code: 2, stderr: /frobnicate/ });
-      t.match(await runTrivet(["agent", "--http", "nowhere"]), { code: 78, stderr: /--http/ });
+  await t.test("a wrong flag", async (t) => {
+    t.match(await runTrivet(["agent", "--dta", data]), { code: 2, stderr: /--dta.*--data/s });
+    t.match(await runTrivet(["frobnicate"]), { code: 2, stderr: /frobnicate/ });
+    t.match(await runTrivet(["agent", "--http", "nowhere"]), { code: 78, stderr: /--http/ });
+  });
+
+  await t.test("a port that is in use", async (t) => {
+    const server = createServer();
+    await new Promise<void>((resolve) => server.listen({ host: "127.0.0.1", port: 0 }, resolve));
+    t.teardown(() => new Promise((resolve) => server.close(resolve)));
+    const address = server.address();
+    const port = typeof address === "object" && address !== null ? address.port : 0;
+    const http = ["--http", `127.0.0.1:${port}`, "--mqtt", "127.0.0.1:0"];
+    t.match(await runTrivet(["agent", "--data", data, ...http]), {
+      code: 78,
+      stderr: new RegExp(`:${port}.*--http`),
     });
+    const mqtt = ["--mqtt", `127.0.0.1:${port}`, "--http", "127.0.0.1:0"];
+    t.match(await runTrivet(["agent", "--data", data, ...mqtt]), {
+      code: 78,
+      stderr: new RegExp(`:${port}.*--mqtt`),
+    });
+  });
 
-    await t.test("a port that is in use", async (t) => {
-      const server = createServer();
-      await new Promise<void>((resolve) => server.listen({ host: "127.0.0.1", port: 0 }, resolve));
-      t.teardown(() => new Promise((resolve) => server.close(resolve)));
-      const address = server.address();
-      const port = typeof address === "object" && address !== null ? address.port : 0;
-      const http = ["--http", `127.0.0.1:${port}`, "--mqtt", "127.0.0.1:0"];
-      t.match(await runTrivet(["agent", "--data", data, ...http]), {
+  await t.test("a data directory that is a file, or below one", async (t) => {
+    const file = join(directory, "file");
+    await writeFile(file, "");
+    for (const path of [file, join(file, "below")]) {
+      t.match(await runTrivet(["agent", "--data", path, ...anyPorts]), {
         code: 78,
-        stderr: new RegExp(`:${port}.*--http`),
+        stderr: /data directory.*--data/,
       });
-      const mqtt = ["--mqtt", `127.0.0.1:${port}`, "--http", "127.0.0.1:0"];
-      t.match(await runTrivet(["agent", "--data", data, ...mqtt]), {
-        code: 78,
-        stderr: new RegExp(`:${port}.*--mqtt`),
-      });
-    });
+    }
+  });
+});
 
-    await t.test("a data directory that is a file, or below one", async (t) => {
-      const file = join(directory, "file");
-      await writeFile(file, "");
-      for (const path of [file, join(file, "below")]) {
-        t.match(await runTrivet(["agent", "--data", path, ...anyPorts]), {
-          code: 78,
-          stderr: /data directory.*--data/,
-        });
-      }
-    });
-
-    await t.test(
-      "a data directory of another user",
-      { skip: process.getuid?.() !== 0 && "needs root" },
-      async (t) => {
-        // The other user must be able to read the program, wherever the checkout is.
-        const shared = await mkdtemp(join(tmpdir(), "trivet-test-"));
-        t.teardown(() => rm(shared, { recursive: true, force: true }));
-        await cp(dirname(BUNDLE), shared, { recursive: true });
-        await chmod(shared, 0o755);
-        const foreign = join(shared, "foreign");
-        await mkdir(foreign, { mode: 0o700 });
-        const options = { uid: 65_534, bundle: join(shared, basename(BUNDLE)) };
-        const answer = await runTrivet(["agent", "--data", foreign, ...anyPorts], options);
-        t.match(answer, { code: 78, stderr: /Cannot use the data directory .* \(EACCES\)/ });
-
-        // Recreate what an agent run by root leaves after a kill: a stale socket and its files.
-        const killed = createServer().listen(join(foreign, "left"));
-        await once(killed, "listening");
-        await rename(join(foreign, "left"), join(foreign, "lock"));
-        killed.close();
-        await writeFile(join(foreign, "keys.json"), "{}", { mode: 0o600 });
-        await chown(foreign, options.uid, options.uid);
-        const reserved = ["--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:1"];
-        const start = () => runTrivet(["agent", "--data", foreign, ...reserved], options);
-        const remedy = `belongs to root.*\`chown -R ${options.uid}:\\d+ ${foreign}\``;
-        t.match(await start(), { code: 78, stderr: new RegExp(`foreign/lock ${remedy}`) });
-        await rm(join(foreign, "lock"));
-        t.match(await start(), { code: 78, stderr: new RegExp(`foreign/keys.json ${remedy}`) });
-        await rm(join(foreign, "keys.json"));
-        t.match(await start(), { stderr: /--mqtt/ }, "then it gets as far as starting its broker");
-      },
-    );
-  },
-);
-
-t.test("a cluster's data is not started under another cluster's name", { timeout: 60_000 }, async (t) => {
+t.test("a cluster's data is not started under another cluster's name", async (t) => {
   const cluster = await TestCluster.start(1, ["--cluster", "shop"]);
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;
@@ -120,7 +82,7 @@ t.test("a cluster's data is not started under another cluster's name", { timeout
   await cluster.untilLed();
 });
 
-t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 : 240_000 }, async (t) => {
+t.test("one agent and its data directory", async (t) => {
   const cluster = await TestCluster.start(1);
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;
@@ -147,7 +109,7 @@ t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 :
     // The databases are older than the log, as after a power cut; row 21 counts as never acknowledged.
     const everyByte = range(whole.end, written.end - 1);
     t.ok(everyByte.length > 40, `the last record has ${everyByte.length} bytes`);
-    const cuts = everyByte.filter((_, nth) => IS_EVERY_CUT || nth < 2 || nth % CUT_STRIDE === 0);
+    const cuts = everyByte.filter((_, nth) => nth < 2 || nth % CUT_STRIDE === 0);
     t.comment(`${cuts.length} of ${everyByte.length} cuts`);
     const wrong: string[] = [];
     await inParallel(cuts, async (cut) => {
@@ -200,7 +162,7 @@ t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 :
     async (t) => {
       for (const file of ["app.db-wal", "state.db-wal"]) await rm(join(agent.directory, file));
       agent.start();
-      const backup = await until("a backup", 60_000, async () => {
+      const backup = await until("a backup", DEADLINE_MS, async () => {
         const answer = await fetch(`${agent.url}/db/backup?noleader&fmt=sql`).catch(() => null);
         return answer?.status === 200 ? answer.text() : null;
       });

@@ -4,12 +4,10 @@ import type { AddressInfo } from "node:net";
 import { chromium } from "playwright-core";
 import { t } from "tap";
 import type { AgentProcess } from "../harness/agent-process.ts";
-import { needPrograms, pathOf } from "../harness/programs.ts";
+import { pathOf } from "../harness/programs.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
-
-const DEADLINE_MS = 60_000;
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 interface Line {
   readonly id: number;
@@ -35,7 +33,7 @@ async function take(lines: AsyncIterable<Line>, isLast: (line: Line) => boolean)
   return taken;
 }
 
-t.test("row changes reach readers on any box", { timeout: 600_000 }, async (t) => {
+t.test("row changes reach readers on any box", async (t) => {
   const pages = createServer((_, response) => response.end("<title>kitchen</title>")).listen(0, "127.0.0.1");
   await once(pages, "listening");
   t.teardown(() => void pages.close());
@@ -120,12 +118,10 @@ t.test("row changes reach readers on any box", { timeout: 600_000 }, async (t) =
     },
   );
 
-  const skip = (await needPrograms({ chromium: "chromium" })) ?? false;
   await t.test(
     "a browser shows the sales of another box, also those made while its own was down",
-    { skip },
     async (t) => {
-      const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+      const browser = await chromium.launch({ executablePath: pathOf("chromium") });
       t.teardown(() => browser.close());
       const page = await browser.newPage();
       await page.goto(origin);

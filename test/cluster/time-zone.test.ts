@@ -4,8 +4,7 @@ import { join } from "node:path";
 import t from "tap";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../harness/mosquitto.ts";
-import { needPrograms } from "../harness/programs.ts";
+import { Mosquitto } from "../harness/mosquitto.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { until } from "../harness/until.ts";
 
@@ -78,43 +77,39 @@ t.test(
   },
 );
 
-t.test(
-  "the cluster returns to its own time zone once the fleet sets none",
-  { skip: (await needPrograms(MOSQUITTO)) ?? false },
-  async (t) => {
-    const cwd = await mkdtemp(join(tmpdir(), "trivet-zone-"));
-    const [http = 0, port = 0] = await freePorts(2);
-    const mosquitto = await Mosquitto.start({ port, users: null });
-    t.teardown(() => mosquitto.end());
-    const fleet = (...args: string[]) => runTrivet(["fleet", ...args], { cwd });
-    await fleet("keygen", "fleet.key");
-    await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
-    const directory = join(cwd, "n1");
-    const agent = new AgentProcess({
-      ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "0421.site")] },
-      node: ["env", "TZ=Europe/Berlin", process.execPath],
-    });
-    agent.start();
-    t.teardown(() => agent.kill().then(() => rm(cwd, { recursive: true })));
-    const publish = async (settings: object): Promise<void> => {
-      await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", settings }));
-      t.match(await fleet("publish", "fleet.yaml", "--key", "fleet.key", "--replace"), { code: 0 });
-    };
+t.test("the cluster returns to its own time zone once the fleet sets none", async (t) => {
+  const cwd = await mkdtemp(join(tmpdir(), "trivet-zone-"));
+  const [http = 0, port = 0] = await freePorts(2);
+  const mosquitto = await Mosquitto.start({ port, users: null });
+  t.teardown(() => mosquitto.end());
+  const fleet = (...args: string[]) => runTrivet(["fleet", ...args], { cwd });
+  await fleet("keygen", "fleet.key");
+  await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
+  const directory = join(cwd, "n1");
+  const agent = new AgentProcess({
+    ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "0421.site")] },
+    node: ["env", "TZ=Europe/Berlin", process.execPath],
+  });
+  agent.start();
+  t.teardown(() => agent.kill().then(() => rm(cwd, { recursive: true })));
+  const publish = async (settings: object): Promise<void> => {
+    await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", settings }));
+    t.match(await fleet("publish", "fleet.yaml", "--key", "fleet.key", "--replace"), { code: 0 });
+  };
 
-    await publish({ "time-zone": "Asia/Tokyo" });
-    await untilNoonIs(agent, "21:00:00");
-    await publish({ "time-zone": "America/New_York" });
-    await untilNoonIs(agent, "08:00:00");
+  await publish({ "time-zone": "Asia/Tokyo" });
+  await untilNoonIs(agent, "21:00:00");
+  await publish({ "time-zone": "America/New_York" });
+  await untilNoonIs(agent, "08:00:00");
 
-    // Like a new box, it starts without the fleet's settings.
-    await agent.kill();
-    await rm(join(directory, "fleet-settings.json"));
-    const linesBefore = agent.lineCount;
-    agent.start();
-    await publish({});
-    await untilNoonIs(agent, "14:00:00");
-    const changes = () => agent.lines.slice(linesBefore).filter((line) => /cluster's time zone/.test(line));
-    await until("the change is logged", agent.deadlineMs, async () => changes().length > 0 || null);
-    t.equal(changes().length, 1, "it leaves the zone alone until it has read the documents");
-  },
-);
+  // Like a new box, it starts without the fleet's settings.
+  await agent.kill();
+  await rm(join(directory, "fleet-settings.json"));
+  const linesBefore = agent.lineCount;
+  agent.start();
+  await publish({});
+  await untilNoonIs(agent, "14:00:00");
+  const changes = () => agent.lines.slice(linesBefore).filter((line) => /cluster's time zone/.test(line));
+  await until("the change is logged", agent.deadlineMs, async () => changes().length > 0 || null);
+  t.equal(changes().length, 1, "it leaves the zone alone until it has read the documents");
+});

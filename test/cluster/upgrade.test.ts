@@ -8,17 +8,17 @@ import { ALL_KEYS } from "../../agent/core/store/data/kv.ts";
 import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../agent/core/store/data/kv-messages.ts";
 import { FORMAT } from "../../agent/platform/format.ts";
 import { GrpcClient } from "../bench/grpc-client.ts";
-import { AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { AgentProcess } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { projectPath } from "../harness/project.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
 import { type Seen, Watcher } from "./watcher.ts";
 
 const NODES = ["n1", "n2", "n3", "spare"] as const;
 const NEXT_FORMAT = FORMAT + 1;
-const DEADLINE_MS = 60_000;
 const run = promisify(execFile);
 const root = projectPath();
 
@@ -41,7 +41,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box is dow
   const now = [await buildNext(join(directory, "next")), "agent", "--upgrade-delay", "0"];
   const ports = await freePorts(3 * NODES.length);
   const portOf = (kind: 0 | 1 | 2, nth: number): number => ports[kind * NODES.length + nth] ?? 0;
-  const peers = [0, 1, 2].flatMap((nth) => ["--peer", `mqtt://127.0.0.1:${portOf(1, nth)}`]);
+  const peers = [0, 1, 2].flatMap((nth) => ["--peer", `mqtts://127.0.0.1:${portOf(1, nth)}`]);
   const boxes = NODES.map((name, nth) => {
     const program = [...before];
     const etcd = `127.0.0.1:${portOf(2, nth)}`;

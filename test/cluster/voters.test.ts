@@ -3,15 +3,14 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { DEFAULT_PLACEMENT_POLICY } from "../../agent/core/placement/plan/plan-types.ts";
-import { type AgentProcess, BUNDLE } from "../harness/agent-process.ts";
+import { type AgentProcess } from "../harness/agent-process.ts";
+import { BUNDLE } from "../harness/bundle.ts";
 import { newKeyFile, operate } from "../harness/key-cluster.ts";
 import { type PlugInOptions, plugIn } from "../harness/plug-in.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
-t.setTimeout(600_000);
-
-const DEADLINE_MS = 180_000;
+const WAIT_MS = 2 * DEADLINE_MS;
 const { graceMs, shrinkMs } = DEFAULT_PLACEMENT_POLICY;
 const key = await newKeyFile(t.testdir());
 
@@ -33,7 +32,7 @@ function untilWritten(agent: AgentProcess): Promise<true> {
 }
 
 function untilHealth(agent: AgentProcess, health: RegExp): Promise<true> {
-  return until(`${agent.name} says ${health}`, DEADLINE_MS, async () => {
+  return until(`${agent.name} says ${health}`, WAIT_MS, async () => {
     const status = await agent.status().catch(() => null);
     return health.test(status?.cluster.health ?? "") || null;
   });

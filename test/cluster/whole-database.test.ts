@@ -8,7 +8,7 @@ import { type Test, t } from "tap";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /** About 20 MiB, which takes dozens of entries. */
 const ROWS = 40_000;
@@ -38,7 +38,7 @@ async function post(agent: AgentProcess, path: string, body: Uint8Array): Promis
   return { status: response.status, ...((await response.json()) as object) };
 }
 
-t.test("the whole database can be backed up and restored", { timeout: 280_000 }, async (t) => {
+t.test("the whole database can be backed up and restored", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const cluster = await TestCluster.start(3, ["--backup-dir", directory, "--http-admin", "on"]);
@@ -123,7 +123,7 @@ t.test("the whole database can be backed up and restored", { timeout: 280_000 },
     if (asked === undefined) throw new Error("a follower");
     const { lastIndex } = (await leader.status()).raft;
     const loading = post(asked, "/db/load", backup);
-    await until("some chunks are in the log", 60_000, async () =>
+    await until("some chunks are in the log", DEADLINE_MS, async () =>
       (await leader.status()).raft.lastIndex > lastIndex + 5 ? true : null,
     );
     await leader.kill();
@@ -134,7 +134,7 @@ t.test("the whole database can be backed up and restored", { timeout: 280_000 },
   });
 
   await t.test("a backup, including an automatic one, can seed a new cluster", async (t) => {
-    const names = await until("a backup of each node", 30_000, async () => {
+    const names = await until("a backup of each node", DEADLINE_MS, async () => {
       const found = (await readdir(directory)).filter((name) => name.endsWith(".db"));
       return found.length >= 3 ? found : null;
     });
@@ -153,7 +153,7 @@ t.test("the whole database can be backed up and restored", { timeout: 280_000 },
   });
 });
 
-t.test("a quarantined database can be loaded as it is", { timeout: 60_000 }, async (t) => {
+t.test("a quarantined database can be loaded as it is", async (t) => {
   const cluster = await TestCluster.start(1);
   t.teardown(() => cluster.end());
   const agent = await cluster.untilLed();

@@ -1,21 +1,18 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
+import { appendFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { IDENTITY_FILE } from "../../agent/core/membership/data/identity.ts";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { operatorToken } from "../../agent/core/security/keys/operator-token.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
-import { projectPath } from "./project.ts";
-import { until } from "./until.ts";
+import { BUNDLE, KEY_FILE } from "./bundle.ts";
+import { logPath } from "./logs.ts";
+import { DEADLINE_MS, until } from "./until.ts";
 
-/** The bundle from `npm run build`. `dist/` is next to the directory that the tests are compiled to. */
-export const BUNDLE = projectPath("dist/trivet.mjs");
-
-const DEADLINE_MS = 30_000;
-const REQUEST_MS = 30_000;
+const REQUEST_MS = DEADLINE_MS / 3;
 const LINES_MAX = 2_000;
 
 export interface QueryResult {
@@ -44,6 +41,8 @@ export interface AgentProcessOptions {
   /** The port of the agent's broker, or null if it runs none. */
   readonly mqtt: number | null;
   readonly args: readonly string[];
+  /** The file with the cluster key, or null for none. Defaults to `KEY_FILE`, unless `args` name a key or a join token. */
+  readonly key?: string | null;
   readonly place?: AgentPlace;
   /** A script to run instead of the bundle's `trivet agent`. It takes the same flags. */
   readonly program?: readonly string[];
@@ -63,6 +62,7 @@ export class AgentProcess {
   readonly #program: readonly string[];
   readonly #node: readonly string[];
   readonly #args: readonly string[];
+  readonly #logPath: string;
   readonly #lines: string[] = [];
   #lineCount = 0;
   #child: ChildProcess | null = null;
@@ -70,7 +70,9 @@ export class AgentProcess {
   constructor(options: AgentProcessOptions) {
     const { name, directory, http, mqtt, args, place = HERE, program = [BUNDLE, "agent"] } = options;
     const { node = [process.execPath], deadlineMs = DEADLINE_MS } = options;
+    const { key = args.some((arg) => /^--(?:key|token)/.test(arg)) ? null : KEY_FILE } = options;
     this.name = name;
+    this.#logPath = logPath(`${name}-${http}.log`);
     this.directory = directory;
     this.url = `http://127.0.0.1:${http}`;
     this.#place = place;
@@ -80,6 +82,7 @@ export class AgentProcess {
     this.#args = [
       ...["--name", name, "--data", directory],
       ...["--http", `127.0.0.1:${http}`, "--mqtt", mqtt === null ? "off" : `${place.address}:${mqtt}`],
+      ...(key === null ? [] : ["--key", key]),
       ...args,
     ];
   }
@@ -110,6 +113,7 @@ export class AgentProcess {
     });
     this.#child = child;
     createInterface({ input: child.stderr }).on("line", (line) => {
+      appendFileSync(this.#logPath, `${new Date().toISOString()} ${line}\n`);
       this.#lines.push(line);
       this.#lineCount += 1;
       if (this.#lines.length > LINES_MAX) this.#lines.shift();

@@ -4,9 +4,7 @@ import { join } from "node:path";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
-import { until } from "./until.ts";
-
-const DEADLINE_MS = 60_000;
+import { DEADLINE_MS, until } from "./until.ts";
 
 /** Creates a key file in `directory` and returns its path. */
 export async function newKeyFile(directory: string): Promise<string> {

@@ -6,20 +6,18 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 import { KILL_WITH_PARENT } from "./agent-place.ts";
+import { pathOf } from "./programs.ts";
 import { projectPath } from "./project.ts";
-import { until } from "./until.ts";
+import { DEADLINE_MS, until } from "./until.ts";
 
 const run = promisify(execFile);
 const CONFIGS = projectPath("configs/");
-const START_MS = 10_000;
+const START_MS = DEADLINE_MS;
 const PERSISTENCE = `persistence true
 persistence_location DIR/
 autosave_on_changes true
 autosave_interval 1
 `;
-
-/** The programs that the fixture needs, each with its Debian package. */
-export const MOSQUITTO = { mosquitto: "mosquitto", mosquitto_passwd: "mosquitto" } as const;
 
 export interface MosquittoOptions {
   readonly port: number;
@@ -96,11 +94,9 @@ export class Mosquitto {
   async start(): Promise<void> {
     // A fleet's broker saves its retained messages once a minute, so its state would depend on when it was killed.
     if (!this.#isPersistent) await rm(join(this.#directory, "mosquitto.db"), { force: true });
-    const command = [...this.#enter, "mosquitto", "-c", join(this.#directory, "mosquitto.conf")];
+    const command = [...this.#enter, pathOf("mosquitto"), "-c", join(this.#directory, "mosquitto.conf")];
     const [program = "", ...args] = command;
-    // Debian installs it in a directory that only root has on its PATH.
-    const env = { ...process.env, PATH: `${process.env["PATH"]}:/usr/sbin` };
-    const child = spawn(program, args, { env, stdio: ["ignore", "ignore", "pipe"] });
+    const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
     this.#child = child;
     const known = this.lines.length;
     createInterface({ input: child.stderr }).on("line", (line) => this.lines.push(line));
@@ -146,7 +142,7 @@ export class Mosquitto {
         .join(""),
     );
     // One call hashes all passwords in the file.
-    await run("mosquitto_passwd", ["-U", plain]);
+    await run(pathOf("mosquitto_passwd"), ["-U", plain]);
     const others = (await readFile(this.#passwords, "utf8"))
       .split("\n")
       .filter((line) => line !== "" && !Object.hasOwn(users, line.split(":")[0] ?? ""));

@@ -15,9 +15,6 @@ export interface PlugInOptions {
   readonly known?: "first" | "all";
 }
 
-/** How many log lines of each agent are printed when a test fails. */
-const LINES = 60;
-
 /** Creates agents that manage the membership automatically, without starting them. */
 export async function plugIn(
   t: Test,
@@ -41,7 +38,6 @@ export async function plugIn(
     });
   });
   t.teardown(async () => {
-    if (!t.passing()) for (const { name, lines } of agents) t.comment(name, lines.slice(-LINES).join("\n"));
     await Promise.all(agents.filter((agent) => agent.isRunning).map((agent) => agent.kill()));
     await rm(directory, { recursive: true });
   });

@@ -1,44 +1,31 @@
-import { execFile } from "node:child_process";
-import { access } from "node:fs/promises";
-import { resolve } from "node:path";
-import { promisify } from "node:util";
+import { existsSync } from "node:fs";
+import { delimiter, resolve } from "node:path";
 
-const run = promisify(execFile);
-const FOLDERS = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-const INSTALL_MS = 120_000;
+/** Where `test/install-programs` puts the programs from conda-forge, and the previous minor version of Kubernetes. */
+export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
 
-/**
- * Ensures that these programs are installed. `packages` maps each name or path to its Debian package, which is installed if this runs as
- * root on Debian. Resolves with null if all are present, and otherwise with the reason.
- */
-export async function needPrograms(packages: Readonly<Record<string, string>>): Promise<string | null> {
-  const missing = await missingPrograms(Object.keys(packages));
-  if (missing.length === 0) return null;
-  const wanted = [...new Set(missing.flatMap((program) => packages[program] ?? []))];
-  const advice = `${missing.join(", ")} missing: apt-get install ${wanted.join(" ")}`;
-  if (process.getuid?.() !== 0 || (await missingPrograms(["apt-get"])).length > 0) return advice;
-  const options = { env: { ...process.env, DEBIAN_FRONTEND: "noninteractive" }, timeout: INSTALL_MS };
-  try {
-    await run("apt-get", ["update", "-qq"], options);
-    await run("apt-get", ["install", "-y", "-qq", "--no-install-recommends", ...wanted], options);
-  } catch (error) {
-    return `${advice} (failed: ${String(error)})`;
-  }
-  return (await missingPrograms(missing)).length === 0 ? null : advice;
+/** Debian installs servers in a directory that only root has on its PATH. */
+const FOLDERS = [CONDA_BIN, ...(process.env["PATH"] ?? "").split(delimiter), "/usr/sbin"];
+
+/** Returns the path of a program, given its name or an absolute path. Null if it is not installed. */
+export function findProgram(program: string): string | null {
+  return FOLDERS.map((folder) => resolve(folder, program)).find((path) => existsSync(path)) ?? null;
 }
 
-/** Returns the programs that are not installed. */
-export async function missingPrograms(programs: readonly string[]): Promise<readonly string[]> {
-  const found = await Promise.all(programs.map(isThere));
-  return programs.filter((_, nth) => found[nth] === false);
+/** Like `findProgram`, but throws if the program is not installed. A test fails in that case, since a skip would go unnoticed. */
+export function pathOf(program: string): string {
+  const path = findProgram(program);
+  if (path === null) throw new Error(`${program} is not installed. Run test/install-programs as root.`);
+  return path;
 }
 
-async function isThere(program: string): Promise<boolean> {
-  return (await pathOf(program)) !== null;
+/** Throws unless all these programs are installed. */
+export function needPrograms(...programs: readonly string[]): void {
+  for (const program of programs) pathOf(program);
 }
 
-/** Returns the path of a program, or null if it is not installed. */
-export function pathOf(program: string): Promise<string | null> {
-  const paths = FOLDERS.map((folder) => resolve(folder, program));
-  return Promise.any(paths.map((path) => access(path).then(() => path))).catch(() => null);
+/** Throws unless this process runs as root on Linux. */
+export function needRoot(): void {
+  if (process.platform !== "linux" || process.getuid?.() !== 0)
+    throw new Error("This test needs root on Linux.");
 }

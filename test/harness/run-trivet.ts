@@ -1,29 +1,52 @@
-import { spawn } from "node:child_process";
+import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { once } from "node:events";
 import { text } from "node:stream/consumers";
-import { BUNDLE } from "./agent-process.ts";
+import { BUNDLE } from "./bundle.ts";
+import { DEADLINE_MS } from "./until.ts";
 
-const DEADLINE_MS = 20_000;
+export interface StartOptions {
+  readonly uid?: number;
+  readonly cwd?: string;
+  readonly bundle?: string;
+  readonly env?: NodeJS.ProcessEnv;
+  readonly timeoutMs?: number;
+}
+
+export interface Outcome {
+  readonly code: number | null;
+  readonly stdout: string;
+  readonly stderr: string;
+}
+
+/** Starts `trivet` as a child process, without this process's `TRIVET_*` variables. It is killed after `timeoutMs`, if that is given. */
+export function startTrivet(
+  args: readonly string[],
+  options: StartOptions = {},
+): ChildProcessWithoutNullStreams {
+  const { bundle = BUNDLE, timeoutMs: timeout, env, uid, cwd } = options;
+  const own = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TRIVET_")));
+  return spawn(process.execPath, [bundle, ...args], {
+    env: { ...own, ...env },
+    uid,
+    cwd,
+    timeout,
+    killSignal: "SIGKILL",
+  });
+}
 
 /** Runs `trivet` with `input` on its standard input, and waits for it to exit. */
 export async function runTrivet(
   args: readonly string[],
-  options: {
-    readonly uid?: number;
-    readonly cwd?: string;
-    readonly bundle?: string;
-    readonly input?: string | Buffer;
-    readonly timeoutMs?: number;
-  } = {},
-): Promise<{ readonly code: number | null; readonly stdout: string; readonly stderr: string }> {
-  const { bundle = BUNDLE, input = "", timeoutMs = DEADLINE_MS, ...spawnOptions } = options;
-  const child = spawn(process.execPath, [bundle, ...args], {
-    ...spawnOptions,
-    stdio: "pipe",
-    timeout: timeoutMs,
-    killSignal: "SIGKILL",
-  });
+  options: StartOptions & { readonly input?: string | Buffer; readonly readsOutput?: boolean } = {},
+): Promise<Outcome> {
+  const { input = "", readsOutput = true } = options;
+  const child = startTrivet(args, { timeoutMs: DEADLINE_MS, ...options });
+  if (!readsOutput) child.stdout.destroy();
   child.stdin.end(input);
-  const [stdout, stderr] = await Promise.all([text(child.stdout), text(child.stderr), once(child, "close")]);
+  const [stdout, stderr] = await Promise.all([
+    readsOutput ? text(child.stdout) : "",
+    text(child.stderr),
+    once(child, "close"),
+  ]);
   return { code: child.exitCode, stdout, stderr };
 }

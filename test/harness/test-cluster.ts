@@ -3,7 +3,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
-import { AgentProcess, BUNDLE } from "./agent-process.ts";
+import { AgentProcess } from "./agent-process.ts";
+import { BUNDLE } from "./bundle.ts";
 import { freePorts } from "./free-ports.ts";
 import { until } from "./until.ts";
 
@@ -24,7 +25,7 @@ export interface ClusterOptions {
 
 /** The URL scheme of the broker of an agent with these arguments. */
 export function schemeOf(args: readonly string[]): "mqtt" | "mqtts" {
-  return args.includes("--key") && !args.includes("--mqtt-tls") ? "mqtts" : "mqtt";
+  return args.includes("--mqtt-tls") ? "mqtt" : "mqtts";
 }
 
 /** Real agents, on loopback or on hosts of their own, that found one cluster together. */

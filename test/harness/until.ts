@@ -1,4 +1,11 @@
 import { setTimeout as delay } from "node:timers/promises";
+import { parameter } from "./parameter.ts";
+
+/**
+ * How long a test waits for something that a healthy agent does within seconds. Longer deadlines are multiples of it. Only a failing test
+ * waits this long, so it is generous. On a very slow machine, raise it with `TEST_DEADLINE_MS`.
+ */
+export const DEADLINE_MS = parameter("DEADLINE_MS", 90_000);
 
 /** The initial polling interval. */
 export const POLL_MS = 15;

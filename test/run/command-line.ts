@@ -1,8 +1,5 @@
 import { spawnSync } from "node:child_process";
-import { join } from "node:path";
-
-/** The project's root, seen from the compiled tests. */
-export const ROOT = join(import.meta.dirname, "..", "..", "..");
+import { projectPath } from "../harness/project.ts";
 
 /** Prints the usage with the names in `table`, and exits with 2. */
 export function exitWithUsage(usage: string, table: Readonly<Record<string, { about: string }>>): never {
@@ -13,6 +10,6 @@ export function exitWithUsage(usage: string, table: Readonly<Record<string, { ab
 
 /** Runs a shell command in the project's root. If the command fails, this process exits with its code. */
 export function runOrExit(command: string): void {
-  const { status } = spawnSync(command, { shell: true, cwd: ROOT, stdio: "inherit" });
+  const { status } = spawnSync(command, { shell: true, cwd: projectPath(), stdio: "inherit" });
   if (status !== 0) process.exit(status ?? 1);
 }

@@ -1,70 +1,76 @@
-import { mkdirSync, readdirSync, writeFileSync } from "node:fs";
-import { join, sep } from "node:path";
-import { exitWithUsage, ROOT, runOrExit } from "./command-line.ts";
+import { randomInt } from "node:crypto";
+import { mkdirSync, writeFileSync } from "node:fs";
+import { dirname } from "node:path";
+import { pathToFileURL } from "node:url";
+import { parseArgs } from "node:util";
+import { projectPath } from "../harness/project.ts";
+import { exitWithUsage, runOrExit } from "./command-line.ts";
 import type { TestFile } from "./run-file.ts";
 import { runFiles } from "./run-files.ts";
-import { inFolder, LONGEST_FILES, SLOW_FILES, SUITES } from "./suites.ts";
+import { listTestFiles, TIERS } from "./tiers.ts";
 
 /** `npm test`. Exits with 1 if a file fails, and with 2 if the arguments are wrong. */
 
-const USAGE = `Usage: npm test -- [SUITE [PREFIX...]]
+const USAGE = `Usage: npm test -- [--coverage] [--jobs N] [PATH...]
 
-Runs the files of a suite, or only those whose path in test/ starts with a prefix. The default suite is "first".`;
-const BUILD = join(ROOT, ".build");
-const SUFFIX = ".test.js";
+Runs the tests in these tiers, folders or files of test/, such as "cluster", "system/network" or "unit/store/kv". The default is "unit".`;
 
-const [name = "first", ...prefixes] = process.argv.slice(2);
-const suite = SUITES[name] ?? exitWithUsage(USAGE, SUITES);
-const names = listTestFiles().filter(suite.includes);
-for (const prefix of prefixes) {
-  if (!names.some((file) => file.startsWith(prefix)))
-    exitWithUsage(`No file of the suite "${name}" starts with "${prefix}".\n${USAGE}`, SUITES);
-}
-for (const command of suite.prepare) runOrExit(command);
+const { paths, jobs } = readArguments();
+const all = listTestFiles();
+for (const path of paths)
+  if (!all.some((file) => isIn(file, path))) exitWithUsage(`There is no test in "${path}".\n${USAGE}`, TIERS);
+runOrExit("node build.mjs --quiet");
 
-const files =
-  prefixes.length > 0
-    ? names.filter((file) => prefixes.some((prefix) => file.startsWith(prefix))).map(locate)
-    : shareProcesses(names, suite.sharedFolders ?? []);
-const hasPassed = await runFiles(longestFirst(files), {
-  jobs: suite.jobs,
-  timeoutSeconds: suite.timeoutSeconds,
-  env: { ...suite.env, ...process.env },
-  outputDirectory: join(BUILD, "output"),
-  retryLog: process.env["TRIVET_RETRY_LOG"] ?? null,
-  print: console.log,
-});
-process.exitCode = hasPassed ? 0 : 1;
-
-function listTestFiles(): readonly string[] {
-  const found = readdirSync(join(BUILD, "test"), { recursive: true, encoding: "utf8" })
-    .filter((path) => path.endsWith(SUFFIX))
-    .map((path) => path.slice(0, -SUFFIX.length).replaceAll(sep, "/"))
-    .sort();
-  for (const file of [...SLOW_FILES, ...LONGEST_FILES])
-    if (!found.includes(file)) throw new Error(`test/run/suites.ts names ${file}, which does not exist`);
-  return found;
-}
-
-function locate(name: string): TestFile {
-  return { name, path: join(BUILD, "test", name + SUFFIX) };
-}
-
-/** Replaces the files of each folder with one generated file that imports them all. */
-function shareProcesses(names: readonly string[], folders: readonly string[]): readonly TestFile[] {
-  mkdirSync(join(BUILD, "shared"), { recursive: true });
-  const shared = folders.map((folder) => {
-    const path = join(BUILD, "shared", folder + SUFFIX);
-    const imports = names
-      .filter(inFolder(folder))
-      .map((name) => `await import("../test/${name}${SUFFIX}");\n`);
-    writeFileSync(path, imports.join(""));
-    return { name: folder, path };
+for (const [name, tier] of Object.entries(TIERS)) {
+  const files = all.filter((file) => isIn(file, name) && paths.some((path) => isIn(file, path)));
+  if (files.length === 0) continue;
+  const env = { ...process.env };
+  if (name === "system") {
+    env["TEST_SEED"] ??= String(randomInt(1, 1_000_000_000));
+    console.log(`To repeat this run, set TEST_SEED=${env["TEST_SEED"]}.`);
+  }
+  const hasPassed = await runFiles(name === "unit" && paths.includes(name) ? mergeFolders(files) : files, {
+    jobs: jobs ?? tier.jobs,
+    timeoutSeconds: tier.timeoutMs / 1_000,
+    env,
+    outputDirectory: projectPath(".build/output"),
+    isVerbose: name !== "unit",
+    print: console.log,
   });
-  return [...shared, ...names.filter((name) => !inFolder(...folders)(name)).map(locate)];
+  if (!hasPassed) process.exitCode = 1;
 }
 
-function longestFirst(files: readonly TestFile[]): readonly TestFile[] {
-  const isLong = ({ name }: TestFile): boolean => LONGEST_FILES.includes(name);
-  return [...files.filter(isLong), ...files.filter((file) => !isLong(file))];
+function readArguments() {
+  try {
+    const options = { coverage: { type: "boolean" }, jobs: { type: "string" } } as const;
+    const { values, positionals } = parseArgs({ options, allowPositionals: true });
+    if (!/^[1-9]\d*$/.test(values.jobs ?? "1")) exitWithUsage(USAGE, TIERS);
+    // Also accept a path as the shell completes it.
+    const paths = positionals.map((path) => path.replace(/^test\/|\/$|\.test\.ts$/g, ""));
+    return {
+      paths: paths.length > 0 ? paths : ["unit"],
+      jobs: values.jobs ? Number(values.jobs) : null,
+      hasCoverage: values.coverage,
+    };
+  } catch {
+    return exitWithUsage(USAGE, TIERS);
+  }
+}
+
+function isIn({ name }: TestFile, path: string): boolean {
+  return `${name}/`.startsWith(`${path}/`);
+}
+
+/** Replaces the files of each folder with one file that imports them all, because starting tap takes longer than most unit tests. */
+function mergeFolders(files: readonly TestFile[]): readonly TestFile[] {
+  const folderOf = ({ name }: TestFile): string => name.split("/", 2).join("/");
+  const folders = [...new Set(files.map(folderOf))].map((name) => {
+    const own = files.filter((file) => folderOf(file) === name);
+    const path = projectPath(".build/merged", `${name}.js`);
+    mkdirSync(dirname(path), { recursive: true });
+    writeFileSync(path, own.map((file) => `await import("${pathToFileURL(file.path)}");\n`).join(""));
+    return { name, path, count: own.length };
+  });
+  // Start the largest first, so that the run does not end with one of them running alone.
+  return folders.sort((a, b) => b.count - a.count);
 }

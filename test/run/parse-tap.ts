@@ -3,6 +3,8 @@ import { Parser, type Result } from "tap-parser";
 export interface TapReport {
   /** True if the report is complete and nothing in it failed. */
   isOk: boolean;
+  /** The number of tests, including nested ones. */
+  tests: number;
   passed: number;
   failed: number;
   /** The reason of each skipped test. */
@@ -13,7 +15,7 @@ export interface TapReport {
 
 /** Reads the TAP output of one test file. The output may end anywhere. */
 export function parseTap(text: string): TapReport {
-  const report: TapReport = { isOk: false, passed: 0, failed: 0, skips: [], excerpt: "" };
+  const report: TapReport = { isOk: false, tests: 0, passed: 0, failed: 0, skips: [], excerpt: "" };
   const parser = new Parser();
   const excerpt = follow(parser, report);
   parser.on("plan", ({ end, comment }) => {
@@ -32,6 +34,7 @@ function follow(parser: Parser, report: TapReport): () => string {
   /** The subtest that the next assertion concludes. It stays open if the process dies in it. */
   let subtest: { readonly excerpt: () => string; readonly failedBefore: number } | null = null;
   parser.on("child", (child: Parser) => {
+    report.tests += 1;
     subtest = { excerpt: follow(child, report), failedBefore: report.failed };
   });
   for (const event of ["comment", "extra"]) {

@@ -1,8 +1,8 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, mkdirSync, openSync, readFileSync } from "node:fs";
+import { closeSync, mkdirSync, openSync, readFileSync, rmSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { ROOT } from "./command-line.ts";
+import { projectPath } from "../harness/project.ts";
 import { parseTap, type TapReport } from "./parse-tap.ts";
 
 const PRELOAD = new URL("./without-tap-hooks.js", import.meta.url).href;
@@ -12,6 +12,8 @@ const KILL_AFTER_MS = 5_000;
 export interface TestFile {
   readonly name: string;
   readonly path: string;
+  /** Defaults for its environment variables. */
+  readonly env?: NodeJS.ProcessEnv;
 }
 
 export interface FileOptions {
@@ -27,6 +29,8 @@ export interface FileResult {
   readonly failure: string | null;
   readonly report: TapReport;
   readonly stderr: string;
+  /** The directory with the logs of the file's agents. It is kept only if the file failed. */
+  readonly logs: string;
   readonly seconds: number;
 }
 
@@ -34,13 +38,20 @@ export interface FileResult {
 export async function runFile(file: TestFile, options: FileOptions): Promise<FileResult> {
   const { env, timeoutSeconds, outputDirectory } = options;
   const output = join(outputDirectory, file.name);
+  const logs = `${output}.logs`;
   mkdirSync(dirname(output), { recursive: true });
   // Files, not pipes: an orphan of the test could keep a pipe open for ever.
   const descriptors = [openSync(`${output}.tap`, "w"), openSync(`${output}.stderr`, "w")];
   const startMs = performance.now();
   const child = spawn(process.execPath, ["--enable-source-maps", file.path], {
-    cwd: ROOT,
-    env: { ...env, TAP_TIMEOUT: String(timeoutSeconds), NODE_OPTIONS: `--import=${PRELOAD}` },
+    cwd: projectPath(),
+    env: {
+      ...file.env,
+      ...env,
+      TEST_LOGS: logs,
+      TAP_TIMEOUT: String(timeoutSeconds),
+      NODE_OPTIONS: `--import=${PRELOAD}`,
+    },
     stdio: ["ignore", ...descriptors, "ipc"],
   });
   for (const descriptor of descriptors) closeSync(descriptor);
@@ -65,7 +76,8 @@ export async function runFile(file: TestFile, options: FileOptions): Promise<Fil
   const seconds = (performance.now() - startMs) / 1_000;
   const report = parseTap(readFileSync(`${output}.tap`, "utf8"));
   const failure = hasTimedOut ? "timed out" : describeFailure(report, code, signal);
-  return { file, failure, report, stderr: readFileSync(`${output}.stderr`, "utf8").trim(), seconds };
+  if (failure === null) rmSync(logs, { recursive: true, force: true, maxRetries: 3 });
+  return { file, logs, failure, report, stderr: readFileSync(`${output}.stderr`, "utf8").trim(), seconds };
 }
 
 function describeFailure(report: TapReport, code: number | null, signal: string | null): string | null {

@@ -1,38 +1,23 @@
-import { appendFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { indent } from "./parse-tap.ts";
 import { type FileOptions, type FileResult, runFile, type TestFile } from "./run-file.ts";
 
 const SLOWEST_SHOWN = 5;
 const SKIPPING_FILES_SHOWN = 3;
-const RETRY_LOG_LINES = 30;
 
 export interface RunOptions extends FileOptions {
   readonly jobs: number;
-  /**
-   * Null: a failed file is not retried, because a retry hides races. With a path, which only `.ci/run` gives, a failed file runs once
-   * more, alone, and the start of its first failure is appended there.
-   */
-  readonly retryLog: string | null;
+  /** Whether to print a line for each file that passes. */
+  readonly isVerbose: boolean;
   readonly print: (text: string) => void;
 }
 
 /** Starts the files in order. Prints each failure when its file ends, and then a summary. Resolves with true if all files passed. */
 export async function runFiles(files: readonly TestFile[], options: RunOptions): Promise<boolean> {
-  const { jobs, retryLog, print } = options;
+  const { jobs, print } = options;
   const startMs = performance.now();
   print(`Running ${files.length} test files, ${jobs} at a time.`);
-  let results = await runPool(files, options);
-  const failed = results.filter(hasFailed);
-  if (retryLog !== null && failed.length > 0) {
-    for (const result of failed)
-      appendFileSync(retryLog, `${describeFailed(result).split("\n", RETRY_LOG_LINES).join("\n")}\n\n`);
-    print(`\nRetrying alone: ${namesOf(failed)}`);
-    const again = failed.map(({ file }) => file);
-    results = [
-      ...results.filter((result) => !hasFailed(result)),
-      ...(await runPool(again, { ...options, jobs: 1 })),
-    ];
-  }
+  const results = await runPool(files, options);
   print(summarize(results, (performance.now() - startMs) / 1_000));
   return !results.some(hasFailed);
 }
@@ -46,6 +31,7 @@ async function runPool(files: readonly TestFile[], options: RunOptions): Promise
       const result = await runFile(file, options);
       results.push(result);
       if (hasFailed(result)) options.print(`\n${describeFailed(result)}`);
+      else if (options.isVerbose) options.print(`PASS ${file.name} (${result.seconds.toFixed(0)} s)`);
     }
   };
   await Promise.all(Array.from({ length: options.jobs }, work));
@@ -65,8 +51,13 @@ function headline({ file, failure, seconds }: FileResult): string {
 }
 
 function describeFailed(result: FileResult): string {
-  const { report, stderr } = result;
-  const parts = [headline(result), indent(report.excerpt), stderr && indent(`stderr:\n${indent(stderr)}`)];
+  const { report, stderr, logs } = result;
+  const parts = [
+    headline(result),
+    indent(report.excerpt),
+    stderr && indent(`stderr:\n${indent(stderr)}`),
+    existsSync(logs) ? `  logs: ${logs}` : "",
+  ];
   return parts.filter((part) => part !== "").join("\n");
 }
 
@@ -82,6 +73,7 @@ function summarize(results: readonly FileResult[], seconds: number): string {
     ...noisy.map(({ file, stderr }) => `STDERR ${file.name}: ${stderr.split("\n", 1)[0]}`),
     ...failed.map(headline),
     `Slowest: ${slowest.map(({ file, seconds }) => `${file.name} ${seconds.toFixed(0)} s`).join(", ")}`,
+    `Tests: ${sum(({ report }) => report.tests)}`,
     `Assertions: ${sum(({ report }) => report.passed)} passed, ${sum(({ report }) => report.failed)} failed, ${sum(({ report }) => report.skips.length)} skipped`,
     `Files: ${results.length - failed.length} passed, ${failed.length} failed, in ${seconds.toFixed(0)} s`,
   ].join("\n");

@@ -11,14 +11,15 @@ import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { runTrivet, startTrivet } from "../../harness/run-trivet.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { MemorySqlService } from "../../unit/api/memory-sql-service.ts";
 import { noControl } from "../../unit/api/no-control.ts";
 import { noDatabase } from "../../unit/api/no-database.ts";
 import { noObjects } from "../../unit/api/no-objects.ts";
 import { sampleScore } from "../../unit/api/sample-score.ts";
 import { sampleStatus } from "../../unit/api/sample-status.ts";
-import { runTrivet, startTrivet } from "./run-trivet.ts";
 
 /** An API over a database in memory, or over `sql`. */
 async function startApi(t: Test, sql?: SqlService): Promise<string> {
@@ -368,13 +369,17 @@ t.test("trivet sql passes its input on unchanged, whatever the line endings", as
   });
 });
 
-t.test("trivet sql reads a long string with many semicolons quickly", { timeout: 30_000 }, async (t) => {
-  const api = ["--api", await startApi(t)];
-  const text = "a line; and it''s not the last;\n".repeat(30_000);
-  const input = `SELECT length('${text}') AS n;`;
-  const { stdout } = await runTrivet(["sql", "--mode", "csv", ...api], { input });
-  t.equal(stdout, `n\n${30_000 * 31}\n`);
-});
+t.test(
+  "trivet sql reads a long string with many semicolons quickly",
+  { timeout: DEADLINE_MS / 2 },
+  async (t) => {
+    const api = ["--api", await startApi(t)];
+    const text = "a line; and it''s not the last;\n".repeat(30_000);
+    const input = `SELECT length('${text}') AS n;`;
+    const { stdout } = await runTrivet(["sql", "--mode", "csv", ...api], { input });
+    t.equal(stdout, `n\n${30_000 * 31}\n`);
+  },
+);
 
 t.test("trivet sql fails over to the next agent, and reports an unknown outcome", async (t) => {
   const refuse = (): Promise<never> => Promise.reject(new TrivetError("no-leader", "There is no leader."));

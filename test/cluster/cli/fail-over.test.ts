@@ -4,7 +4,7 @@ import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
 import { dirname, join } from "node:path";
 import t, { type Test } from "tap";
-import { runTrivet, startTrivet } from "./run-trivet.ts";
+import { runTrivet, startTrivet } from "../../harness/run-trivet.ts";
 
 /** Starts a fake agent that responds with `answer`, and returns the arguments that point to it. */
 async function agent(t: Test, answer: RequestListener): Promise<readonly string[]> {

@@ -12,26 +12,26 @@ import { parseKeyLine } from "../../../agent/services/fleet/signature.ts";
 import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { type AgentProcess, BUNDLE } from "../../harness/agent-process.ts";
+import { type AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { selfSigned } from "../network/self-signed.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
+needPrograms("openssl");
+
 /** A site that has lost the broker reconnects after a random delay of up to two minutes. */
-const DEADLINE_MS = 300_000;
+const WAIT_MS = 4 * DEADLINE_MS;
 const KBIT_PER_SECOND = 2_000;
 const TOPICS = fleetTopics({ fleet: "shop", site: "0421" });
-const skip = (await needPrograms({ ...MOSQUITTO, openssl: "openssl", chromium: "chromium" })) ?? false;
-const unlessLong = { skip: !IS_LONG && "npm test -- data runs it" };
 
-t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => {
+t.test("a site and its head office", async (t) => {
   const desk = t.testdir({ password: "pw" });
   const [port = 0, metricsPort = 0, ...devicePorts] = await freePorts(5);
   const { certificate, key } = await selfSigned(desk);
@@ -91,7 +91,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
   const untilCapturing = (agent: AgentProcess) =>
     until(
       "the site captures",
-      DEADLINE_MS,
+      WAIT_MS,
       async () =>
         /captures \$rows\/sale/.test((await runTrivet(["status", "--api", agent.url])).stdout) || null,
     );
@@ -136,7 +136,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
   let sold = 0;
   const sell = async (count: number, what = "'tea'"): Promise<void> => {
     for (const end = sold + count; sold < end; sold++)
-      await until("a sale", DEADLINE_MS, async () => {
+      await until("a sale", WAIT_MS, async () => {
         const agent = site.agents.find(({ isRunning }) => isRunning);
         const answer = await agent
           ?.execute([`INSERT OR IGNORE INTO sale VALUES (${sold + 1}, ${what})`])
@@ -152,7 +152,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
   const untilLastSale = () =>
     until(
       `sale ${sold} at head office: ${collected}`,
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await sales()).includes(sold) || null,
     );
   const allSales = () => Array.from({ length: sold }, (_, nth) => nth + 1);
@@ -172,7 +172,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       const [device] = await RawClient.connect({ port: devicePorts[0] ?? 0 });
       device.send(publishOf("fridge/1", Buffer.of(0, 255), { qos: 0 }));
       await device.publish("private/1", "stays at the site");
-      const { bytes } = await until("a batch", DEADLINE_MS, async () => packets.at(-1) ?? null);
+      const { bytes } = await until("a batch", WAIT_MS, async () => packets.at(-1) ?? null);
       t.notMatch(bytes.toString("latin1"), /sale/);
       const seen = packets.length;
       for (const receipt of [signReceipt(bytes, forger), Buffer.alloc(64), bytes.subarray(0, 64)])
@@ -180,7 +180,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       startCollector();
       await until(
         "the collector runs",
-        DEADLINE_MS,
+        WAIT_MS,
         async () => collected.includes(`Collecting. sites=2 to=`) || null,
       );
       const message = { id: 1, at: 1, topic: "forged", text: "{}" };
@@ -197,7 +197,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       await spy.publishAsync(TOPICS.data, bytes);
       await until(
         "the device's message",
-        DEADLINE_MS,
+        WAIT_MS,
         async () => (await rows("SELECT 1 FROM message WHERE topic = 'fridge/1'"))[0] ?? null,
       );
       t.strictSame(await sales(), allSales());
@@ -227,24 +227,24 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
     }
     await until(
       "the good batch",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await rows("SELECT 1 FROM message WHERE topic = 'good'"))[0] ?? null,
     );
     const warning = /Cannot write to the database.* site=0007/;
-    await until(`the warning: ${collected}`, 30_000, async () => warning.test(collected) || null);
+    await until(`the warning: ${collected}`, DEADLINE_MS, async () => warning.test(collected) || null);
     t.strictSame(await rows("SELECT 1 FROM message WHERE topic = 'bad'"), []);
   });
 
   await t.test("all sites at a glance", async (t) => {
     await until(
       "a healthy site with a backup",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await rows("SELECT 1 FROM site WHERE health = 'ok' AND report ->> 'backupAt'"))[0] ?? null,
     );
     const metrics = await (await fetch(`http://127.0.0.1:${metricsPort}/metrics`)).text();
     t.match(metrics, /^trivet_site_info{site="0007",health="never seen",state="unknown"} 1$/m);
     t.match(metrics, /^trivet_site_failures_tolerated{site="0421"} 1$/m);
-    const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+    const browser = await chromium.launch({ executablePath: pathOf("chromium") });
     t.teardown(() => browser.close());
     const page = await browser.newPage();
     await page.goto(database.url);
@@ -294,10 +294,10 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
       ).length,
       8,
     );
-    await t.test("a site responds to ten requests a minute", unlessLong, async (t) => {
+    await t.test("a site responds to ten requests a minute", async (t) => {
       await until(
         "a refusal",
-        DEADLINE_MS,
+        WAIT_MS,
         async () => /ten requests a minute/.test((await ask("pods")).stderr) || null,
       );
       t.pass("refused");
@@ -306,7 +306,6 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
 
   await t.test(
     "head office has every sale once, while site, broker, collector and database are killed in turn",
-    unlessLong,
     async (t) => {
       const leader = await site.untilLed();
       const victims = [
@@ -328,7 +327,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
         await start();
         await sell(1);
         await untilLastSale();
-        await until("the spy is connected", DEADLINE_MS, async () => spy.connected || null);
+        await until("the spy is connected", WAIT_MS, async () => spy.connected || null);
       }
       t.strictSame(await sales(), allSales());
       // The broker has lost the document.
@@ -336,24 +335,20 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
     },
   );
 
-  await t.test(
-    "a site that is rebuilt from a backup uses ids again, and still loses nothing",
-    unlessLong,
-    async (t) => {
-      await operate(await site.untilLed(), "backup", join(desk, "site.db"));
-      await site.end();
-      site = await startSite(1);
-      const box = await site.untilLed();
-      await operate(box, "restore", join(desk, "site.db"), "--yes", "--no-backup");
-      await untilCapturing(box);
-      await sell(10);
-      await untilLastSale();
-      t.strictSame(await sales(), allSales());
-      t.ok((await rows("SELECT count(*) - count(DISTINCT id) FROM message"))[0] !== 0, "ids were used again");
-    },
-  );
+  await t.test("a site that is rebuilt from a backup uses ids again, and still loses nothing", async (t) => {
+    await operate(await site.untilLed(), "backup", join(desk, "site.db"));
+    await site.end();
+    site = await startSite(1);
+    const box = await site.untilLed();
+    await operate(box, "restore", join(desk, "site.db"), "--yes", "--no-backup");
+    await untilCapturing(box);
+    await sell(10);
+    await untilLastSale();
+    t.strictSame(await sales(), allSales());
+    t.ok((await rows("SELECT count(*) - count(DISTINCT id) FROM message"))[0] !== 0, "ids were used again");
+  });
 
-  await t.test("what does not fit is counted, and catching up keeps to the rate", unlessLong, async (t) => {
+  await t.test("what does not fit is counted, and catching up keeps to the rate", async (t) => {
     await killCollector();
     const box = await site.untilLed();
     const before = sold;
@@ -361,7 +356,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
     const warning = /The stream is full, and is deleting messages that head office has not read/;
     await until(
       "status warns",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => warning.test((await runTrivet(["status", "--api", box.url])).stdout) || null,
     );
     const seen = packets.length;
@@ -375,7 +370,7 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
     );
     await until(
       "the report counts them",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await rows("SELECT report ->> 'lost' FROM site WHERE site = '0421'"))[0] === lost || null,
     );
     // The first packet may have been sent long before the collector was back.
@@ -388,71 +383,59 @@ t.test("a site and its head office", { skip, timeout: 3_000_000 }, async (t) => 
     );
   });
 
-  await t.test(
-    "JSON lines, a message that is too large to send, and a sealed setting",
-    unlessLong,
-    async (t) => {
-      await killCollector();
-      startCollector("-");
-      const [device] = await RawClient.connect({ port: devicePorts[0] ?? 0 });
-      await device.publish("fridge/photo", randomBytes(200_000));
-      await device.publish("fridge/2", "4");
-      await until(
-        "the line",
-        DEADLINE_MS,
-        async () =>
-          /^{"site":"0421","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(collected) || null,
-      );
-      t.match(collected, /"topic":"\$lost","text":".*count\\":1}/);
-      const { stdout } = await fleet(
-        ["seal", "0421", "--json"],
-        `http://key:secret@127.0.0.1:${metricsPort}/bucket`,
-      );
-      const recipient = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
-      await publish({
-        site: "0421",
-        settings: { "backup-to": JSON.parse(stdout), "backup-recipient": recipient },
-      });
-      // The collector's metrics respond with 200, as a captive portal would.
-      const box = await site.untilLed();
-      await until(
-        "the upload is tried",
-        DEADLINE_MS,
-        async () => box.lines.find((line) => /Cannot upload a backup.*HTTP 200/.test(line)) ?? null,
-      );
-    },
-  );
+  await t.test("JSON lines, a message that is too large to send, and a sealed setting", async (t) => {
+    await killCollector();
+    startCollector("-");
+    const [device] = await RawClient.connect({ port: devicePorts[0] ?? 0 });
+    await device.publish("fridge/photo", randomBytes(200_000));
+    await device.publish("fridge/2", "4");
+    await until(
+      "the line",
+      WAIT_MS,
+      async () =>
+        /^{"site":"0421","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(collected) || null,
+    );
+    t.match(collected, /"topic":"\$lost","text":".*count\\":1}/);
+    const { stdout } = await fleet(
+      ["seal", "0421", "--json"],
+      `http://key:secret@127.0.0.1:${metricsPort}/bucket`,
+    );
+    const recipient = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
+    await publish({
+      site: "0421",
+      settings: { "backup-to": JSON.parse(stdout), "backup-recipient": recipient },
+    });
+    // The collector's metrics respond with 200, as a captive portal would.
+    const box = await site.untilLed();
+    await until(
+      "the upload is tried",
+      WAIT_MS,
+      async () => box.lines.find((line) => /Cannot upload a backup.*HTTP 200/.test(line)) ?? null,
+    );
+  });
 
-  await t.test(
-    "a new key loses none of the messages that a site's own document sends",
-    unlessLong,
-    async (t) => {
-      const box = await site.untilLed();
-      const apply = async (content: object, ...keys: readonly string[]) => {
-        const count = () => box.lines.filter((line) => line.includes("Applied the fleet documents")).length;
-        const before = count();
-        await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...content }));
-        t.match(await fleet(["publish", "shop.yaml", ...keys, "--replace", ...as("operator")]), { code: 0 });
-        await until("the site applies it", DEADLINE_MS, async () => count() > before || null);
-      };
-      const own = { site: "0421", send: { ...document.send, topics: ["oven"] } };
-      await apply(own, "--key", "fleet.key");
-      await fleet(["keygen", "new.key"]);
-      await apply(document, "--key", "fleet.key", "--new-key", "new.key");
-      const [device] = await RawClient.connect({ port: devicePorts[site.agents.indexOf(box)] ?? 0 });
-      device.send(
-        publishOf("oven", "warm", { qos: 0 }),
-        publishOf("oven", "hot"),
-        publishOf("fridge/3", "4"),
-      );
-      // A sender that followed the fleet's document alone would now send the last message, and skip the other two.
-      await delay(25_000);
-      await apply(own, "--key", "new.key");
-      await until(
-        "both messages",
-        60_000,
-        async () => /"text":"warm".*"text":"hot"/s.test(collected) || null,
-      );
-    },
-  );
+  await t.test("a new key loses none of the messages that a site's own document sends", async (t) => {
+    const box = await site.untilLed();
+    const apply = async (content: object, ...keys: readonly string[]) => {
+      const count = () => box.lines.filter((line) => line.includes("Applied the fleet documents")).length;
+      const before = count();
+      await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...content }));
+      t.match(await fleet(["publish", "shop.yaml", ...keys, "--replace", ...as("operator")]), { code: 0 });
+      await until("the site applies it", WAIT_MS, async () => count() > before || null);
+    };
+    const own = { site: "0421", send: { ...document.send, topics: ["oven"] } };
+    await apply(own, "--key", "fleet.key");
+    await fleet(["keygen", "new.key"]);
+    await apply(document, "--key", "fleet.key", "--new-key", "new.key");
+    const [device] = await RawClient.connect({ port: devicePorts[site.agents.indexOf(box)] ?? 0 });
+    device.send(publishOf("oven", "warm", { qos: 0 }), publishOf("oven", "hot"), publishOf("fridge/3", "4"));
+    // A sender that followed the fleet's document alone would now send the last message, and skip the other two.
+    await delay(25_000);
+    await apply(own, "--key", "new.key");
+    await until(
+      "both messages",
+      DEADLINE_MS,
+      async () => /"text":"warm".*"text":"hot"/s.test(collected) || null,
+    );
+  });
 });

@@ -1,15 +1,14 @@
 import { connectAsync, type MqttClient } from "mqtt";
 import { t } from "tap";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
-const DEADLINE_MS = 90_000;
-const KILLS = IS_LONG ? 24 : 3;
+const KILLS = parameter("KILLS", 3);
 
-t.test("MQTT on three boxes", { timeout: 1_800_000 }, async (t) => {
+t.test("MQTT on three boxes", async (t) => {
   const ports = await freePorts(3);
   const cluster = await TestCluster.start(3, (_, nth) => ["--device-mqtt", `127.0.0.1:${ports[nth]}`]);
   t.teardown(() => cluster.end());

@@ -3,13 +3,12 @@ import { generate, type IConnectPacket } from "mqtt-packet";
 import { t } from "tap";
 import { WebSocket } from "ws";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
 const QUOTA_EXCEEDED = 0x97;
 
-t.test("a device cannot use up the memory or the CPU of its box", { timeout: 600_000 }, async (t) => {
+t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
   const [port = 0] = await freePorts(1);
   const cluster = await TestCluster.start(1, ["--device-mqtt", `127.0.0.1:${port}`]);
   t.teardown(() => cluster.end());
@@ -74,7 +73,7 @@ t.test("a device cannot use up the memory or the CPU of its box", { timeout: 600
     t.ok(pongs > 0 && pongs < 100, `${pongs} pongs`);
   });
 
-  await t.test("delayed wills have a limit", { skip: !IS_LONG && "npm test -- data runs it" }, async (t) => {
+  await t.test("delayed wills have a limit", async (t) => {
     const watcher = await enter();
     await watcher.subscribe("will");
     const will = {

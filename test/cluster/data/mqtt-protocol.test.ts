@@ -5,25 +5,27 @@ import { createConnection } from "node:net";
 import { networkInterfaces } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import fc from "fast-check";
 import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket, type Packet } from "mqtt-packet";
 import { t } from "tap";
+import { fc } from "../../harness/fast-check.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile, operate } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
+
+needPrograms("mosquitto_pub");
 
 const V5 = { protocolVersion: 5 } as const;
 const ORIGIN = "http://kitchen.example";
 const run = promisify(execFile);
 const trivet = async (...args: readonly string[]) => (await runTrivet(args)).stdout;
 
-t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
+t.test("the MQTT listener of one box", async (t) => {
   const [port = 0] = await freePorts(1);
   const desk = t.testdir();
   const flags = [
@@ -190,7 +192,7 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
 
     await publisher.publish("expiry/a", "x", { retain: true, properties: { messageExpiryInterval: 1 } });
     await publisher.publish("expiry/b", "x", { retain: true, properties: { messageExpiryInterval: 1_000 } });
-    const left = await until("the first has expired", 30_000, async () => {
+    const left = await until("the first has expired", DEADLINE_MS, async () => {
       const packet = await (await subscribed("expiry/+", V5)).next();
       return packet?.cmd === "publish" && packet.topic === "expiry/b"
         ? packet.properties?.messageExpiryInterval
@@ -314,8 +316,7 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
     t.equal(await upgrade(`http://127.0.0.1:${port}`, `127.0.0.1:${port}`), "101", "as Paho sends it");
   });
 
-  const skip = (await needPrograms({ mosquitto_pub: "mosquitto-clients" })) ?? false;
-  await t.test("mosquitto_pub and mosquitto_sub", { skip }, async (t) => {
+  await t.test("mosquitto_pub and mosquitto_sub", async (t) => {
     await writeFile(join(desk, "ca.pem"), await trivet("authority", "--data", agent.directory));
     for (const version of ["311", "5"]) {
       const common = ["-p", `${port}`, "-V", version, "-t", `real/${version}`];
@@ -407,7 +408,7 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
       /The stream is full, and is deleting messages that MQTT client "stuck" of bulk has not read/;
     await until(
       "status warns",
-      30_000,
+      DEADLINE_MS,
       async () => warning.test(await trivet("status", "--api", agent.url)) || null,
     );
     stuck.socket.resume();
@@ -457,7 +458,7 @@ t.test("the MQTT listener of one box", { timeout: 900_000 }, async (t) => {
       flips: fc.array(fc.tuple(fc.nat(), fc.nat(255)), { maxLength: 3 }),
     });
     const witness = await subscribed("fuzz/#", V5);
-    const all = fc.sample(conversation, { seed: 38, numRuns: IS_LONG ? 20_000 : 600 });
+    const all = fc.sample(conversation, { numRuns: parameter("RUNS", 600) });
     const talk = async ({ packets, flips, ...options }: (typeof all)[number], nth: number): Promise<void> => {
       const hello = { cmd: "connect", will, properties: { sessionExpiryInterval: 5 }, ...options } as const;
       const bytes = Buffer.concat([hello, ...packets].map((packet) => generate(packet, options)));

@@ -14,22 +14,22 @@ import { decryptAge, encryptAge } from "../../../agent/services/backup/age.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const DEADLINE_MS = 90_000;
-const RCLONE = process.env["TRIVET_RCLONE"];
+needPrograms("age", "sqlite3");
+
+const RCLONE = pathOf("rclone");
 const run = promisify(execFile);
-const skip = (await needPrograms({ age: "age", sqlite3: "sqlite3" })) ?? false;
 
 async function newKey(path: string): Promise<string> {
   await run("age-keygen", ["-o", path]);
   return (await run("age-keygen", ["-y", path])).stdout.trim();
 }
 
-t.test("our files and those of age are the same format", { skip }, async (t) => {
+t.test("our files and those of age are the same format", async (t) => {
   const desk = t.testdir();
   const [key, other, file] = ["key", "other", "file"].map((name) => join(desk, name)) as [
     string,
@@ -60,7 +60,7 @@ t.test("our files and those of age are the same format", { skip }, async (t) => 
   await t.rejects(encrypt(mistyped, whole), /not a valid age public key/);
 });
 
-t.test("a failed upload is reported, and leaves nothing behind", { skip, timeout: 300_000 }, async (t) => {
+t.test("a failed upload is reported, and leaves nothing behind", async (t) => {
   // Web frameworks add a weak ETag to every response.
   const server = createServer((request, response) =>
     request.resume().on("end", () => response.setHeader("etag", 'W/"1"').end()),
@@ -94,67 +94,60 @@ t.test("a failed upload is reported, and leaves nothing behind", { skip, timeout
   ]);
 });
 
-const noServer =
-  skip || (RCLONE === undefined && "set TRIVET_RCLONE to an rclone that has `serve s3`: see docs/develop.md");
+t.test("a backup from the S3 server is restored on an empty box", async (t) => {
+  const desk = t.testdir();
+  const [port = 0] = await freePorts(1);
+  await mkdir(join(desk, "s3", "bucket"), { recursive: true });
+  const [program = "", ...args] = [...KILL_WITH_PARENT, RCLONE ?? "", "serve", "s3", join(desk, "s3")];
+  const server = spawn(program, [...args, "--addr", `127.0.0.1:${port}`, "--auth-key", "shop,se/cret"], {
+    stdio: "ignore",
+  });
+  t.teardown(() => void server.kill("SIGKILL"));
+  await until("rclone listens", DEADLINE_MS, () => fetch(`http://127.0.0.1:${port}`).catch(() => null));
+  const recipient = await newKey(join(desk, "backup.key"));
+  const start = async (secret: string) => {
+    const to = `http://shop:${encodeURIComponent(secret)}@127.0.0.1:${port}/bucket/0421`;
+    const cluster = await TestCluster.start(1, ["--backup-to", to, "--backup-recipient", recipient]);
+    t.teardown(() => cluster.end());
+    const agent = await cluster.untilLed();
+    await agent.execute([
+      "CREATE TABLE sale (what)",
+      "INSERT INTO sale VALUES ('tea'), (randomblob(900000))",
+    ]);
+    return agent;
+  };
+  const [shop, refused] = await Promise.all([start("se/cret"), start("wrong")]);
+  await until(
+    "the upload",
+    DEADLINE_MS,
+    async () => shop.lines.find((line) => line.includes("Uploaded a backup.")) ?? null,
+  );
+  await refused.untilStatus("the failure", ({ node }) =>
+    /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(node.conditions)),
+  );
+  const refusedMs = performance.now();
+  t.notMatch(
+    [...shop.lines, await operate(shop, "config", "show", "--json").catch(() => "")].join(),
+    /cret\b.*@/,
+    "the secret is not shown",
+  );
 
-t.test(
-  "a backup from the S3 server is restored on an empty box",
-  { skip: noServer, timeout: 300_000 },
-  async (t) => {
-    const desk = t.testdir();
-    const [port = 0] = await freePorts(1);
-    await mkdir(join(desk, "s3", "bucket"), { recursive: true });
-    const [program = "", ...args] = [...KILL_WITH_PARENT, RCLONE ?? "", "serve", "s3", join(desk, "s3")];
-    const server = spawn(program, [...args, "--addr", `127.0.0.1:${port}`, "--auth-key", "shop,se/cret"], {
-      stdio: "ignore",
-    });
-    t.teardown(() => void server.kill("SIGKILL"));
-    await until("rclone listens", DEADLINE_MS, () => fetch(`http://127.0.0.1:${port}`).catch(() => null));
-    const recipient = await newKey(join(desk, "backup.key"));
-    const start = async (secret: string) => {
-      const to = `http://shop:${encodeURIComponent(secret)}@127.0.0.1:${port}/bucket/0421`;
-      const cluster = await TestCluster.start(1, ["--backup-to", to, "--backup-recipient", recipient]);
-      t.teardown(() => cluster.end());
-      const agent = await cluster.untilLed();
-      await agent.execute([
-        "CREATE TABLE sale (what)",
-        "INSERT INTO sale VALUES ('tea'), (randomblob(900000))",
-      ]);
-      return agent;
-    };
-    const [shop, refused] = await Promise.all([start("se/cret"), start("wrong")]);
-    await until(
-      "the upload",
-      DEADLINE_MS,
-      async () => shop.lines.find((line) => line.includes("Uploaded a backup.")) ?? null,
-    );
-    await refused.untilStatus("the failure", ({ node }) =>
-      /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(node.conditions)),
-    );
-    const refusedMs = performance.now();
-    t.notMatch(
-      [...shop.lines, await operate(shop, "config", "show", "--json").catch(() => "")].join(),
-      /cret\b.*@/,
-      "the secret is not shown",
-    );
+  const names = await readdir(join(desk, "s3", "bucket", "0421"));
+  t.match(names, [/^trivet-\d{8}T\d{6}Z-\w{8}\.db\.gz\.age$/]);
+  const path = join(desk, "s3", "bucket", "0421", names[0] ?? "");
+  const script = `age -d -i backup.key ${path} | gunzip > plain.db && sqlite3 plain.db 'SELECT count(*) FROM sale'`;
+  t.equal((await run("sh", ["-c", script], { cwd: desk })).stdout, "2\n", "standard tools open it");
 
-    const names = await readdir(join(desk, "s3", "bucket", "0421"));
-    t.match(names, [/^trivet-\d{8}T\d{6}Z-\w{8}\.db\.gz\.age$/]);
-    const path = join(desk, "s3", "bucket", "0421", names[0] ?? "");
-    const script = `age -d -i backup.key ${path} | gunzip > plain.db && sqlite3 plain.db 'SELECT count(*) FROM sale'`;
-    t.equal((await run("sh", ["-c", script], { cwd: desk })).stdout, "2\n", "standard tools open it");
+  const empty = await TestCluster.start(1);
+  t.teardown(() => empty.end());
+  const box = await empty.untilLed();
+  const restore = (...more: readonly string[]) =>
+    runTrivet(["restore", path, "--yes", "--no-backup", ...more, ...box.adminFlags]);
+  t.match(await restore(), { code: 2, stderr: /Pass its age key with --identity/ });
+  t.match(await restore("--identity", join(desk, "backup.key")), { code: 0, stdout: /2 rows/ });
+  t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
 
-    const empty = await TestCluster.start(1);
-    t.teardown(() => empty.end());
-    const box = await empty.untilLed();
-    const restore = (...more: readonly string[]) =>
-      runTrivet(["restore", path, "--yes", "--no-backup", ...more, ...box.adminFlags]);
-    t.match(await restore(), { code: 2, stderr: /Pass its age key with --identity/ });
-    t.match(await restore("--identity", join(desk, "backup.key")), { code: 0, stdout: /2 rows/ });
-    t.strictSame(await box.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
-
-    // An upload waits up to ten seconds for "100 Continue". After a refusal, the end of that wait must have no effect.
-    await delay(Math.max(0, refusedMs + 11_000 - performance.now()));
-    t.ok(refused.isRunning, "the agent survives a refusal");
-  },
-);
+  // An upload waits up to ten seconds for "100 Continue". After a refusal, the end of that wait must have no effect.
+  await delay(Math.max(0, refusedMs + 11_000 - performance.now()));
+  t.ok(refused.isRunning, "the agent survives a refusal");
+});

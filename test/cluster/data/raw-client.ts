@@ -7,9 +7,7 @@ import {
   type Packet,
   parser,
 } from "mqtt-packet";
-import { until } from "../../harness/until.ts";
-
-const DEADLINE_MS = 30_000;
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 export interface Place {
   readonly port: number;

@@ -9,7 +9,7 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { nodeIdOf, quietLogger } from "../../unit/bus/bus-fixture.ts";
 import { hear, openLoopback, say, withoutMulticast } from "./loopback-multicast.ts";
 
@@ -39,7 +39,7 @@ async function startMdns(digit: string, over: Partial<MdnsOptions> = {}) {
 
 const portsFoundBy = (mdns: Mdns) => mdns.brokers.map(({ url }) => new URL(url).port).sort();
 const untilFound = (mdns: Mdns, ...ports: readonly string[]) =>
-  until(`found ${ports}`, 10_000, async () => (`${portsFoundBy(mdns)}` === `${ports}` ? true : null));
+  until(`found ${ports}`, DEADLINE_MS, async () => (`${portsFoundBy(mdns)}` === `${ports}` ? true : null));
 
 t.test("nodes of one cluster on one machine find each other", { skip }, async (t) => {
   const a = await startMdns("1");
@@ -135,7 +135,7 @@ t.test("links that come and go, and a machine that cannot list its addresses", {
   t.strictSame(lines, ["Failed to list this machine's network addresses."]);
   interfaces = networkInterfaces;
   // The socket opens between two of these steps.
-  await until("it has a timer", 3_000, async () => {
+  await until("it has a timer", DEADLINE_MS, async () => {
     clock.advance(1_000);
     return await Promise.race([announced, nextTurn(null)]);
   });

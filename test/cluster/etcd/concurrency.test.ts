@@ -17,11 +17,12 @@ import {
   UNLOCK_REQUEST,
 } from "../../../agent/services/etcd/concurrency.ts";
 import { needPrograms } from "../../harness/programs.ts";
-import { until } from "../../harness/until.ts";
-import { below, type Call, frame, repeat, WAIT_MS } from "./etcd-client.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { below, type Call, frame, repeat } from "./etcd-client.ts";
 import { LONG_ELECTION_TIMEOUT, runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
-const skip = (await needPrograms({ etcdctl: "etcd-client" })) ?? false;
+needPrograms("etcdctl");
+
 const [LOCK, ELECTION] = ["/v3lockpb.Lock", "/v3electionpb.Election"];
 
 t.test("the Lock and Election services", async (t) => {
@@ -52,7 +53,7 @@ t.test("the Lock and Election services", async (t) => {
   const unlock = async (held: Call): Promise<unknown> =>
     two.call(`${LOCK}/Unlock`, UNLOCK_REQUEST.encode(LOCK_RESPONSE.decode(await responseOf(held))));
   const untilQueued = (name: string, count: number, versions = count): Promise<unknown> =>
-    until(`${count} keys`, WAIT_MS, async () => {
+    until(`${count} keys`, DEADLINE_MS, async () => {
       const { kvs } = await two.range(below(name));
       return (
         (kvs.length === count && kvs.reduce((sum, kv) => sum + Number(kv.version), 0) === versions) || null
@@ -120,7 +121,7 @@ t.test("the Lock and Election services", async (t) => {
     t.strictSame(values, ["ana", "anna", "bo"]);
   });
 
-  await t.test("etcdctl lock and the service exclude each other", { skip }, async (t) => {
+  await t.test("etcdctl lock and the service exclude each other", async (t) => {
     const holder = lock("till");
     await holder.ended;
     const etcdctl = spawn("etcdctl", [endpoints, "lock", "till"]);
@@ -135,7 +136,7 @@ t.test("the Lock and Election services", async (t) => {
     t.equal(await last.ended, "0");
   });
 
-  await t.test("a client with a password continues without a token", { skip }, async (t) => {
+  await t.test("a client with a password continues without a token", async (t) => {
     await t.rejects(one.call("Auth/Authenticate"), {
       message: "9 etcdserver: authentication is not enabled",
     });

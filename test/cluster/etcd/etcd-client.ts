@@ -21,9 +21,8 @@ import {
   type WatchCreateRequest,
   type WatchResponse,
 } from "../../../agent/services/etcd/messages.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-export const WAIT_MS = 60_000;
 export const PROGRESS_REQUEST = WATCH_REQUEST.encode({ progress: {} });
 const PREFIX_BYTES = 5;
 
@@ -109,7 +108,7 @@ export class Call {
   }
 
   async untilMessages(count: number): Promise<void> {
-    await until(`${count} messages`, WAIT_MS, async () => this.messages.length >= count || null);
+    await until(`${count} messages`, DEADLINE_MS, async () => this.messages.length >= count || null);
   }
 
   #take(chunk: Buffer): void {
@@ -158,7 +157,7 @@ export function revisionsIn({ events }: WatchResponse): readonly number[] {
 
 /** Resolves with the revisions of all events so far, once there are `count` of them. */
 export function untilEvents(watch: Call, count: number): Promise<readonly number[]> {
-  return until(`${count} events`, WAIT_MS, async () => {
+  return until(`${count} events`, DEADLINE_MS, async () => {
     const revisions = responsesOf(watch).flatMap(revisionsIn);
     return revisions.length >= count ? revisions : null;
   });

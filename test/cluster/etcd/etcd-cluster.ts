@@ -3,10 +3,10 @@ import { promisify } from "node:util";
 import type { Test } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
-import { EtcdClient, WAIT_MS } from "./etcd-client.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { EtcdClient } from "./etcd-client.ts";
 
 export interface EtcdCluster {
   readonly cluster: TestCluster;
@@ -40,14 +40,14 @@ export async function startEtcdCluster(
 
 /** Runs etcdctl and resolves with its output. */
 export async function runEtcdctl(args: readonly string[], { input = "", cwd = "." } = {}): Promise<string> {
-  const timeouts = [`--dial-timeout=${WAIT_MS}ms`, `--command-timeout=${WAIT_MS}ms`];
-  const running = promisify(execFile)("etcdctl", [...timeouts, ...args], { cwd, timeout: WAIT_MS });
+  const timeouts = [`--dial-timeout=${DEADLINE_MS}ms`, `--command-timeout=${DEADLINE_MS}ms`];
+  const running = promisify(execFile)("etcdctl", [...timeouts, ...args], { cwd, timeout: DEADLINE_MS });
   if (input !== "") running.child.stdin?.end(input);
   return (await running).stdout.trim();
 }
 
 /** Long enough that a busy machine alone causes no election. The long test run uses the default. */
-const ELECTION_MS = IS_LONG ? 900 : 4_000;
+const ELECTION_MS = parameter("ELECTION_MS", 4_000);
 export const LONG_ELECTION_TIMEOUT = (): readonly string[] => ["--election-timeout-ms", String(ELECTION_MS)];
 
 /** Runs `work`, and checks that heartbeats continued meanwhile: the term is unchanged, and the leader's main thread kept responding. */

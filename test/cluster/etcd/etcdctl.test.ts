@@ -1,13 +1,12 @@
 import { spawn } from "node:child_process";
 import { type Test, t } from "tap";
 import { needPrograms } from "../../harness/programs.ts";
-import { until } from "../../harness/until.ts";
-import { WAIT_MS } from "./etcd-client.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
-const missing = await needPrograms({ etcdctl: "etcd-client" });
+needPrograms("etcdctl");
 
-t.test("etcdctl works with any node, whichever node leads or dies", { skip: missing ?? false }, async (t) => {
+t.test("etcdctl works with any node, whichever node leads or dies", async (t) => {
   const { cluster, agents, portOf } = await startEtcdCluster(t);
   const endpoints = agents.map((agent) => `127.0.0.1:${portOf(agent)}`);
   const [first, , last] = endpoints;
@@ -24,7 +23,7 @@ t.test("etcdctl works with any node, whichever node leads or dies", { skip: miss
       printed += chunk;
     });
     const untilPrinted = (pattern: RegExp): Promise<string> =>
-      until(`etcdctl prints ${pattern}`, WAIT_MS, async () => (pattern.test(printed) ? printed : null));
+      until(`etcdctl prints ${pattern}`, DEADLINE_MS, async () => (pattern.test(printed) ? printed : null));
     return { child, printed: () => printed, untilPrinted };
   };
 
@@ -97,7 +96,7 @@ t.test("etcdctl works with any node, whichever node leads or dies", { skip: miss
       const next = follow(t, command, name, ...rest);
       await until(
         "both are queued",
-        WAIT_MS,
+        DEADLINE_MS,
         async () => JSON.parse(await etcdctl("get", name, "--prefix", "-w", "json")).count === 2 || null,
       );
       t.equal(next.printed(), "");

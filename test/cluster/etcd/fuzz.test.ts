@@ -1,4 +1,3 @@
-import { randomInt } from "node:crypto";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { connect as connectTcp } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
@@ -9,8 +8,8 @@ import {
   TXN_REQUEST,
   type TxnRequest,
 } from "../../../agent/core/store/data/kv-messages.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { until } from "../../harness/until.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   below,
   type Call,
@@ -20,27 +19,26 @@ import {
   repeat,
   responsesOf,
   untilEvents,
-  WAIT_MS,
 } from "./etcd-client.ts";
 import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
 import { Garbage } from "./garbage.ts";
 
-const SEED = Number(process.env["TRIVET_SEED"] ?? randomInt(2 ** 31));
-const ROUNDS = IS_LONG ? 1_500 : 100;
+const ROUNDS = parameter("ROUNDS", 100);
+const PING_WAIT_MS = parameter("PING_WAIT_MS", 0);
 /** The lowest key. A corrupted range may cover any other key, and its deletion may still be on its way after the attack. */
 const HONEST_KEY = "\0";
 const MEGABYTE = "x".repeat(1_000_000);
 /** `MemoryMax` of the service. */
 const MEMORY_MIB_MAX = 600;
 
-t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeout: 900_000 }, async (t) => {
+t.test("hostile clients of the leader's etcd API", async (t) => {
   const { cluster, portOf, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
   const leader = await cluster.untilLed();
   const garbage = new Garbage(SEED);
   const honest = connect(t, leader);
   /** The attacker's connections are still open during the checks. */
   const survives = (name: string, attack: (t: Test) => Promise<unknown>) =>
-    t.test(name, { timeout: 300_000 }, async (t) => {
+    t.test(name, async (t) => {
       // Resets VmHWM (proc(5)).
       writeFileSync(`/proc/${leader.pid}/clear_refs`, "5");
       await keepsItsLeader(t, cluster, () => attack(t));
@@ -67,7 +65,8 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
       return new Promise((resolve) => socket.on("close", resolve));
     });
     // Some dead connections are only detected by a ping, after more than a minute.
-    if (IS_LONG) await until("no socket is left", 2 * WAIT_MS, async () => openFiles() < before + 10 || null);
+    if (PING_WAIT_MS > 0)
+      await until("no socket is left", PING_WAIT_MS, async () => openFiles() < before + 10 || null);
   });
 
   await survives("corrupt messages", async (t) => {
@@ -105,8 +104,11 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
   });
 
   await survives("requests that never end", async (t) => {
-    const begun = frame(PUT_REQUEST.encode({ value: Buffer.from(MEGABYTE) })).subarray(0, IS_LONG ? -1 : 100);
-    const calls = await repeat(IS_LONG ? 800 : 120, 1, async () => {
+    const begun = frame(PUT_REQUEST.encode({ value: Buffer.from(MEGABYTE) })).subarray(
+      0,
+      parameter("SENT_BYTES", 100),
+    );
+    const calls = await repeat(parameter("CALLS", 120), 1, async () => {
       const call = connect(t, leader).open("KV/Put");
       await new Promise((resolve) => call.stream.write(begun, resolve));
       return call;
@@ -123,7 +125,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
         for (let nth = 0; nth < count; nth++) client.open("KV/Range").stream.pause().end(request);
     };
     send(100);
-    await until("a client is cut off", WAIT_MS, async () => {
+    await until("a client is cut off", DEADLINE_MS, async () => {
       if (clients.some(({ session }) => session.destroyed)) return true;
       // On a slow machine, the first lists may time out before their responses have filled the memory.
       send(1);
@@ -150,7 +152,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
   });
 
   await survives("unlimited watches on a large value, which are never read", async (t) => {
-    await until("streams are accepted again", WAIT_MS, async () => {
+    await until("streams are accepted again", DEADLINE_MS, async () => {
       const call = honest.open("Lease/LeaseKeepAlive");
       call.stream.end();
       return (await call.ended) === "0" || null;
@@ -159,7 +161,8 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     const watch = connect(t, leader).open("Watch/Watch");
     const startRevision = await honest.put("before");
     // Long keys spend the budget sooner.
-    const [count, rangeEnd] = IS_LONG ? [9_000, Buffer.from("i")] : [1_200, Buffer.alloc(30_000, "i")];
+    const count = parameter("WATCHES", 1_200);
+    const rangeEnd = Buffer.alloc(parameter("KEY_BYTES", 30_000), "i");
     for (let nth = 0; nth < count; nth++)
       watch.send(createRequest({ ...below("hot"), rangeEnd, startRevision }));
     await watch.untilMessages(count);
@@ -170,7 +173,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     t.strictSame(await untilEvents(lively, 3), written);
   });
 
-  await until("watches are accepted again", WAIT_MS, async () => {
+  await until("watches are accepted again", DEADLINE_MS, async () => {
     const watch = await honest.watch({ key: Buffer.alloc(31_000) });
     return responsesOf(watch)[0]?.canceled ? null : true;
   });

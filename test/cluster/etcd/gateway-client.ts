@@ -1,6 +1,5 @@
 import { type OutgoingHttpHeaders, type RequestOptions, request } from "node:http";
-import { until } from "../../harness/until.ts";
-import { WAIT_MS } from "./etcd-client.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 // biome-ignore lint/suspicious/noExplicitAny: the tests look at arbitrary parts of the responses.
 export type Json = any;
@@ -32,7 +31,7 @@ export class GatewayCall {
 
   /** Resolves with all messages so far, once there are `count` of them. */
   untilMessages(count: number): Promise<Json[]> {
-    return until(`${count} messages`, WAIT_MS, async () => {
+    return until(`${count} messages`, DEADLINE_MS, async () => {
       const lines = this.#text.split("\n").slice(0, -1);
       return lines.length >= count ? lines.map((line) => JSON.parse(line)) : null;
     });

@@ -4,12 +4,13 @@ import { connect } from "node:net";
 import { t } from "tap";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
-import { until } from "../../harness/until.ts";
-import { repeat, WAIT_MS } from "./etcd-client.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { repeat } from "./etcd-client.ts";
 import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
 import { base64, GatewayCall, type Json } from "./gateway-client.ts";
 
-const missing = await needPrograms({ etcd: "etcd-server" });
+needPrograms("etcd");
+
 const [a, b, z] = ["a", "b", "z"].map(base64);
 /** A JavaScript number cannot hold this lease ID. */
 const LEASE = "9007199254740993";
@@ -94,7 +95,7 @@ t.test("the JSON gateway", async (t) => {
   const post = (path: string, body: unknown, headers = {}): Promise<Json> =>
     new GatewayCall({ port }, `/v3/${path}`, body, headers).response();
 
-  await t.test("it responds as etcd does", { skip: missing ?? false }, async (t) => {
+  await t.test("it responds as etcd does", async (t) => {
     const [client = 0, peer] = await freePorts(2);
     const url = `http://127.0.0.1:${client}`;
     const urls = [
@@ -106,7 +107,7 @@ t.test("the JSON gateway", async (t) => {
     t.teardown(() => etcd.kill("SIGKILL"));
     await until(
       "etcd is ready",
-      WAIT_MS,
+      DEADLINE_MS,
       async () => (await fetch(`${url}/health`).catch(() => null))?.ok || null,
     );
     const [found, wanted] = [await converse(port), await converse(client)];
@@ -174,7 +175,7 @@ t.test("the JSON gateway", async (t) => {
     });
     for (const count of [1, 2]) {
       socket.write(request);
-      await until("the response", WAIT_MS, async () => text.split("\r\n0\r\n").length > count || null);
+      await until("the response", DEADLINE_MS, async () => text.split("\r\n0\r\n").length > count || null);
     }
     await new Promise((resolve) => socket.on("close", resolve).write(request.repeat(100)));
     t.equal(text.match(/200 OK/g)?.length, 2);

@@ -1,4 +1,4 @@
-import { randomBytes, randomInt } from "node:crypto";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { type Test, t } from "tap";
@@ -10,12 +10,11 @@ import type { GrpcMethod } from "../../../agent/services/etcd/grpc.ts";
 import { GrpcServer } from "../../../agent/services/etcd/grpc-server.ts";
 import { encodeHeaders, HeaderDecoder } from "../../../agent/services/etcd/hpack.ts";
 import { STREAMS_MAX } from "../../../agent/services/etcd/http2.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { until } from "../../harness/until.ts";
-import { EtcdClient, frame, repeat, WAIT_MS } from "./etcd-client.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { EtcdClient, frame, repeat } from "./etcd-client.ts";
 import { Garbage, http2Frame, PREFACE } from "./garbage.ts";
 
-const SEED = Number(process.env["TRIVET_SEED"] ?? randomInt(2 ** 31));
 const [DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION] = [
   0, 1, 3, 4, 6, 7, 8, 9,
 ];
@@ -79,7 +78,7 @@ async function startServer(t: Test) {
     socket.write(Buffer.concat([PREFACE, http2Frame(SETTINGS, 0, 0, NOTHING), ...frames]));
     const ofType = (wanted: number) => received.filter(({ type }) => type === wanted);
     const next = (type: number) =>
-      until(`a frame of type ${type}`, WAIT_MS, async () => ofType(type)[0] ?? null);
+      until(`a frame of type ${type}`, DEADLINE_MS, async () => ofType(type)[0] ?? null);
     return { socket, ofType, next };
   };
   return { scope, client, raw, seen, sockets, server, port };
@@ -153,7 +152,7 @@ t.test("a response stays within the client's window", async (t) => {
   for (const more of [windowOf(30), http2Frame(WINDOW_UPDATE, 0, 1, Buffer.of(0, 0, 1, 0))]) {
     const count = ofType(DATA).length;
     socket.write(more);
-    await until("more data", WAIT_MS, async () => ofType(DATA)[count] ?? null);
+    await until("more data", DEADLINE_MS, async () => ofType(DATA)[count] ?? null);
   }
   t.strictSame(
     ofType(DATA).map(({ payload }) => payload.length),
@@ -201,7 +200,7 @@ t.test("an attack on the framing ends its connection, with the reason", async (t
   for (const [name, reason, ...frames] of attacks) {
     const { socket, next } = raw(...frames);
     t.match((await next(GOAWAY)).payload.toString("latin1", 8), reason, name);
-    await until("the connection is closed", WAIT_MS, async () => socket.closed || null);
+    await until("the connection is closed", DEADLINE_MS, async () => socket.closed || null);
   }
   t.equal(String(await client.call("/echo", Buffer.from("alive"))), "alive");
 });
@@ -219,7 +218,7 @@ t.test("rapid resets do not start more calls than a connection may have", async 
         http2Frame(PING, 0, 0, Buffer.alloc(8)),
       ]),
     );
-    await until("a pong", WAIT_MS, async () => ofType(PING)[round] ?? null);
+    await until("a pong", DEADLINE_MS, async () => ofType(PING)[round] ?? null);
     socket.write(many(BATCH, (id) => http2Frame(RST_STREAM, 0, base + id, hex("00000008"))));
   }
   t.equal(seen.started, STREAMS_MAX);
@@ -245,7 +244,7 @@ t.test("a flood takes turns with other connections, and its unread replies are b
   const { raw, sockets } = await startServer(t);
   raw(Buffer.alloc(17 * 1_000_000, floods.pings())).socket.pause();
   const queued = () => Math.max(0, ...sockets.map(({ writableLength }) => writableLength));
-  await until("replies pile up", WAIT_MS, async () => queued() > 0 || null);
+  await until("replies pile up", DEADLINE_MS, async () => queued() > 0 || null);
   for (let turn = 0; turn < 1_000; turn++) await nextTurn(clock);
   t.ok(queued() < 100 * 1024, "the server stops reading");
 });
@@ -260,16 +259,16 @@ t.test("a client that trickles is still the first to be evicted", async (t) => {
   const newer = raw(stall(1), ping);
   await newer.next(PING);
   older.socket.write(Buffer.concat([many(50, (id) => http2Frame(DATA, 0, id, Buffer.of(0))), ping]));
-  await until("a pong", WAIT_MS, async () => older.ofType(PING)[1] ?? null);
+  await until("a pong", DEADLINE_MS, async () => older.ofType(PING)[1] ?? null);
   older.socket.write(many(20, (id) => stall(100 + id)));
-  await until("the eviction", WAIT_MS, async () => older.socket.closed || null);
+  await until("the eviction", DEADLINE_MS, async () => older.socket.closed || null);
   t.strictSame([newer.socket.closed, seen.errors.length], [false, 1]);
 });
 
-t.test(`garbage, TRIVET_SEED=${SEED}`, { timeout: 600_000 }, async (t) => {
+t.test("garbage", async (t) => {
   const { client, port, seen, sockets } = await startServer(t);
   const garbage = new Garbage(SEED);
-  await repeat(IS_LONG ? 20_000 : 500, 8, (nth) => {
+  await repeat(parameter("RUNS", 500), 8, (nth) => {
     const socket = connect(port, "127.0.0.1").on("error", () => undefined);
     socket.end(garbage.connection(nth % 2 === 0 ? "/echo" : "/stream"));
     return new Promise((resolve) => socket.resume().on("close", resolve));

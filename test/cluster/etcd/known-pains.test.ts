@@ -11,8 +11,9 @@ import {
 import { LEASE_LEASES_RESPONSE } from "../../../agent/services/etcd/messages.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG, reaches } from "../../harness/time-goal.ts";
-import { until } from "../../harness/until.ts";
+import { parameter } from "../../harness/parameter.ts";
+import { reportTime } from "../../harness/time-goal.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   below,
   createRequest,
@@ -24,18 +25,17 @@ import {
   revisionOf,
   revisionsIn,
   untilEvents,
-  WAIT_MS,
 } from "./etcd-client.ts";
 import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
 
-const WRITES = IS_LONG ? 1_000 : 100;
+const WRITES = parameter("WRITES", 100);
 /** Each value is 500 KB. Even the short test run exceeds the 10 MB that Node allows a connection by default. */
-const LARGE_VALUES = IS_LONG ? 40 : 24;
-const LEASES = IS_LONG ? 10_000 : 600;
+const LARGE_VALUES = parameter("LARGE_VALUES", 24);
+const LEASES = parameter("LEASES", 600);
 /** Long enough to grant all of them. */
-const LEASES_END_MS = IS_LONG ? 40_000 : 1_500;
+const LEASES_END_MS = parameter("LEASES_END_MS", 1_500);
 
-t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, async (t) => {
+t.test("known problems of other stores under Kubernetes", async (t) => {
   const { cluster, agents, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
   const leader = await cluster.untilLed();
   const follower = agents.find((agent) => agent !== leader) ?? leader;
@@ -86,7 +86,7 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     const written = [...earlier, ...later];
     await until(
       "a progress answer",
-      WAIT_MS,
+      DEADLINE_MS,
       async () => responsesOf(watch).find(({ watchId }) => watchId === -1) ?? null,
     );
     t.equal((await untilEvents(watch, WRITES)).length, WRITES);
@@ -105,26 +105,25 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     checkProgress(t, reader),
   );
 
-  if (IS_LONG)
-    await t.test("the same holds on a node without a replica", async (t) => {
-      const [http = 0, mqtt = 0, etcd] = await freePorts(3);
-      const { broker } = (await leader.status()).node;
-      const args = ["--voter", "never", "--peer", String(broker), "--etcd", `127.0.0.1:${etcd}`];
-      const spare = new AgentProcess({
-        name: "spare",
-        directory: join(cluster.directory, "spare"),
-        http,
-        mqtt,
-        args,
-      });
-      spare.start();
-      t.teardown(() => spare.kill());
-      await spare.untilStatus(
-        "it serves",
-        ({ raft, unready }) => raft.role === "spare" && unready.store === null,
-      );
-      await checkProgress(t, new EtcdClient(`http://127.0.0.1:${etcd}`));
+  await t.test("the same holds on a node without a replica", async (t) => {
+    const [http = 0, mqtt = 0, etcd] = await freePorts(3);
+    const { broker } = (await leader.status()).node;
+    const args = ["--voter", "never", "--peer", String(broker), "--etcd", `127.0.0.1:${etcd}`];
+    const spare = new AgentProcess({
+      name: "spare",
+      directory: join(cluster.directory, "spare"),
+      http,
+      mqtt,
+      args,
     });
+    spare.start();
+    t.teardown(() => spare.kill());
+    await spare.untilStatus(
+      "it serves",
+      ({ raft, unready }) => raft.role === "spare" && unready.store === null,
+    );
+    await checkProgress(t, new EtcdClient(`http://127.0.0.1:${etcd}`));
+  });
 
   await t.test("a client that does not read blocks no other client, and misses nothing", async (t) => {
     const [stuck, lively] = [await reader.watch(below("large")), await reader.watch(below("large"))];
@@ -161,7 +160,7 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     const startMs = performance.now();
     watches[0]?.send(PROGRESS_REQUEST);
     await watches[0]?.untilMessages(3);
-    reaches(t, 100, performance.now() - startMs, "a progress answer");
+    reportTime(t, 100, performance.now() - startMs, "a progress answer");
     list.stream.resume();
     t.equal(await list.ended, "0");
     t.equal(RANGE_RESPONSE.decode(Buffer.concat(list.messages)).kvs.length, LARGE_VALUES);
@@ -171,7 +170,9 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     "a large list respects its limit, and one that is too large continues with `more`",
     async (t) => {
       const keysOf = ({ kvs }: RangeResponse): string[] => kvs.map(({ key }) => String(Buffer.from(key)));
-      await repeat(IS_LONG ? 50 : 12, 1, (nth) => writer.put(`large/more/${nth}`, "x".repeat(1_400_000)));
+      await repeat(parameter("PAGED_VALUES", 12), 1, (nth) =>
+        writer.put(`large/more/${nth}`, "x".repeat(1_400_000)),
+      );
       const all = keysOf(await reader.range({ ...below("large"), keysOnly: true }));
       const some = await reader.range({ ...below("large"), limit: 11 });
       t.strictSame([keysOf(some), some.more, some.count], [all.slice(0, 11), true, all.length]);
@@ -202,7 +203,7 @@ t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, 
     };
     await repeat(LEASES, 64, (nth) => attach(nth + 1));
     await keepsItsLeader(t, cluster, () =>
-      until("all keys are gone", WAIT_MS, async () => {
+      until("all keys are gone", DEADLINE_MS, async () => {
         await reader.put("meanwhile");
         return (await reader.range({ ...below("event"), countOnly: true })).count === 0 || null;
       }),

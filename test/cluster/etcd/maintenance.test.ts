@@ -8,16 +8,14 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-t.setTimeout(600_000);
+needPrograms("etcdctl");
 
-const WAIT_MS = 60_000;
 const STEP = 1_000_000_000;
 const NO_SPACE = /etcdserver: mvcc: database space exceeded/;
-const missing = await needPrograms({ etcdctl: "etcd-client" });
 
-t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?? false }, async (t) => {
+t.test("backups, snapshots and the quota of etcd's key space", async (t) => {
   const [first = "", second = ""] = (await freePorts(2)).map((port) => `127.0.0.1:${port}`);
   let directory = "";
   const file = (name: string): string => join(directory, name);
@@ -42,7 +40,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     promisify(execFile)(
       "etcdctl",
       [`--endpoints=${endpoint}`, "--dial-timeout=60s", "--command-timeout=60s", ...args],
-      { timeout: WAIT_MS },
+      { timeout: DEADLINE_MS },
     );
   const run = async (endpoint: string, args: readonly string[], input?: string): Promise<string> => {
     const running = start(endpoint, args);
@@ -53,7 +51,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
   const json = async (...args: readonly string[]) => JSON.parse(await etcdctl(...args, "-w", "json"));
   const revision = async (): Promise<number> => (await json("get", "none")).header.revision;
   const trivet = (api: string, ...args: readonly string[]) =>
-    runTrivet([...args, "--api", api], { timeoutMs: WAIT_MS });
+    runTrivet([...args, "--api", api], { timeoutMs: DEADLINE_MS });
   const restore = (api: string, name: string, ...args: readonly string[]) =>
     trivet(api, "restore", file(name), "--no-backup", ...args);
   const sales = async () =>
@@ -130,7 +128,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
       await n3.kill();
       await rm(file("daily"), { recursive: true });
       n3.start();
-      const made = await until("there is a backup", WAIT_MS, async () => {
+      const made = await until("there is a backup", DEADLINE_MS, async () => {
         const names = await readdir(file("daily")).catch(() => []);
         return names.find((name) => name.endsWith(".db")) ?? null;
       });
@@ -141,7 +139,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
 
   await t.test("the leader's quota refuses new data until keys are deleted and compacted", async (t) => {
     const lead = (agent: typeof n1) =>
-      until(`${agent.name} leads`, WAIT_MS, async () => {
+      until(`${agent.name} leads`, DEADLINE_MS, async () => {
         await agent.administer("/cluster/lead");
         return (await cluster.untilLed()) === agent || null;
       });
@@ -178,7 +176,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     t.equal(await etcdctl("alarm", "list"), "");
     // A compaction keeps the events at its own revision, and the delete's events contain the old values.
     await etcdctl("compaction", String(await revision()));
-    await until("defrag shrinks the file", WAIT_MS, async () => {
+    await until("defrag shrinks the file", DEADLINE_MS, async () => {
       await etcdctl("defrag");
       const [{ Status: freed }] = await json("endpoint", "status");
       return freed.dbSize < 1_000_000 || null;

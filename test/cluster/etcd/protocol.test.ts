@@ -23,7 +23,7 @@ import {
 } from "./etcd-client.ts";
 import { startEtcdCluster } from "./etcd-cluster.ts";
 
-t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
+t.test("the etcd API, message by message", async (t) => {
   const { cluster, agents, portOf, connect } = await startEtcdCluster(t);
   const [first, second, third] = agents;
   const client = connect(t, first);

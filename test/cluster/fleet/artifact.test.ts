@@ -7,8 +7,8 @@ import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { buildArtifact, openArtifact, writeArtifact } from "../../../agent/services/fleet/artifact.ts";
 import { parseTrustedKey, signWith, verifySigned } from "../../../agent/services/fleet/signature.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { DESCRIPTION } from "../../unit/fleet/sample-release.ts";
-import { runTrivet } from "../cli/run-trivet.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const FILES = { "app.deb": "a package", "notes.txt": "", "blob.bin": "x".repeat(100_000) };

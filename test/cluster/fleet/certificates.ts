@@ -2,8 +2,10 @@ import { execFile } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { needPrograms } from "../../harness/programs.ts";
 
-export const CERTIFICATE_PROGRAMS = { openssl: "openssl", faketime: "faketime" } as const;
+needPrograms("openssl", "faketime");
+
 export const AUTHORITY = "basicConstraints=critical,CA:TRUE";
 export const SERVER = "subjectAltName=IP:127.0.0.1";
 /** A PEM block that is not a certificate. Nothing reads its content. */

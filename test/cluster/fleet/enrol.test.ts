@@ -7,6 +7,8 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 import { selfSigned } from "../network/self-signed.ts";
 import { CRL } from "./certificates.ts";
 
+needPrograms("openssl");
+
 const FIRST = ["--fleet", "shop", "--broker", "mqtts://mqtt.example", "--key", "fleet.key"];
 
 function desk(t: Test, files: Readonly<Record<string, string | Buffer>> = {}) {
@@ -19,62 +21,58 @@ function desk(t: Test, files: Readonly<Record<string, string | Buffer>> = {}) {
   };
 }
 
-t.test(
-  "enrol refuses what cannot work, and writes nothing",
-  { skip: (await needPrograms({ openssl: "openssl" })) ?? false },
-  async (t) => {
-    const { cwd, fleet, read } = desk(t, {
-      empty: "\n",
-      "0499.password": "mine",
-      lines: "a\nb\n",
-      latin1: Buffer.from("gr\xfcn", "latin1"),
-    });
-    const { certificate } = await selfSigned(cwd);
-    await writeFile(join(cwd, "all.crt"), certificate.repeat(200));
-    await writeFile(join(cwd, "cut.crt"), certificate + certificate.slice(0, 99));
-    await writeFile(join(cwd, "mixed.crt"), certificate + CRL + (await readFile(join(cwd, "other.key"))));
-    t.match(await fleet("enrol", "0001", ...FIRST, "--broker-ca", "cut.crt"), {
-      code: 78,
-      stderr: /corrupt certificate/,
-    });
-    const assertRefused = async (cases: readonly (readonly [string, RegExp])[]): Promise<void> => {
-      const contents = async () =>
-        Promise.all((await readdir(cwd)).map((name) => readFile(join(cwd, name), "utf8")));
-      const before = await contents();
-      for (const [line, stderr] of cases) {
-        const [site = "", ...flags] = line.split(" ");
-        t.match(await fleet("enrol", site, ...FIRST, ...flags), { code: 2, stderr }, line);
-      }
-      t.strictSame(await contents(), before);
-    };
-    await assertRefused([
-      ["0421 --proxy http://shop:50%off@host:3128", /--proxy must be .*%25/],
-      ["0421 --proxy http://shop:123#x@host:3128", /--proxy/],
-      ["0421 --proxy http://host:99999", /--proxy/],
-      ["0421 --fleet my/shop", /--fleet/],
-      ["0421 --broker mqtts://0421:secret@mqtt.example", /--password-file/],
-      ["0421 --broker mqtt://mqtt.example --broker-ca tls.crt", /need a broker with TLS/],
-      ["0421 --broker-ca all.crt", /exceeds the limit of 65536/],
-      ["0421 --client-cert tls.crt --client-key other.key", /is not the key of/],
-      ["0421 --client-cert empty --client-key other.key", /--client-cert/],
-      ["0421 0422 my/site", /"my\/site" is not a valid site id/],
-      ["0421 0422 0421", /0421 is listed twice/],
-      ["0421 0422 --password-file lines", /could impersonate each other/],
-      ["0421 0499 --generate-password", /0499.password already exists/],
-      ["0421 --password-file empty", /one line/],
-      ["0421 --password-file lines", /one line/],
-      ["0421 --password-file latin1", /invalid UTF-8/],
-    ]);
-    t.equal((await fleet("enrol", "0421", ...FIRST, "--proxy", "http://shop:50%25off@host:3128")).code, 0);
-    await assertRefused([
-      ["0007 0421", /already enrolled.*trivet fleet rekey 0421/],
-      ["0007 --fleet other", /fleet.json belongs to the fleet shop/],
-      ["0007 --key other.key", /not the fleet's current key/],
-    ]);
-    await fleet("enrol", "0002", "--broker-ca", "mixed.crt");
-    t.equal((await read("0002.site")).authorities, certificate, "a site gets the certificates only");
-  },
-);
+t.test("enrol refuses what cannot work, and writes nothing", async (t) => {
+  const { cwd, fleet, read } = desk(t, {
+    empty: "\n",
+    "0499.password": "mine",
+    lines: "a\nb\n",
+    latin1: Buffer.from("gr\xfcn", "latin1"),
+  });
+  const { certificate } = await selfSigned(cwd);
+  await writeFile(join(cwd, "all.crt"), certificate.repeat(200));
+  await writeFile(join(cwd, "cut.crt"), certificate + certificate.slice(0, 99));
+  await writeFile(join(cwd, "mixed.crt"), certificate + CRL + (await readFile(join(cwd, "other.key"))));
+  t.match(await fleet("enrol", "0001", ...FIRST, "--broker-ca", "cut.crt"), {
+    code: 78,
+    stderr: /corrupt certificate/,
+  });
+  const assertRefused = async (cases: readonly (readonly [string, RegExp])[]): Promise<void> => {
+    const contents = async () =>
+      Promise.all((await readdir(cwd)).map((name) => readFile(join(cwd, name), "utf8")));
+    const before = await contents();
+    for (const [line, stderr] of cases) {
+      const [site = "", ...flags] = line.split(" ");
+      t.match(await fleet("enrol", site, ...FIRST, ...flags), { code: 2, stderr }, line);
+    }
+    t.strictSame(await contents(), before);
+  };
+  await assertRefused([
+    ["0421 --proxy http://shop:50%off@host:3128", /--proxy must be .*%25/],
+    ["0421 --proxy http://shop:123#x@host:3128", /--proxy/],
+    ["0421 --proxy http://host:99999", /--proxy/],
+    ["0421 --fleet my/shop", /--fleet/],
+    ["0421 --broker mqtts://0421:secret@mqtt.example", /--password-file/],
+    ["0421 --broker mqtt://mqtt.example --broker-ca tls.crt", /need a broker with TLS/],
+    ["0421 --broker-ca all.crt", /exceeds the limit of 65536/],
+    ["0421 --client-cert tls.crt --client-key other.key", /is not the key of/],
+    ["0421 --client-cert empty --client-key other.key", /--client-cert/],
+    ["0421 0422 my/site", /"my\/site" is not a valid site id/],
+    ["0421 0422 0421", /0421 is listed twice/],
+    ["0421 0422 --password-file lines", /could impersonate each other/],
+    ["0421 0499 --generate-password", /0499.password already exists/],
+    ["0421 --password-file empty", /one line/],
+    ["0421 --password-file lines", /one line/],
+    ["0421 --password-file latin1", /invalid UTF-8/],
+  ]);
+  t.equal((await fleet("enrol", "0421", ...FIRST, "--proxy", "http://shop:50%25off@host:3128")).code, 0);
+  await assertRefused([
+    ["0007 0421", /already enrolled.*trivet fleet rekey 0421/],
+    ["0007 --fleet other", /fleet.json belongs to the fleet shop/],
+    ["0007 --key other.key", /not the fleet's current key/],
+  ]);
+  await fleet("enrol", "0002", "--broker-ca", "mixed.crt");
+  t.equal((await read("0002.site")).authorities, certificate, "a site gets the certificates only");
+});
 
 t.test("enrol gives each of many sites its own key and password", async (t) => {
   const { cwd, fleet, read } = desk(t);

@@ -9,8 +9,7 @@ import { signDocument } from "../../../agent/services/fleet/document/fleet-docum
 import { signJson } from "../../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
@@ -26,11 +25,6 @@ const GOOD = {
 };
 
 t.test("documents() misses none on a slow connection, because publish would overwrite it", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
@@ -50,11 +44,6 @@ t.test("documents() misses none on a slow connection, because publish would over
 t.test(
   "reports() ignores invalid reports, so one site cannot break the operator's view of all",
   async (t) => {
-    const missing = await needPrograms(MOSQUITTO);
-    if (missing !== null) {
-      t.plan(0, missing);
-      return;
-    }
     const [port = 0] = await freePorts(1);
     const mosquitto = await Mosquitto.start({ port, users: null });
     t.teardown(() => mosquitto.end());
@@ -88,11 +77,6 @@ t.test(
 );
 
 t.test("publish continues from the version in the file if the broker has lost everything", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
@@ -116,11 +100,6 @@ t.test("wrong usage is reported as a usage error", async (t) => {
 });
 
 t.test("requests fail once the broker is gone, or a rollout would wait forever", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   const fleet: Fleet = {

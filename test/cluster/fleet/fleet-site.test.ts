@@ -9,14 +9,12 @@ import { signJson } from "../../../agent/services/fleet/signature.ts";
 import { FleetSite, type FleetSiteOptions } from "../../../agent/services/fleet/site/fleet-site.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { NO_UPDATES } from "../../unit/fleet/sample-release.ts";
-import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
+import { AUTHORITY, issue, SERVER } from "./certificates.ts";
 
-const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
 const TOPICS = fleetTopics(PLACE);
 const operator = generateKeyPairSync("ed25519");
@@ -98,7 +96,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
       ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [] },
       statuses: new Map([["n1", site.nodeStatus]]),
     });
-  await until("it belongs to the fleet", WAIT_MS, async () => {
+  await until("it belongs to the fleet", DEADLINE_MS, async () => {
     reconcile("n1");
     return site.nodeStatus?.isLinked === true ? true : null;
   });
@@ -111,12 +109,6 @@ function publish(client: MqttClient, document: Partial<FleetDocument>): Promise<
 }
 
 t.test("a site in its fleet", async (t) => {
-  const missing = await needPrograms({ ...MOSQUITTO, ...CERTIFICATE_PROGRAMS });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
-
   await t.test("an older document never replaces a newer one, however slow the box is", async (t) => {
     let finish: (waiting: readonly string[]) => void = () => undefined;
     const isSlow = new Promise<readonly string[]>((resolve) => {
@@ -126,12 +118,12 @@ t.test("a site in its fleet", async (t) => {
     const versionOf = (): number => JSON.parse(objects.bodyOf("fleet") ?? "{}").version;
     for (const version of [1, 3]) {
       await publish(client, { version });
-      await until(`version ${version} is stored`, WAIT_MS, async () =>
+      await until(`version ${version} is stored`, DEADLINE_MS, async () =>
         versionOf() === version ? true : null,
       );
     }
     await publish(client, { version: 2 });
-    await until("version 2 is being processed", WAIT_MS, async () =>
+    await until("version 2 is being processed", DEADLINE_MS, async () =>
       versionOf() === 2 ||
       site.nodeStatus?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
         ? true
@@ -141,7 +133,7 @@ t.test("a site in its fleet", async (t) => {
     reconcile("n1");
     t.equal(site.report?.state, "applying", "a refusal does not hide that");
     finish(["backup-dir"]);
-    await until("it reports what is pending", WAIT_MS, async () =>
+    await until("it reports what is pending", DEADLINE_MS, async () =>
       site.nodeStatus?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
         ? true
         : null,
@@ -151,7 +143,7 @@ t.test("a site in its fleet", async (t) => {
   await t.test("an unreadable stored document is reported and replaced", async (t) => {
     const { client, objects, site, reconcile } = await start(t, async () => []);
     const untilState = (state: string): Promise<true> =>
-      until(`the site is ${state}`, WAIT_MS, async () => {
+      until(`the site is ${state}`, DEADLINE_MS, async () => {
         reconcile("n1");
         return site.report?.state === state || null;
       });
@@ -167,7 +159,7 @@ t.test("a site in its fleet", async (t) => {
 
     const unknown = { fleet: "shop", version: 2, settings: { "of-a-later-release": 1 } };
     await client.publishAsync(TOPICS.fleet, signJson("document", unknown, [operator.privateKey]));
-    await until("version 2 is applied", WAIT_MS, async () => {
+    await until("version 2 is applied", DEADLINE_MS, async () => {
       reconcile("n1");
       return (site.report?.seen.fleet === 2 && site.report.state !== "applying") || null;
     });
@@ -193,11 +185,11 @@ t.test("a site in its fleet", async (t) => {
     const reported: string[] = [];
     client.on("message", (_, payload) => reported.push(payload.toString()));
     await client.subscribeAsync(TOPICS.online);
-    await until("it is online", WAIT_MS, async () => (reported.at(-1) === "online" ? true : null));
+    await until("it is online", DEADLINE_MS, async () => (reported.at(-1) === "online" ? true : null));
     reconcile(null);
-    await until("it is offline", 5_000, async () => (reported.at(-1) === "offline" ? true : null));
+    await until("it is offline", DEADLINE_MS, async () => (reported.at(-1) === "offline" ? true : null));
     reconcile("n1");
-    await until("it is back", WAIT_MS, async () => (reported.at(-1) === "online" ? true : null));
+    await until("it is back", DEADLINE_MS, async () => (reported.at(-1) === "online" ? true : null));
   });
 
   await t.test("the broker switches to a certificate from another authority, at the same URL", async (t) => {
@@ -219,7 +211,7 @@ t.test("a site in its fleet", async (t) => {
       return { mosquitto, client };
     };
     const untilSite = (what: string, isMet: () => boolean | undefined): Promise<true> =>
-      until(what, WAIT_MS, async () => {
+      until(what, DEADLINE_MS, async () => {
         reconcile("n1");
         return isMet() || null;
       });
@@ -254,7 +246,7 @@ t.test("a site in its fleet", async (t) => {
       const there = await connectAsync(other.url);
       t.teardown(() => there.endAsync());
       await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
-      await until("the wrong one is tried", WAIT_MS, async () => {
+      await until("the wrong one is tried", DEADLINE_MS, async () => {
         reconcile("n1");
         return site.report?.notes.some(({ is }) => is === "unreachable") || null;
       });
@@ -262,11 +254,11 @@ t.test("a site in its fleet", async (t) => {
       const right = { version: 2, broker: { url: other.url } };
       await publish(there, right);
       await publish(client, right);
-      await until("it has gone to the right one", WAIT_MS, async () => {
+      await until("it has gone to the right one", DEADLINE_MS, async () => {
         reconcile("n1");
         return JSON.parse(objects.bodyOf("enrolment") ?? "{}").broker === other.url || null;
       });
-      await until("the move is complete", WAIT_MS, async () => {
+      await until("the move is complete", DEADLINE_MS, async () => {
         reconcile("n1");
         return site.report?.state === "applied" || null;
       });

@@ -9,11 +9,10 @@ import { type Test, t } from "tap";
 import { buildArtifact, writeArtifact } from "../../../agent/services/fleet/artifact.ts";
 import { signWith } from "../../../agent/services/fleet/signature.ts";
 import { PHASES } from "../../../agent/services/update/transaction.ts";
-import { until } from "../../harness/until.ts";
+import { type Outcome, runTrivet, startTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { DESCRIPTION } from "../../unit/fleet/sample-release.ts";
-import { type Outcome, runTrivet, startTrivet } from "../cli/run-trivet.ts";
 
-const DEADLINE_MS = 30_000;
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const PUBLIC_KEY = String(publicKey.export({ type: "spki", format: "pem" }));
 /** Each hook records its phase and its name. */
@@ -80,7 +79,7 @@ class Installation {
     const args = Object.entries(places).flatMap(([flag, names]) =>
       names.flatMap((name) => [`--${flag}`, this.path(name)]),
     );
-    this.#process = startTrivet(["installer", ...args, "--socket", this.#socket, ...flags], env);
+    this.#process = startTrivet(["installer", ...args, "--socket", this.#socket, ...flags], { env });
     this.#process.stderr?.resume();
   }
 

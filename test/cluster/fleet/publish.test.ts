@@ -7,19 +7,13 @@ import { parseSigningKey } from "../../../agent/services/fleet/signature.ts";
 import { admit, parseStoredFleet } from "../../../agent/services/fleet/site/admission.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
-import { until } from "../../harness/until.ts";
-import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { AUTHORITY, issue, SERVER } from "./certificates.ts";
 import { BASE_VERSION, scriptedFleet } from "./scripted-fleet.ts";
 
 t.test("trivet fleet publish", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
@@ -123,7 +117,7 @@ t.test("trivet fleet publish", async (t) => {
     const untilTaken = (name: "fleet" | "site", version: number): Promise<true> =>
       until(
         `the site has ${version}`,
-        30_000,
+        DEADLINE_MS,
         async () => known.documents[name]?.content.version === version || null,
       );
     const stolen = parseSigningKey(await readFile(join(cwd, "fleet.key"), "utf8"), "fleet.key");
@@ -165,105 +159,92 @@ t.test("trivet fleet publish", async (t) => {
   });
 });
 
-t.test(
-  "a document that the broker drops is not reported as published",
-  { skip: (await needPrograms(MOSQUITTO)) ?? false },
-  async (t) => {
-    const readOnly = "topic read trivet/#\ntopic write trivet/1/fleet/+/echo\n";
-    const cases = [
-      {
-        more: "message_size_limit 4096\n",
-        stderr: /dropped the document.*\n.*retains messages of 5\d{3} bytes/,
-      },
-      { more: "max_packet_size 4096\n", stderr: /Lost the connection .* may not have been published/ },
-      {
-        more: "# a read-only login\n",
-        stderr: /dropped the document.*\n.*may write to trivet/,
-        isReadOnly: true,
-      },
-    ];
-    t.jobs = cases.length;
-    for (const { more, stderr, isReadOnly } of cases)
-      void t.test(more.replace("#", "").trim(), async (t) => {
-        const [port = 0] = await freePorts(1);
-        const files = {
-          "mosquitto.acl": `user operator\n${isReadOnly ? readOnly : "topic readwrite trivet/#\n"}`,
-        };
-        const mosquitto = await Mosquitto.start({ port, users: { operator: "boss" }, more, files });
-        t.teardown(() => mosquitto.end());
-        const large = `apps: { till: ${"x".repeat(5_000)} }\n`;
-        const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
-        const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
-        const fleet = (verb: string, ...args: readonly string[]) =>
-          runTrivet(["fleet", verb, ...args, ...(verb === "keygen" || verb === "enrol" ? [] : login)], {
-            cwd,
-          });
-        await fleet("keygen", "fleet.key");
-        await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
-        t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });
-        t.notMatch(await readFile(join(cwd, "large.yaml"), "utf8"), "version");
-        if (isReadOnly) return;
-        await fleet("publish", "small.yaml", "--key", "fleet.key");
-        await appendFile(join(cwd, "small.yaml"), large);
-        await fleet("prepare", "small.yaml", "--steps", "100", "--key", "fleet.key");
-        t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
-      });
-  },
-);
-
-t.test(
-  "publish takes the sites' reports into account",
-  { skip: (await needPrograms(MOSQUITTO)) ?? false },
-  async (t) => {
-    const [port = 0] = await freePorts(1);
-    const mosquitto = await Mosquitto.start({ port, users: null });
-    t.teardown(() => mosquitto.end());
-    const PUBLISH = ["publish", "fleet.yaml", "--key", "fleet.key"];
-    t.jobs = 4;
-
-    void t.test("it sends no version that a site will refuse", async (t) => {
-      const ahead = { seen: { fleet: 5_000_000_000, site: null } };
-      const { run, documents } = await scriptedFleet(t, mosquitto.url, 2, (site) =>
-        site === "0002" ? ahead : {},
-      );
-      const refused = { code: 1, stderr: /0002 would reject version \d+.*\n.*version: 5000000000/ };
-      t.match(await run(...PUBLISH), refused);
-      t.match(await run("prepare", ...PUBLISH.slice(1)), refused);
-      t.strictSame(documents, []);
-      t.match(await run(...PUBLISH, "--skip", "0002"), { code: 0, stdout: /1 good/ });
+t.test("a document that the broker drops is not reported as published", async (t) => {
+  const readOnly = "topic read trivet/#\ntopic write trivet/1/fleet/+/echo\n";
+  const cases = [
+    {
+      more: "message_size_limit 4096\n",
+      stderr: /dropped the document.*\n.*retains messages of 5\d{3} bytes/,
+    },
+    { more: "max_packet_size 4096\n", stderr: /Lost the connection .* may not have been published/ },
+    {
+      more: "# a read-only login\n",
+      stderr: /dropped the document.*\n.*may write to trivet/,
+      isReadOnly: true,
+    },
+  ];
+  t.jobs = cases.length;
+  for (const { more, stderr, isReadOnly } of cases)
+    void t.test(more.replace("#", "").trim(), async (t) => {
+      const [port = 0] = await freePorts(1);
+      const files = {
+        "mosquitto.acl": `user operator\n${isReadOnly ? readOnly : "topic readwrite trivet/#\n"}`,
+      };
+      const mosquitto = await Mosquitto.start({ port, users: { operator: "boss" }, more, files });
+      t.teardown(() => mosquitto.end());
+      const large = `apps: { till: ${"x".repeat(5_000)} }\n`;
+      const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
+      const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
+      const fleet = (verb: string, ...args: readonly string[]) =>
+        runTrivet(["fleet", verb, ...args, ...(verb === "keygen" || verb === "enrol" ? [] : login)], {
+          cwd,
+        });
+      await fleet("keygen", "fleet.key");
+      await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
+      t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });
+      t.notMatch(await readFile(join(cwd, "large.yaml"), "utf8"), "version");
+      if (isReadOnly) return;
+      await fleet("publish", "small.yaml", "--key", "fleet.key");
+      await appendFile(join(cwd, "small.yaml"), large);
+      await fleet("prepare", "small.yaml", "--steps", "100", "--key", "fleet.key");
+      t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
     });
+});
 
-    void t.test("it does not send a document signed only with a key that a site does not know", async (t) => {
-      const unaware = { trusts: ["0".repeat(32)] };
-      const { run } = await scriptedFleet(t, mosquitto.url, 1, () => unaware);
-      t.match(await run(...PUBLISH), { code: 1, stderr: /0001 would reject .*\n.*--new-key/ });
-    });
+t.test("publish takes the sites' reports into account", async (t) => {
+  const [port = 0] = await freePorts(1);
+  const mosquitto = await Mosquitto.start({ port, users: null });
+  t.teardown(() => mosquitto.end());
+  const PUBLISH = ["publish", "fleet.yaml", "--key", "fleet.key"];
+  t.jobs = 4;
 
-    void t.test("it does not exit with 0 if a site refuses the document", async (t) => {
-      const notes = [{ what: "fleet", is: "refused", why: "too many apps" }] as const;
-      const refusal = { state: "refused", seen: { fleet: BASE_VERSION, site: null }, notes } as const;
-      const { run } = await scriptedFleet(t, mosquitto.url, 1, (_, { version }) =>
-        version > BASE_VERSION ? refusal : {},
-      );
-      t.match(await run(...PUBLISH), { code: 3, stdout: /1 failed \(0001\)\n {2}0001: too many apps/ });
-    });
+  void t.test("it sends no version that a site will refuse", async (t) => {
+    const ahead = { seen: { fleet: 5_000_000_000, site: null } };
+    const { run, documents } = await scriptedFleet(t, mosquitto.url, 2, (site) =>
+      site === "0002" ? ahead : {},
+    );
+    const refused = { code: 1, stderr: /0002 would reject version \d+.*\n.*version: 5000000000/ };
+    t.match(await run(...PUBLISH), refused);
+    t.match(await run("prepare", ...PUBLISH.slice(1)), refused);
+    t.strictSame(documents, []);
+    t.match(await run(...PUBLISH, "--skip", "0002"), { code: 0, stdout: /1 good/ });
+  });
 
-    void t.test("one of two concurrent changes to the same version is rejected", async (t) => {
-      const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
-      await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
-      const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml", "--key", "fleet.key")]);
-      t.strictSame(both.map(({ code }) => code).sort(), [0, 1]);
-      t.equal(documents.length, 1);
-    });
-  },
-);
+  void t.test("it does not send a document signed only with a key that a site does not know", async (t) => {
+    const unaware = { trusts: ["0".repeat(32)] };
+    const { run } = await scriptedFleet(t, mosquitto.url, 1, () => unaware);
+    t.match(await run(...PUBLISH), { code: 1, stderr: /0001 would reject .*\n.*--new-key/ });
+  });
+
+  void t.test("it does not exit with 0 if a site refuses the document", async (t) => {
+    const notes = [{ what: "fleet", is: "refused", why: "too many apps" }] as const;
+    const refusal = { state: "refused", seen: { fleet: BASE_VERSION, site: null }, notes } as const;
+    const { run } = await scriptedFleet(t, mosquitto.url, 1, (_, { version }) =>
+      version > BASE_VERSION ? refusal : {},
+    );
+    t.match(await run(...PUBLISH), { code: 3, stdout: /1 failed \(0001\)\n {2}0001: too many apps/ });
+  });
+
+  void t.test("one of two concurrent changes to the same version is rejected", async (t) => {
+    const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
+    await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
+    const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml", "--key", "fleet.key")]);
+    t.strictSame(both.map(({ code }) => code).sort(), [0, 1]);
+    t.equal(documents.length, 1);
+  });
+});
 
 t.test("new authorities of the broker do not lock the operator out", async (t) => {
-  const missing = await needPrograms({ ...MOSQUITTO, ...CERTIFICATE_PROGRAMS });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const cwd = t.testdir({});
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
   const old = await issue(cwd, "old", { extensions: [AUTHORITY] });

@@ -7,18 +7,16 @@ import t, { type Test } from "tap";
 import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
 import { desiredState } from "../../../agent/services/fleet/document/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
-import { until } from "../../harness/until.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { BASE_VERSION, type Script, scriptedFleet } from "./scripted-fleet.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 
 const ROLLOUT = ["rollout", "fleet.yaml.rollout"];
 const PILOT = ["--pilots", "0001", "--steps", "100"];
-const WAIT_MS = 60_000;
 const BEHIND = { seen: { fleet: BASE_VERSION, site: null } };
 const REFUSAL = { what: "fleet", is: "refused", why: "it has a sealed value for another site" } as const;
 const REFUSED = { ...BEHIND, state: "refused", notes: [REFUSAL] } as const;
@@ -29,7 +27,7 @@ const isStep = (document: FleetDocument): boolean => JSON.stringify(document).in
 const isLastStep = (document: FleetDocument): boolean => isStep(document) && document.rules === undefined;
 const versionsOf = (documents: readonly FleetDocument[]): number[] => documents.map(({ version }) => version);
 
-t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false }, async (t) => {
+t.test("trivet fleet rollout", async (t) => {
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
@@ -74,7 +72,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     });
     const [, second] = await prepare("--pilots", "0001", "--steps", "90");
     const rollout = run(...ROLLOUT, "--soak", "0s", "--deadline", "2s");
-    await until("the second step is polled several times", WAIT_MS, async () => polls >= 4 || null);
+    await until("the second step is polled several times", DEADLINE_MS, async () => polls >= 4 || null);
     t.equal(documents.at(-1)?.version, second, "the pilot alone does not complete the step");
     isOpen = true;
     t.match(await rollout, {
@@ -209,7 +207,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     );
     const [first, , undo] = await prepare("--pilots", "0001,0002", "--steps", "100");
     const killed = spawn(process.execPath, [BUNDLE, "fleet", ...ROLLOUT], { cwd, stdio: "ignore" });
-    await until("the first step is published", WAIT_MS, async () => documents[0] ?? null);
+    await until("the first step is published", DEADLINE_MS, async () => documents[0] ?? null);
     killed.kill("SIGKILL");
     await once(killed, "exit");
     t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), {
@@ -346,7 +344,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     const [first, , undo] = await prepare(...PILOT);
     t.match(await run("undo"), { code: 1, stderr: /has not started/ });
     const rollout = run(...ROLLOUT, "--soak", "4m");
-    await until("two polls", WAIT_MS, async () => (polls.length >= 2 ? true : null));
+    await until("two polls", DEADLINE_MS, async () => (polls.length >= 2 ? true : null));
     t.ok((polls[1] ?? 0) - (polls[0] ?? 0) > 3_900, "some sites are on metered links");
     t.match(await run("undo"), { code: 0, stdout: /previous document on the broker: 1 good/ });
     t.match(await rollout, { code: 1, stdout: /being rolled back/ });
@@ -367,7 +365,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
   });
 });
 
-t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }, async (t) => {
+t.test("trivet fleet status", async (t) => {
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());

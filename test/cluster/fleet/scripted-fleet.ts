@@ -9,8 +9,9 @@ import { idOfKey, signJson } from "../../../agent/services/fleet/signature.ts";
 import type { FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
-const COMMAND_MS = 120_000;
+const COMMAND_MS = 2 * DEADLINE_MS;
 export const BASE_VERSION = 1_000;
 
 /** How a site responds to a poll: the fields in which its report differs from "applied and healthy", or null for no response. */

@@ -17,14 +17,15 @@ import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.t
 import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { selfSigned } from "../network/self-signed.ts";
-import { AUTHORITY, CERTIFICATE_PROGRAMS, CRL, type Issued, issue, SERVER } from "./certificates.ts";
+import { AUTHORITY, CRL, type Issued, issue, SERVER } from "./certificates.ts";
 
-const WAIT_MS = 30_000;
+needPrograms("openssl");
+
 const PLACE = { fleet: "shop", site: "0421" };
 const { publicKey, privateKey } = generateKeyPairSync("ed25519");
 
@@ -54,11 +55,6 @@ function start(
 }
 
 t.test("an uplink reaches its broker", async (t) => {
-  const missing = await needPrograms({ ...MOSQUITTO, openssl: "openssl" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const [plain = 0, secure = 0, web = 0, secureWeb = 0, nobody = 0] = await freePorts(5);
   const { certificate, key } = await selfSigned(t.testdir({}));
   const tls = "cafile DIR/tls.crt\ncertfile DIR/tls.crt\nkeyfile DIR/tls.key\n";
@@ -117,7 +113,7 @@ t.test("an uplink reaches its broker", async (t) => {
   for (const [name, why, access, password] of faults)
     await t.test(name, async (t) => {
       const { uplink } = start(t, access, password);
-      await until("it says so", WAIT_MS, async () => (uplink.fault === null ? null : true));
+      await until("it says so", DEADLINE_MS, async () => (uplink.fault === null ? null : true));
       t.match(uplink.fault, why);
     });
 
@@ -134,7 +130,7 @@ t.test("an uplink reaches its broker", async (t) => {
   for (const [name, access] of Object.entries(ways))
     await t.test(name, async (t) => {
       const { uplink, documents } = start(t, access);
-      await until("the document is there", WAIT_MS, async () => (documents.length > 0 ? true : null));
+      await until("the document is there", DEADLINE_MS, async () => (documents.length > 0 ? true : null));
       t.strictSame(documents, ["what is wanted"]);
       t.equal(uplink.fault, null);
     });
@@ -144,7 +140,7 @@ t.test("an uplink reaches its broker", async (t) => {
     const { fleet } = fleetTopics(PLACE);
     await operator.publishAsync(fleet, Buffer.alloc(100_000), { retain: true, qos: 1 });
     const { documents } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
-    await until("the other document is there", WAIT_MS, async () => (documents.length > 1 ? true : null));
+    await until("the other document is there", DEADLINE_MS, async () => (documents.length > 1 ? true : null));
     t.strictSame(documents, ["too large", "what is wanted"]);
     await operator.publishAsync(fleet, "", { retain: true, qos: 1 });
   });
@@ -153,12 +149,12 @@ t.test("an uplink reaches its broker", async (t) => {
     const { uplink } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
     const login = { username: PLACE.site, password: "pw", reconnectPeriod: 0 };
     const isReported = (): boolean => /another client may be using this site's id/.test(uplink.fault ?? "");
-    await until("it says so", WAIT_MS, async () => {
+    await until("it says so", DEADLINE_MS, async () => {
       if (isReported()) return true;
       if (uplink.isConnected) {
         const other = await connectAsync(`mqtt://127.0.0.1:${plain}`, { ...login, clientId: PLACE.site });
         other.on("error", () => undefined);
-        await until("one of them goes", WAIT_MS, async () =>
+        await until("one of them goes", DEADLINE_MS, async () =>
           other.connected && !isReported() ? null : true,
         );
       }
@@ -177,9 +173,9 @@ t.test("close() ends the connection to a broker that no longer responds", async 
   const closed = once(socket.on("error", () => undefined).resume(), "close");
   // The broker accepts the site (MQTT 3.1.1, 3.2), and is silent from then on.
   socket.write(Buffer.from([0x20, 2, 0, 0]));
-  await until("it is connected", WAIT_MS, async () => (uplink.isConnected ? true : null));
+  await until("it is connected", DEADLINE_MS, async () => (uplink.isConnected ? true : null));
   await uplink.close(false);
-  t.ok(await Promise.race([closed, delay(WAIT_MS, false, { ref: false })]));
+  t.ok(await Promise.race([closed, delay(DEADLINE_MS, false, { ref: false })]));
 });
 
 t.test("close() during the login does not crash the agent when the broker then accepts it", async (t) => {
@@ -214,11 +210,11 @@ t.test("a site is served as soon as its broker's access list is fixed", async (t
     setTimer: (delayMs, fire) => systemClock.setTimer(delayMs >= 600_000 ? 100 : delayMs, fire),
   };
   const { uplink, documents } = start(t, { broker: url }, "pw", hasty);
-  await until("it is not served", WAIT_MS, async () => (uplink.fault === null ? null : true));
+  await until("it is not served", DEADLINE_MS, async () => (uplink.fault === null ? null : true));
   t.strictSame(documents, []);
   isOpen = true;
-  await until("it is served", WAIT_MS, async () => (uplink.fault === null ? true : null));
-  await until("the document is there", WAIT_MS, async () => (documents.length > 0 ? true : null));
+  await until("it is served", DEADLINE_MS, async () => (uplink.fault === null ? true : null));
+  await until("the document is there", DEADLINE_MS, async () => (documents.length > 0 ? true : null));
 });
 
 t.test("an address that takes a second to respond is not abandoned for one that fails", async (t) => {
@@ -236,15 +232,14 @@ t.test("an address that takes a second to respond is not abandoned for one that 
   await delay(600);
   t.equal(uplink.fault, null);
   child.stdin.write("\n");
-  await until("it is connected", WAIT_MS, async () => uplink.isConnected || null);
+  await until("it is connected", DEADLINE_MS, async () => uplink.isConnected || null);
 });
 
 t.test(
   "a clock that may be behind waives the start of a certificate's validity, and nothing else",
   async (t) => {
-    const missing = await needPrograms(CERTIFICATE_PROGRAMS);
-    if (missing !== null || (await isClockSynchronized())) {
-      t.plan(0, missing ?? "the clock of this machine is synchronized");
+    if (await isClockSynchronized()) {
+      t.plan(0, "the clock of this machine is synchronized");
       return;
     }
     const directory = t.testdir({ timedatectl: "#!/bin/sh\necho yes\n" });
@@ -270,7 +265,11 @@ t.test(
       const { port } = server.address() as AddressInfo;
       const authorities = root.certificate + CRL;
       const { uplink } = start(t, { broker: `mqtts://127.0.0.1:${port}`, authorities });
-      await until("it has tried", WAIT_MS, async () => uplink.isConnected || uplink.fault !== null || null);
+      await until(
+        "it has tried",
+        DEADLINE_MS,
+        async () => uplink.isConnected || uplink.fault !== null || null,
+      );
       const { fault } = uplink;
       await uplink.close(true);
       t.equal(bytes > 0, fault === null, "the password goes to a trusted broker only");
@@ -338,13 +337,13 @@ t.test("the keepalive shortens behind a balancer that closes idle connections", 
   await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   for (const [nth, idleMs] of [50_000, 20_000, 8_000].entries()) {
     // The uplink delivers a document once the connection has settled. From then on it is idle.
-    await until("it is idle", WAIT_MS, async () => documents.length > nth || null);
+    await until("it is idle", DEADLINE_MS, async () => documents.length > nth || null);
     skippedMs += idleMs;
     sockets.findLast((socket) => socket.remotePort !== (operator.stream as Socket).localPort)?.destroy();
   }
   await until(
     "it reconnects immediately, because no other client is using this site's ID",
-    WAIT_MS,
+    DEADLINE_MS,
     async () => documents.length > 3 || null,
   );
   t.strictSame(keepalives.filter(Boolean), [300, 25, 10, 5]);

@@ -3,10 +3,10 @@ import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { generate, parser } from "mqtt-packet";
 import type { Test } from "tap";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { seededRng } from "../../unit/raft/rng.ts";
 
-export const DEADLINE_MS = 120_000;
+export const WAIT_MS = 2 * DEADLINE_MS;
 
 /** What a server does once a client has sent its first bytes. Most attacks never close the connection, so the client must. */
 export type Attack = (socket: Socket, request: Buffer) => unknown;
@@ -47,7 +47,7 @@ export async function serve(t: Test, attacks: readonly Attack[]): Promise<Hostil
 }
 
 export function untilSurvived(server: HostileServer): Promise<unknown> {
-  return until("the client comes back", DEADLINE_MS, async () => server.isSurvived || null);
+  return until("the client comes back", WAIT_MS, async () => server.isSurvived || null);
 }
 
 export const hex = (digits: string): Buffer => Buffer.from(digits.replaceAll(" ", ""), "hex");

@@ -14,12 +14,11 @@ import { putObject } from "../../../agent/services/backup/offsite-backups.ts";
 import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";
 import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";
 import { openUrl } from "../../../agent/services/update/web.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import {
   type Attack,
   CONNACK,
-  DEADLINE_MS,
   flood,
   type HostileServer,
   HTTP_ATTACKS,
@@ -36,14 +35,13 @@ import {
   serve,
   TLS_ATTACKS,
   untilSurvived,
+  WAIT_MS,
   WEB_SOCKET_ATTACKS,
 } from "./attacks.ts";
 
 /** Each client meets every attack on a real socket. It must not throw an uncaught error, and must give up each connection by itself. */
 
-t.setTimeout(IS_LONG ? 3_600_000 : 600_000);
-
-const MUTATIONS = IS_LONG ? 1_000 : 100;
+const MUTATIONS = parameter("MUTATIONS", 100);
 /** Replaces the clients' deadlines. If a slow machine lets one expire early, the client only comes back sooner. */
 const SHORT_MS = 500;
 const PLACE = { fleet: "shop", site: "0421" };
@@ -86,7 +84,7 @@ function tunnelled({ attacks, mutants }: Protocol): Protocol {
 type Client = (server: HostileServer) => Promise<unknown>;
 
 function survives(name: string, { attacks, mutants }: Protocol, client: Client): void {
-  void t.test(name, { timeout: 2 * DEADLINE_MS }, async (t) => {
+  void t.test(name, { timeout: 2 * WAIT_MS }, async (t) => {
     for (const timer of ["setTimeout", "setInterval"] as const) {
       const real = globalThis[timer];
       const value = (fire: () => void, ms: number) => real(fire, ms >= 10_000 ? SHORT_MS : ms);

@@ -9,7 +9,8 @@ import { type Test, t } from "tap";
 import { encodeAnnouncement } from "../../../agent/core/discovery/announcement.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { AgentProcess, BUNDLE } from "../../harness/agent-process.ts";
+import { AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
@@ -20,7 +21,6 @@ import { selfSigned } from "../network/self-signed.ts";
 import {
   type Attack,
   CONNACK,
-  DEADLINE_MS,
   ENDLESS_BODY,
   flood,
   type HostileServer,
@@ -35,9 +35,10 @@ import {
   send,
   serve,
   TWO_BYTES,
+  WAIT_MS,
 } from "./attacks.ts";
 
-t.setTimeout(600_000);
+needPrograms("openssl");
 
 /** A small heap turns an unbounded queue into a crash. */
 const NODE = [process.execPath, "--max-old-space-size=128"];
@@ -50,7 +51,7 @@ type Victim = Pick<AgentProcess, "isRunning" | "lines">;
 async function startAgent(t: Test, desk: string, args: readonly string[]): Promise<AgentProcess> {
   const [http = 0, mqtt = 0] = await freePorts(2);
   const agent = new AgentProcess({
-    ...{ name: "n1", directory: join(desk, "n1"), http, mqtt, node: NODE, deadlineMs: DEADLINE_MS },
+    ...{ name: "n1", directory: join(desk, "n1"), http, mqtt, node: NODE, deadlineMs: WAIT_MS },
     args: ["--bootstrap-expect", "1", "--key", await newKeyFile(desk), ...args],
   });
   agent.start();
@@ -60,7 +61,7 @@ async function startAgent(t: Test, desk: string, args: readonly string[]): Promi
 
 /** Waits for `isMet`, and rejects as soon as the victim has died. */
 function livesUntil(victim: Victim, what: string, isMet: () => boolean | Promise<boolean>): Promise<unknown> {
-  return until(what, DEADLINE_MS, async () => {
+  return until(what, WAIT_MS, async () => {
     if (!victim.isRunning)
       throw new Error(`It has died.\n${victim.lines.slice(-30).join("\n").slice(-3_000)}`);
     return (await isMet()) || null;
@@ -124,8 +125,6 @@ async function startCollector(t: Test, broker: HostileServer, into: string): Pro
   return collector;
 }
 
-const noOpenssl = (await needPrograms({ openssl: "openssl" })) ?? false;
-
 t.test("a stranger announces brokers", { skip: await withoutMulticast() }, async (t) => {
   const cluster = `hostile-${randomUUID()}`;
   const agent = await startAgent(t, t.testdir(), ["--cluster", cluster, "--discovery", "mdns"]);
@@ -170,7 +169,7 @@ t.test("a stranger announces brokers", { skip: await withoutMulticast() }, async
   t.ok(connections < 100, `400 changes of an address cause only ${connections} connections`);
 });
 
-t.test("an agent survives a broker whose certificate has no names", { skip: noOpenssl }, async (t) => {
+t.test("an agent survives a broker whose certificate has no names", async (t) => {
   const desk = t.testdir();
   const { certificate: cert, key } = await selfSigned(desk, "/");
   const port = await listen(

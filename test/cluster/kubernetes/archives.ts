@@ -1,6 +1,6 @@
 import { execFile, execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { createReadStream, mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { createReadStream, mkdirSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { basename, join } from "node:path";
@@ -60,4 +60,18 @@ export async function makePackages(directory: string, ...flags: readonly string[
   writeFileSync(join(directory, "sources.json"), JSON.stringify(SOURCES).replace(/https:\/\/[^/]+/g, origin));
   const args = [MAKE_DEB, "--sources", "sources.json", "--cache", "cache", "--to", ".", ...flags];
   await promisify(execFile)(process.execPath, args, { cwd: directory }).finally(() => server.close());
+}
+
+/** Builds trivet-kubernetes in `directory`. Resolves with the package's path and the version of Kubernetes. */
+export async function makeKubernetesPackage(directory: string, pathOf: (name: string) => string) {
+  const [version = ""] =
+    /\d+\.\d+\.\d+/.exec(execFileSync(pathOf("kubelet"), ["--version"], { encoding: "utf8" })) ?? [];
+  const arch = process.arch.replace("x64", "amd64");
+  mkdirSync(directory);
+  writeArchives(directory, arch, `v${version}`, pathOf);
+  await makePackages(directory, "--arch", arch);
+  return {
+    version,
+    path: join(directory, readdirSync(directory).find((name) => name.endsWith(".deb")) ?? ""),
+  };
 }

@@ -2,9 +2,11 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import { needPrograms } from "../../harness/programs.ts";
 import { makePackages, writeArchives } from "./archives.ts";
 
-const skip = existsSync("/usr/bin/dpkg-deb") ? false : "it needs dpkg-deb";
+needPrograms("dpkg-deb");
+
 const SERVER = "kubernetes-server-linux-amd64.tar.gz";
 
 /** Returns a directory with archives that have a stand-in for each program. */
@@ -20,7 +22,6 @@ function packagesIn(directory: string): readonly string[] {
 
 t.test(
   "deb:kubernetes downloads the archives, locks their checksums, and makes a package for each architecture",
-  { skip },
   async (t) => {
     const directory = upstream(t);
     await makePackages(directory);
@@ -46,7 +47,7 @@ t.test(
   },
 );
 
-t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next time", { skip }, async (t) => {
+t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next time", async (t) => {
   const directory = upstream(t);
   appendFileSync(join(directory, SERVER), "x");
   await t.rejects(makePackages(directory), {
@@ -59,20 +60,20 @@ t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next ti
   await t.resolves(makePackages(directory, "--arch", "amd64"));
 });
 
-t.test("deb:kubernetes refuses an archive without a checksum", { skip }, async (t) => {
+t.test("deb:kubernetes refuses an archive without a checksum", async (t) => {
   const directory = upstream(t);
   rmSync(join(directory, `${SERVER}.sha512`));
   await t.rejects(makePackages(directory), { code: 1, stderr: /Cannot download .*\.sha512: 404/ });
 });
 
-t.test("deb:kubernetes refuses a release that the agent does not know", { skip }, async (t) => {
+t.test("deb:kubernetes refuses a release that the agent does not know", async (t) => {
   await t.rejects(makePackages(upstream(t, "v1.36.0")), {
     code: 1,
     stderr: /v1.36.0, but it must be 1.33, 1.34 or 1.35/,
   });
 });
 
-t.test("the package refuses to skip a minor version", { skip }, async (t) => {
+t.test("the package refuses to skip a minor version", async (t) => {
   const directory = upstream(t, "v1.35.0");
   await makePackages(directory, "--arch", "amd64");
   execFileSync("dpkg-deb", ["--control", packagesIn(directory)[0] ?? "", join(directory, "control")]);

@@ -1,12 +1,12 @@
 import { type Browser, chromium, type Page } from "playwright-core";
 import type { Test } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { pathOf } from "../../harness/programs.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 /** Tests the dashboard in a real browser against real agents. */
 
-const DEADLINE_MS = 60_000;
 const [PHONE, DESK] = [
   { width: 360, height: 740 },
   { width: 1_280, height: 900 },
@@ -25,12 +25,7 @@ async function untilPart(page: Page, name: string, part: string): Promise<void> 
 }
 
 export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
-  const missing = await needPrograms({ chromium: "chromium" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
-  const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+  const browser = await chromium.launch({ executablePath: pathOf("chromium") });
   t.teardown(() => browser.close());
   const leader = await cluster.untilLed();
   const [watched, other] = cluster.agents.filter((agent) => agent !== leader);

@@ -4,11 +4,13 @@ import { mkdir, readdir, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
-import { runTrivet } from "../cli/run-trivet.ts";
+
+needPrograms("curl", "sqlite3");
 
 const ROOT = projectPath();
 /** The default API address, which the documents use. */
@@ -20,11 +22,6 @@ const BLOCK = /^```(sh(?: \w+)?)\n(.*?)^```$/gms;
 
 /** Checks that the commands in the README and docs work, and that their links resolve. */
 export async function documents(t: Test, cluster: TestCluster): Promise<void> {
-  const missing = await needPrograms({ curl: "curl", sqlite3: "sqlite3" });
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
   const { scripts } = JSON.parse(await readFile(join(ROOT, "package.json"), "utf8"));
   const docs = await readdir(join(ROOT, "docs"));
   for (const page of [

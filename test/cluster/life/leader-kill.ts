@@ -1,11 +1,11 @@
 import type { Test } from "tap";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "../kept-rows.ts";
 
-const KILLS = IS_LONG ? 50 : 6;
-const KILLS_OF_ALL = IS_LONG ? 20 : 2;
+const KILLS = parameter("KILLS", 6);
+const KILLS_OF_ALL = parameter("KILLS_OF_ALL", 2);
 
 /** A leader killed in the middle of writes loses nothing that was acknowledged. */
 export async function leaderKilled(t: Test, cluster: TestCluster): Promise<void> {
@@ -18,7 +18,7 @@ export async function leaderKilled(t: Test, cluster: TestCluster): Promise<void>
     const killedMs = performance.now();
     leader.signal("SIGKILL");
     const survivors = writers.filter((writer) => writer.agent !== leader);
-    const next = await until("a write through a survivor", 30_000, async () => {
+    const next = await until("a write through a survivor", DEADLINE_MS, async () => {
       const acknowledged = survivors.map(
         (writer) => writer.firstSentAfter(killedMs)?.acknowledgedMs ?? Infinity,
       );
@@ -71,7 +71,7 @@ export async function allKilled(t: Test, cluster: TestCluster): Promise<void> {
   const writers = startWriters(cluster.agents);
   for (let round = 0; round < KILLS_OF_ALL; round++) {
     const before = writers.map((writer) => writer.acknowledged.length);
-    await until("fifty more writes through each node", 30_000, async () =>
+    await until("fifty more writes through each node", DEADLINE_MS, async () =>
       writers.every((writer, nth) => writer.acknowledged.length >= (before[nth] ?? 0) + 50) ? true : null,
     );
     for (const agent of cluster.agents) agent.signal("SIGKILL");
@@ -90,13 +90,13 @@ export async function leaderFrozen(t: Test, cluster: TestCluster): Promise<void>
   const frozen = await cluster.untilLed();
   const survivors = cluster.agents.filter((agent) => agent !== frozen);
   const writers = startWriters(survivors);
-  await until("a write through each survivor", 30_000, async () =>
+  await until("a write through each survivor", DEADLINE_MS, async () =>
     writers.every((writer) => writer.acknowledged.length > 0) ? true : null,
   );
   const frozenMs = performance.now();
   frozen.signal("SIGSTOP");
   for (const writer of writers) {
-    const next = await until("a write through a survivor", 30_000, async () =>
+    const next = await until("a write through a survivor", DEADLINE_MS, async () =>
       writer.firstSentAfter(frozenMs),
     );
     t.comment(

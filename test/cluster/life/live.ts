@@ -1,6 +1,4 @@
 import { type Test, t } from "tap";
-import { newKeyFile } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
 type Chapter = readonly [title: string, chapter: (t: Test, cluster: TestCluster) => Promise<void>];
@@ -12,8 +10,7 @@ const TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT
  * starts from the state that the previous one left.
  */
 export async function live(chapters: readonly Chapter[]): Promise<void> {
-  t.setTimeout(IS_LONG ? 3_600_000 : 600_000);
-  const cluster = await TestCluster.start(3, ["--key", await newKeyFile(t.testdir())]);
+  const cluster = await TestCluster.start(3);
   t.teardown(() => cluster.end());
 
   for (const [title, chapter] of chapters) {

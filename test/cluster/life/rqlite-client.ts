@@ -97,16 +97,12 @@ export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void>
     t.strictSame(found.toArray(), [{ id: 20 }, { id: 21 }], "in order");
   });
 
-  const withoutSqlalchemy = await needPrograms({ [SQLALCHEMY]: "python3-sqlalchemy" });
-  await t.test(
-    "SQLAlchemy makes, uses and reflects tables as with sqlite3",
-    { skip: withoutSqlalchemy ?? false },
-    async (t) => {
-      await client.execute("DROP TABLE sale");
-      const { stdout } = await promisify(execFile)("/usr/bin/python3", [SCRIPT, hosts[0] ?? ""]);
-      t.match(stdout, /answers are the same/);
-    },
-  );
+  needPrograms(SQLALCHEMY);
+  await t.test("SQLAlchemy makes, uses and reflects tables as with sqlite3", async (t) => {
+    await client.execute("DROP TABLE sale");
+    const { stdout } = await promisify(execFile)("/usr/bin/python3", [SCRIPT, hosts[0] ?? ""]);
+    t.match(stdout, /answers are the same/);
+  });
 
   await t.test("survives a kill -9 of the leader with only retryable errors", async (t) => {
     const leader = await cluster.untilLed();

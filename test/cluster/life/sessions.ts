@@ -1,6 +1,6 @@
 import type { Test } from "tap";
 import type { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { insertKept, putNote, SessionWriter } from "../session-writer.ts";
 import { Watcher } from "../watcher.ts";
 
@@ -27,7 +27,7 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
 
   for (let kill = 0; kill < KILLS; kill++) {
     const counts = writers.map(({ acknowledged }) => acknowledged.length);
-    await until("writes of all sessions", 30_000, async () =>
+    await until("writes of all sessions", DEADLINE_MS, async () =>
       writers.every(({ acknowledged }, nth) => acknowledged.length >= (counts[nth] ?? 0) + 5) ? true : null,
     );
     const leader = await cluster.untilLed();
@@ -73,7 +73,7 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
   if (first === undefined) throw new Error("there are no agents");
   const calm = new Watcher([first], from);
   const last = Math.max(...watchers.map(({ revision }) => revision));
-  await until("all watchers at the end", 30_000, async () =>
+  await until("all watchers at the end", DEADLINE_MS, async () =>
     [calm, ...watchers].every(({ revision }) => revision >= last) ? true : null,
   );
   await Promise.all([calm, ...watchers].map((watcher) => watcher.stop()));

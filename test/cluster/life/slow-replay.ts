@@ -2,12 +2,12 @@ import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
 import type { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 /** Enough rows that even a short log takes seconds to replay. */
 const ROWS = 50_000;
 const UPDATES = 60;
-const DEADLINE_MS = 120_000;
+const WAIT_MS = 2 * DEADLINE_MS;
 
 /** A wiped node votes and reports ready once it has applied the log. */
 export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
@@ -27,7 +27,7 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
   }
   victim.start();
   const untrue: string[] = [];
-  await until("the wiped node is a voter", DEADLINE_MS, async () => {
+  await until("the wiped node is a voter", WAIT_MS, async () => {
     const { members } = await leader.status();
     const ready = await fetch(`${victim.url}/readyz`).catch(() => null);
     const own = await victim.status().catch(() => null);

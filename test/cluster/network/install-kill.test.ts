@@ -5,14 +5,13 @@ import { t } from "tap";
 import { INSTALL_MARKER, readInstallMarker } from "../../../agent/core/store/files/swap-databases.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-/** `npm test -- network` runs more rounds. */
-const LONG_ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 0);
+const ROUNDS = parameter("ROUNDS", 1);
 const RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 24 * 1024;
-const DEADLINE_MS = 60_000;
 const COPY = "SELECT count(*), coalesce(max(id), 0) FROM kept";
 
 /**
@@ -20,16 +19,15 @@ const COPY = "SELECT count(*), coalesce(max(id), 0) FROM kept";
  * moment, so it may also hit any later step.
  */
 const MOMENTS = [
-  { what: "the first chunk is staged", name: "snapshot-app.db", nth: 1, isLong: false },
-  { what: "the install marker is written", name: INSTALL_MARKER, nth: 1, isLong: true },
-  { what: "the user's database is swapped", name: "app.db", nth: 1, isLong: false },
-  { what: "the state database is swapped", name: "state.db", nth: 1, isLong: true },
-  { what: "the swap is done", name: INSTALL_MARKER, nth: 2, isLong: false },
+  { what: "the first chunk is staged", name: "snapshot-app.db", nth: 1 },
+  { what: "the install marker is written", name: INSTALL_MARKER, nth: 1 },
+  { what: "the user's database is swapped", name: "app.db", nth: 1 },
+  { what: "the state database is swapped", name: "state.db", nth: 1 },
+  { what: "the swap is done", name: INSTALL_MARKER, nth: 2 },
 ] as const;
 
 t.test(
   "an agent that is killed during a snapshot install has either the old or the new data, and recovers",
-  { timeout: 120_000 + 120_000 * LONG_ROUNDS },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
     t.teardown(() => cluster.end());
@@ -52,10 +50,7 @@ t.test(
     };
 
     const found = new Map<string, number>();
-    const moments =
-      LONG_ROUNDS > 0
-        ? Array.from({ length: LONG_ROUNDS }, () => MOMENTS).flat()
-        : MOMENTS.filter(({ isLong }) => !isLong);
+    const moments = Array.from({ length: ROUNDS }, () => MOMENTS).flat();
     for (const moment of moments) {
       const before = rows;
       await leaveBehind();

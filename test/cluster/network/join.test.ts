@@ -5,18 +5,16 @@ import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { type DatagramFaults, MqttProxy } from "./mqtt-proxy.ts";
 
-t.setTimeout(600_000);
-
-const DEADLINE_MS = 180_000;
+const WAIT_MS = 2 * DEADLINE_MS;
 /** Each datagram passes the proxy twice, so a fifth of them are lost, and a round trip takes 300 ms. */
 const FAR_AWAY: DatagramFaults = { loss: 0.106, doubling: 0.05, delay: 0, passMs: 75 };
 /** The joining node is killed one step later each time, so that every stage of joining is hit. */
-const KILLS = IS_LONG ? 10 : 3;
+const KILLS = parameter("KILLS", 3);
 const KILL_STEP_MS = 3_500 / KILLS;
 
 /** The names of the cluster's node records, as this agent has them. */
@@ -64,7 +62,7 @@ t.test("nodes join over a slow and lossy link, even if they are killed at every 
   }
   second.start();
   third.start();
-  const members = await until("three reachable members", DEADLINE_MS, async () => {
+  const members = await until("three reachable members", WAIT_MS, async () => {
     const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
     const leader = statuses.find((status) => status?.raft.role === "leader");
     // Each kill after n2 has joined doubles its probation, so an early join keeps it a standby for longer than the test runs.
@@ -80,11 +78,11 @@ t.test("nodes join over a slow and lossy link, even if they are killed at every 
   t.equal(new Set(nodes).size, 3, "one member per node");
   t.strictSame(await nodesAt(first), nodes, "and no others are known");
   // Retry until there is a response, as a client would.
-  const session = await until("a session", DEADLINE_MS, async () => {
+  const session = await until("a session", WAIT_MS, async () => {
     const opened = await second.post("/db/session", "");
     return opened.session ?? null;
   });
-  await until("a write is acknowledged", DEADLINE_MS, async () => {
+  await until("a write is acknowledged", WAIT_MS, async () => {
     const written = await second.execute(["INSERT INTO t VALUES (1)"], `?session=${session}&sequence=1`);
     return written.status === 200 || null;
   });

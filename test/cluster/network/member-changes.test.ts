@@ -1,6 +1,7 @@
 import { t } from "tap";
 import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { areSettled } from "../are-settled.ts";
 import { checkKept } from "./check-kept.ts";
 import { memberIdOf, OrderedCluster } from "./ordered-cluster.ts";
@@ -8,73 +9,67 @@ import { RecordedClients } from "./recorded-clients.ts";
 
 /** Three voters and a learner. */
 const SIZE = 4;
-/** `npm test -- network` runs more rounds. */
-const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
-const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
+const ROUNDS = parameter("ROUNDS", 1);
 const WRITES = 5;
 /** Small enough that new members need a snapshot. */
 const RETAIN_BYTES = 64 * 1024;
 
-t.test(
-  "members of real processes are swapped while clients read and write",
-  { timeout: 120_000 + 90_000 * ROUNDS },
-  async (t) => {
-    const ordered = await OrderedCluster.start(SIZE, ["--log-retain", String(RETAIN_BYTES)]);
-    const { cluster, agents } = ordered;
-    t.teardown(() => cluster.end());
-    const workload = await RecordedClients.start(cluster, { perAgent: 2, seed: SEED });
-    t.teardown(() => workload.stop());
+t.test("members of real processes are swapped while clients read and write", async (t) => {
+  const ordered = await OrderedCluster.start(SIZE, ["--log-retain", String(RETAIN_BYTES)]);
+  const { cluster, agents } = ordered;
+  t.teardown(() => cluster.end());
+  const workload = await RecordedClients.start(cluster, { perAgent: 2, seed: SEED });
+  t.teardown(() => workload.stop());
 
-    const swap = async (
-      who: "a follower" | "the leader",
-      then: (swap: Swap) => Promise<void>,
-    ): Promise<void> => {
-      const next = await nextSwap(ordered, who);
-      const stay = agents.filter((agent) => agent !== next.leaver);
-      const startMs = performance.now();
-      await then(next);
-      await workload.writesThroughEach(stay, WRITES, startMs);
-      t.comment(
-        `${who} swapped; ${WRITES} writes through each of the others after ${(performance.now() - startMs).toFixed(0)} ms`,
-      );
-      const retired = await ordered.change(await ordered.leader(), next.before, []);
-      t.equal(retired, "member-retired", "a removed member cannot return");
-      // The node can return as a new, empty member, and becomes the next learner.
-      const id = await ordered.replace(next.leaver);
-      t.equal(await ordered.change(await ordered.leader(), next.after, [id]), "done");
-      await next.leaver.untilStatus(
-        "has caught up",
-        ({ raft }) => raft.role === "learner" && raft.lastIndex > 0,
-      );
-    };
+  const swap = async (
+    who: "a follower" | "the leader",
+    then: (swap: Swap) => Promise<void>,
+  ): Promise<void> => {
+    const next = await nextSwap(ordered, who);
+    const stay = agents.filter((agent) => agent !== next.leaver);
+    const startMs = performance.now();
+    await then(next);
+    await workload.writesThroughEach(stay, WRITES, startMs);
+    t.comment(
+      `${who} swapped; ${WRITES} writes through each of the others after ${(performance.now() - startMs).toFixed(0)} ms`,
+    );
+    const retired = await ordered.change(await ordered.leader(), next.before, []);
+    t.equal(retired, "member-retired", "a removed member cannot return");
+    // The node can return as a new, empty member, and becomes the next learner.
+    const id = await ordered.replace(next.leaver);
+    t.equal(await ordered.change(await ordered.leader(), next.after, [id]), "done");
+    await next.leaver.untilStatus(
+      "has caught up",
+      ({ raft }) => raft.role === "learner" && raft.lastIndex > 0,
+    );
+  };
 
-    for (let round = 0; round < ROUNDS; round++) {
-      await swap("a follower", async ({ leader, after }) => {
-        t.equal(await ordered.change(leader, after, []), "done");
-      });
-      await swap("the leader", async ({ leader, after }) => {
-        t.equal(
-          await ordered.change(leader, after, []),
-          "done",
-          "the leader responds although it is no longer a voter",
-        );
-        await leader.untilStatus("has handed over", ({ raft }) => raft.role !== "leader");
-      });
-      await swap("a follower", async ({ leader, before, after }) => {
-        const change = ordered.change(leader, after, []).catch(() => "lost");
-        await leader.untilStatus("has begun", ({ members }) => !isOf(members, before));
-        await leader.kill();
-        t.comment(`the leader killed: ${await change}`);
-        leader.start();
-        const members = await ordered.settled();
-        t.ok(isOf(members, before) || isOf(members, after), "the old members or the new ones");
-        if (isOf(members, before)) t.equal(await ordered.change(await ordered.leader(), after, []), "done");
-      });
-    }
-    await cluster.untilLed();
-    await checkKept(t, cluster, workload);
-  },
-);
+  for (let round = 0; round < ROUNDS; round++) {
+    await swap("a follower", async ({ leader, after }) => {
+      t.equal(await ordered.change(leader, after, []), "done");
+    });
+    await swap("the leader", async ({ leader, after }) => {
+      t.equal(
+        await ordered.change(leader, after, []),
+        "done",
+        "the leader responds although it is no longer a voter",
+      );
+      await leader.untilStatus("has handed over", ({ raft }) => raft.role !== "leader");
+    });
+    await swap("a follower", async ({ leader, before, after }) => {
+      const change = ordered.change(leader, after, []).catch(() => "lost");
+      await leader.untilStatus("has begun", ({ members }) => !isOf(members, before));
+      await leader.kill();
+      t.comment(`the leader killed: ${await change}`);
+      leader.start();
+      const members = await ordered.settled();
+      t.ok(isOf(members, before) || isOf(members, after), "the old members or the new ones");
+      if (isOf(members, before)) t.equal(await ordered.change(await ordered.leader(), after, []), "done");
+    });
+  }
+  await cluster.untilLed();
+  await checkKept(t, cluster, workload);
+});
 
 interface Swap {
   readonly leader: AgentProcess;

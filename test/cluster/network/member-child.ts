@@ -1,9 +1,11 @@
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { hostname } from "node:os";
 import { json } from "node:stream/consumers";
 import { parseArgs } from "node:util";
 import { startApiServer } from "../../../agent/core/api/start-api-server.ts";
 import { Bus } from "../../../agent/core/bus/bus.ts";
+import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { loadSettings } from "../../../agent/core/config/load-settings.ts";
 import { DataDirectory } from "../../../agent/core/membership/data/data-directory.ts";
 import { Member } from "../../../agent/core/membership/lifecycle/member.ts";
@@ -15,6 +17,8 @@ import { routedDatastore } from "../../../agent/core/replica/datastore.ts";
 import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
 import { createServices } from "../../../agent/core/replica/services/services.ts";
 import { NodeStorage } from "../../../agent/core/startup/node-storage.ts";
+import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
+import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { diskSpaceAt } from "../../../agent/platform/files/disk-space.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
@@ -36,7 +40,7 @@ const CHANGE_TIMEOUT_MS = 10_000;
 const text = { type: "string" } as const;
 const { values } = parseArgs({
   options: {
-    ...{ name: text, data: text, http: text, mqtt: text, "log-retain": text },
+    ...{ name: text, data: text, key: text, http: text, mqtt: text, "log-retain": text },
     ...{ peer: { ...text, multiple: true }, orders: text },
   },
 });
@@ -64,7 +68,19 @@ const storage = new NodeStorage({ data, logger, clock });
 const opened = await storage.open();
 const { cluster, mqtt: listen } = settings;
 const scope = testScope(clock, fail);
+const ring = ringOf(Buffer.from(readFileSync(`${settings.key}`, "utf8"), "hex"));
+const lifeMs = 1_000 * settings.certificateLifeS;
+const certificate = new NodeCertificate({
+  privateKey: data.identity.privateKey,
+  cluster,
+  ring,
+  scope,
+  lifeMs,
+});
 const bus = await Bus.open({
+  ring,
+  certificate,
+  tls: new TlsClient({ certificate, siteAuthorities: null }),
   scope,
   cluster,
   nodeId,

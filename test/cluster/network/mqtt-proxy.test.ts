@@ -1,7 +1,8 @@
-import fc from "fast-check";
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { MqttPackets, publishedTopic } from "../../harness/mqtt-packets.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { checkKept } from "./check-kept.ts";
@@ -9,9 +10,7 @@ import { type DatagramFaults, MqttProxy } from "./mqtt-proxy.ts";
 import { RecordedClients } from "./recorded-clients.ts";
 
 const SIZE = 3;
-/** `npm test -- network` runs more rounds. */
-const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
-const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
+const ROUNDS = parameter("ROUNDS", 1);
 const WRITES_PER_STEP = 15;
 
 const FAULTS: DatagramFaults = { loss: 0.01, doubling: 0.1, delay: 0.2 };
@@ -46,7 +45,6 @@ t.test("MqttPackets finds the packets regardless of chunk boundaries", async (t)
 
 t.test(
   "three agents whose messages are lost, duplicated, delayed and reordered stay linearizable",
-  { timeout: 60_000 + 60_000 * ROUNDS },
   async (t) => {
     const broker = await SiteBroker.open();
     t.teardown(() => broker.close());

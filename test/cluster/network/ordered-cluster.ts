@@ -7,13 +7,12 @@ import { requestHere } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { areSettled } from "../are-settled.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
 const CHILD = fileURLToPath(new URL("./member-child.js", import.meta.url));
 const CLUSTER_ID = "5eed".repeat(8);
-const DEADLINE_MS = 30_000;
 
 /** A cluster of real processes whose membership the test controls. The last one starts as a learner, and all others as voters. */
 export class OrderedCluster {
@@ -24,7 +23,10 @@ export class OrderedCluster {
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
     const ports = await freePorts(3 * size);
     const portsOf = (nth: number): readonly number[] => ports.slice(3 * nth, 3 * nth + 3);
-    const peers = Array.from({ length: size }, (_, nth) => ["--peer", `mqtt://127.0.0.1:${portsOf(nth)[1]}`]);
+    const peers = Array.from({ length: size }, (_, nth) => [
+      "--peer",
+      `mqtts://127.0.0.1:${portsOf(nth)[1]}`,
+    ]);
     const orders = new Map<AgentProcess, number>();
     for (let nth = 0; nth < size; nth++) {
       const [http = 0, mqtt = 0, order = 0] = portsOf(nth);

@@ -1,6 +1,6 @@
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   APPEND_LIST,
   type AppendListInput,
@@ -15,8 +15,6 @@ import { type Rng, seededRng } from "../../unit/raft/rng.ts";
 import * as sql from "./kept-tables.ts";
 import { SessionSender } from "./session-sender.ts";
 import { type Outcome, type Request, send } from "./sql-client.ts";
-
-const DEADLINE_MS = 60_000;
 
 /** An acknowledged write: the agent that it went through, and the times of its request and response. */
 interface Acknowledged {

@@ -1,8 +1,6 @@
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { type Outcome, openSession, type Request, send } from "./sql-client.ts";
-
-const DEADLINE_MS = 60_000;
 
 /**
  * Sends writes with a client session. If one is refused or its response is lost, it is retried through the next agent with the same

@@ -6,8 +6,7 @@ import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/b
 import { describeHealth } from "../../../agent/core/membership/view/health.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { eventually, nodeIdOf, rawClient } from "../../unit/bus/bus-fixture.ts";
@@ -19,9 +18,8 @@ const PASSWORD = "p@ss,w/rd";
 const KIB = 1024;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
 const BEAT = "INSERT INTO pulse VALUES (1)";
-const missing = await needPrograms(MOSQUITTO);
 
-t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, async (t) => {
+t.test("configs/mosquitto.conf and mosquitto.acl", async (t) => {
   const [port = 0] = await freePorts(1);
   const broker = await Mosquitto.start({ port, users: { [A]: PASSWORD, [B]: "b" } });
   t.teardown(() => broker.end());
@@ -64,102 +62,94 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
   });
 });
 
-t.test(
-  "agents whose only broker is a Mosquitto with passwords",
-  { skip: missing ?? false, timeout: 120_000 },
-  async (t) => {
-    const [port = 0, ...apis] = await freePorts(4);
-    const broker = await Mosquitto.start({ port, users: {} });
-    t.teardown(() => broker.end());
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    const configOf = (name: string): string => join(directory, `${name}.yaml`);
-    const configure = (name: string, user: string): Promise<void> => {
-      const url = broker.url.replace("//", `//${user}:${encodeURIComponent(PASSWORD)}@`);
-      return writeFile(configOf(name), `peer: ["${url}"]\nbootstrap-expect: 3\n`);
-    };
-    const agents = apis.map((http, nth) => {
-      const name = `n${nth + 1}`;
-      const args = ["--config", configOf(name)];
-      return new AgentProcess({ name, directory: join(directory, name), http, mqtt: null, args });
-    });
-    t.teardown(() => Promise.all(agents.filter(({ isRunning }) => isRunning).map((agent) => agent.kill())));
-    const [first, , last] = agents;
-    if (first === undefined || last === undefined) throw new Error("three agents");
-    for (const { name } of agents) await configure(name, name === last.name ? "cashier" : "");
-    for (const agent of agents) agent.start();
-    const untilLink = (agent: AgentProcess, what: RegExp) =>
-      agent.untilStatus(`its link says ${what}`, ({ links: [link] }) => what.test(link?.reason ?? ""));
+t.test("agents whose only broker is a Mosquitto with passwords", async (t) => {
+  const [port = 0, ...apis] = await freePorts(4);
+  const broker = await Mosquitto.start({ port, users: {} });
+  t.teardown(() => broker.end());
+  const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
+  const configOf = (name: string): string => join(directory, `${name}.yaml`);
+  const configure = (name: string, user: string): Promise<void> => {
+    const url = broker.url.replace("//", `//${user}:${encodeURIComponent(PASSWORD)}@`);
+    return writeFile(configOf(name), `peer: ["${url}"]\nbootstrap-expect: 3\n`);
+  };
+  const agents = apis.map((http, nth) => {
+    const name = `n${nth + 1}`;
+    const args = ["--config", configOf(name)];
+    return new AgentProcess({ name, directory: join(directory, name), http, mqtt: null, args });
+  });
+  t.teardown(() => Promise.all(agents.filter(({ isRunning }) => isRunning).map((agent) => agent.kill())));
+  const [first, , last] = agents;
+  if (first === undefined || last === undefined) throw new Error("three agents");
+  for (const { name } of agents) await configure(name, name === last.name ? "cashier" : "");
+  for (const agent of agents) agent.start();
+  const untilLink = (agent: AgentProcess, what: RegExp) =>
+    agent.untilStatus(`its link says ${what}`, ({ links: [link] }) => what.test(link?.reason ?? ""));
 
-    const statuses = await Promise.all(agents.map((agent) => untilLink(agent, /not authorized/i)));
-    const users = [...statuses.map(({ node }) => node.id), "cashier"];
-    await broker.letIn(Object.fromEntries(users.map((user) => [user, PASSWORD])));
-    await untilLink(last, /delivers none.* the user cashier/);
-    t.pass("they report why they are rejected, or why their messages are not delivered");
+  const statuses = await Promise.all(agents.map((agent) => untilLink(agent, /not authorized/i)));
+  const users = [...statuses.map(({ node }) => node.id), "cashier"];
+  await broker.letIn(Object.fromEntries(users.map((user) => [user, PASSWORD])));
+  await untilLink(last, /delivers none.* the user cashier/);
+  t.pass("they report why they are rejected, or why their messages are not delivered");
 
-    await Promise.all(agents.map((agent) => agent.stop()));
-    await configure(last.name, "");
-    const cluster = await TestCluster.startAll(directory, agents);
-    t.teardown(() => cluster.end());
-    t.match(await first.execute(["CREATE TABLE t (x TEXT)"]), { status: 200 });
-    for (const { name } of agents)
-      t.match(await last.execute([["INSERT INTO t VALUES (?)", name]]), { status: 200 });
-    await cluster.untilEqual();
-    t.strictSame(await first.rows("SELECT count(*) FROM t"), [[3]]);
-    const { stdout } = await runTrivet(["status", "--api", first.url]);
-    t.match(stdout, /mqtt:\/\/127.0.0.1:\d+ +up/);
-    const said = [stdout, ...agents.flatMap(({ lines }) => lines)].join("\n");
-    for (const secret of [PASSWORD, encodeURIComponent(PASSWORD)]) t.notOk(said.includes(secret));
-  },
-);
+  await Promise.all(agents.map((agent) => agent.stop()));
+  await configure(last.name, "");
+  const cluster = await TestCluster.startAll(directory, agents);
+  t.teardown(() => cluster.end());
+  t.match(await first.execute(["CREATE TABLE t (x TEXT)"]), { status: 200 });
+  for (const { name } of agents)
+    t.match(await last.execute([["INSERT INTO t VALUES (?)", name]]), { status: 200 });
+  await cluster.untilEqual();
+  t.strictSame(await first.rows("SELECT count(*) FROM t"), [[3]]);
+  const { stdout } = await runTrivet(["status", "--api", first.url]);
+  t.match(stdout, /mqtt:\/\/127.0.0.1:\d+ +up/);
+  const said = [stdout, ...agents.flatMap(({ lines }) => lines)].join("\n");
+  for (const secret of [PASSWORD, encodeURIComponent(PASSWORD)]) t.notOk(said.includes(secret));
+});
 
-t.test(
-  "agents whose only brokers are two Mosquittos",
-  { skip: missing ?? false, timeout: 120_000 },
-  async (t) => {
-    const ports = await freePorts(2);
-    const brokers = await Promise.all(ports.map((port) => Mosquitto.start({ port, users: null })));
-    t.teardown(() => Promise.all(brokers.map((broker) => broker.end())));
-    const peers = brokers.flatMap(({ url }) => ["--peer", url]);
-    const cluster = await TestCluster.start(3, peers, { hasBrokers: false });
-    const { agents } = cluster;
-    t.teardown(() => cluster.end());
-    await agents[0]?.execute([CREATE_PULSE]);
-    const [first, second] = brokers;
-    if (first === undefined || second === undefined) throw new Error("two brokers");
+t.test("agents whose only brokers are two Mosquittos", async (t) => {
+  const ports = await freePorts(2);
+  const brokers = await Promise.all(ports.map((port) => Mosquitto.start({ port, users: null })));
+  t.teardown(() => Promise.all(brokers.map((broker) => broker.end())));
+  const peers = brokers.flatMap(({ url }) => ["--peer", url]);
+  const cluster = await TestCluster.start(3, peers, { hasBrokers: false });
+  const { agents } = cluster;
+  t.teardown(() => cluster.end());
+  await agents[0]?.execute([CREATE_PULSE]);
+  const [first, second] = brokers;
+  if (first === undefined || second === undefined) throw new Error("two brokers");
 
-    await t.test("lose one without an election", async (t) => {
-      const { term } = (await cluster.untilLed().then((leader) => leader.status())).raft;
-      await first.kill();
-      await Promise.all(agents.map((agent) => untilServed(agent, BEAT)));
-      const statuses = await Promise.all(agents.map((agent) => agent.status()));
-      t.strictSame(
-        statuses.map(({ raft }) => raft.term),
-        agents.map(() => term),
-      );
-    });
+  await t.test("lose one without an election", async (t) => {
+    const { term } = (await cluster.untilLed().then((leader) => leader.status())).raft;
+    await first.kill();
+    await Promise.all(agents.map((agent) => untilServed(agent, BEAT)));
+    const statuses = await Promise.all(agents.map((agent) => agent.status()));
+    t.strictSame(
+      statuses.map(({ raft }) => raft.term),
+      agents.map(() => term),
+    );
+  });
 
-    for (const [nth, broker] of [first, second, first, second].entries()) {
-      await t.test(`report the loss of both, and recover when one returns (${nth + 1})`, async (t) => {
-        await Promise.all(brokers.map((each) => each.kill()));
-        const statuses = await Promise.all(
-          agents.map((agent) =>
-            agent.untilStatus(
-              "no leader, no broker",
-              ({ raft, cluster }) =>
-                raft.leader === null &&
-                /^no quorum: 1 of 3 voters.*No broker is connected/.test(describeHealth(cluster)),
-            ),
+  for (const [nth, broker] of [first, second, first, second].entries()) {
+    await t.test(`report the loss of both, and recover when one returns (${nth + 1})`, async (t) => {
+      await Promise.all(brokers.map((each) => each.kill()));
+      const statuses = await Promise.all(
+        agents.map((agent) =>
+          agent.untilStatus(
+            "no leader, no broker",
+            ({ raft, cluster }) =>
+              raft.leader === null &&
+              /^no quorum: 1 of 3 voters.*No broker is connected/.test(describeHealth(cluster)),
           ),
-        );
-        t.notMatch(statuses.map(({ cluster }) => describeHealth(cluster)).join(), /recover/);
-        t.match(
-          (await runTrivet(["status", "--api", agents[0]?.url ?? ""])).stdout,
-          /^no quorum: .*^- No broker is connected/ms,
-        );
-        await broker.start();
-        await Promise.all(agents.map((agent) => untilServed(agent, BEAT)));
-        t.pass("each node acknowledges a write");
-      });
-    }
-  },
-);
+        ),
+      );
+      t.notMatch(statuses.map(({ cluster }) => describeHealth(cluster)).join(), /recover/);
+      t.match(
+        (await runTrivet(["status", "--api", agents[0]?.url ?? ""])).stdout,
+        /^no quorum: .*^- No broker is connected/ms,
+      );
+      await broker.start();
+      await Promise.all(agents.map((agent) => untilServed(agent, BEAT)));
+      t.pass("each node acknowledges a write");
+    });
+  }
+});

@@ -8,7 +8,7 @@ import { TestCluster } from "../../harness/test-cluster.ts";
 const LARGE_BYTES = 300_000;
 const ROUNDS = 20;
 
-t.test("a stranger's retained messages on a site's broker", { timeout: 120_000 }, async (t) => {
+t.test("a stranger's retained messages on a site's broker", async (t) => {
   const broker = await SiteBroker.open();
   t.teardown(() => broker.close());
   const url = `mqtt://127.0.0.1:${broker.port}`;

@@ -1,7 +1,5 @@
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { until } from "../../harness/until.ts";
-
-const DEADLINE_MS = 60_000;
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 /**
  * Sends many writes per second through the agent, and resolves with the time of the first acknowledgement. No write waits for the response

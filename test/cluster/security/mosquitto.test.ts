@@ -6,18 +6,16 @@ import { Authority } from "../../../agent/core/tls/authority.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
-import { missingPrograms } from "../../harness/programs.ts";
 import type { TestBus } from "../../unit/bus/bus-fixture.ts";
 import { CLUSTER, eventually, openBus } from "../../unit/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../../unit/security/node-with-certificate.ts";
 
 const KEY = Buffer.alloc(32, 7);
-const skip = (await missingPrograms(["mosquitto"])).length > 0 && "mosquitto is not installed";
 
 const meetAt = (bus: TestBus) =>
   eventually("it sees another node", () => [...bus.peers().values()].some(({ up }) => up));
 
-t.test("Mosquitto as a site broker with TLS", { skip }, async (t) => {
+t.test("Mosquitto as a site broker with TLS", async (t) => {
   const directory = t.testdir();
   const file = (name: string): string => join(directory, name);
   const [plain = 0, tls = 0] = await freePorts(2);

@@ -7,8 +7,9 @@ import { PAGE_BYTES } from "../../../agent/core/store/data/limits.ts";
 import { DatabaseFile } from "../../../agent/core/store/engine/database-file.ts";
 import { findEngineInternals } from "../../../agent/core/store/engine/engine-internals.ts";
 import { loadSqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts";
+import { needPrograms } from "../../harness/programs.ts";
 
-t.setTimeout(120_000);
+needPrograms("python3");
 
 const ROWS = 60;
 const REBUILT = /app\.db: .* opened the database, so the page checksums are being rebuilt/;

@@ -14,6 +14,8 @@ import { transfer } from "../../unit/store/copy-snapshot.ts";
 import { load, loadEntry } from "../../unit/store/load-database.ts";
 import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "../../unit/store/store-node.ts";
 
+needPrograms("sqlite3");
+
 /** One schema object of each kind, and values that are easily corrupted in transit. */
 const EVERYTHING = [
   'CREATE TABLE "odd ""name" (rowid TEXT, "the, column" ANY)',
@@ -60,8 +62,6 @@ async function temporaryPath(t: Test): Promise<string> {
   t.teardown(() => rm(directory, { recursive: true }));
   return join(directory, "backup");
 }
-
-t.setTimeout(300_000);
 
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 
@@ -264,72 +264,62 @@ t.test("prepareLoad() refuses what a node could not load", async (t) => {
   await prepareLoad(path, systemClock, { leaveBytes: 0 }).catch((error) => t.match(error, { code: String }));
 });
 
-const withoutSqlite = await needPrograms({ sqlite3: "sqlite3" });
-
-t.test(
-  "a database with another layout is loaded, and can shrink",
-  { skip: withoutSqlite ?? false },
-  async (t) => {
-    const rows =
-      "CREATE TABLE t (a UNIQUE); INSERT INTO t SELECT hex(randomblob(500)) FROM generate_series(1, 500)";
-    for (const layout of [
-      "page_size = 512",
-      "page_size = 65536; PRAGMA journal_mode = WAL",
-      "auto_vacuum = FULL",
-    ]) {
-      const path = await temporaryPath(t);
-      await promisify(execFile)("sqlite3", [path, `PRAGMA ${layout}; ${rows}`]);
-      // First, because the clock's timers do not keep the process alive.
-      const node = await createNode(t);
-      await prepareLoad(path, systemClock, { leaveBytes: 0 });
-      t.match(await load(node, path), [{ kind: "changed", rowsAffected: 500 }], layout);
-      await node.execute(["DELETE FROM t"]);
-      t.ok(await node.store.vacuum());
-      t.ok((await stat(join(node.directory, "app.db"))).size < 100_000, "the file has shrunk");
-    }
-  },
-);
-
-t.test(
-  "prepareLoad() names the features that would not work here",
-  { skip: withoutSqlite ?? false },
-  async (t) => {
+t.test("a database with another layout is loaded, and can shrink", async (t) => {
+  const rows =
+    "CREATE TABLE t (a UNIQUE); INSERT INTO t SELECT hex(randomblob(500)) FROM generate_series(1, 500)";
+  for (const layout of [
+    "page_size = 512",
+    "page_size = 65536; PRAGMA journal_mode = WAL",
+    "auto_vacuum = FULL",
+  ]) {
+    const path = await temporaryPath(t);
+    await promisify(execFile)("sqlite3", [path, `PRAGMA ${layout}; ${rows}`]);
+    // First, because the clock's timers do not keep the process alive.
     const node = await createNode(t);
-    const shop =
-      "CREATE TABLE till (id INTEGER PRIMARY KEY); CREATE TABLE sale (id INTEGER PRIMARY KEY, till REFERENCES till)";
-    const trigger = (text: string): string =>
-      `CREATE TRIGGER "my log" AFTER INSERT ON sale BEGIN INSERT INTO till VALUES (length(${text})); END`;
-    for (const [sql, message] of [
-      [
-        "INSERT INTO sale VALUES (1, NULL), (7, 9)",
-        /rowid 7 in sale references a missing row in till \(foreign key: till\).*foreign_key_check/,
-      ],
-      [
-        'CREATE VIEW lost AS SELECT * FROM gone; CREATE VIEW v AS SELECT "a" AS kind FROM sale',
-        /view "v" would always fail: "a" is in double/,
-      ],
-      [trigger('"sold"'), /trigger "my log" would always fail: "sold" is in double quotes/],
-      ['CREATE TABLE c (a CHECK (a <> "x"))', /no such column: "x".*Statement: CREATE TABLE c/],
-      ['CREATE INDEX i ON sale (till) WHERE till = "x"', /"x".*Statement: CREATE INDEX i/],
-      [
-        "CREATE INDEX i ON sale (till); INSERT INTO till VALUES (5); INSERT INTO sale VALUES (1, 5); PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON sale (id)' WHERE name = 'i'",
-        /Table sale is inconsistent.*REINDEX/,
-      ],
-      ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /row in huge exceeds the limit of 16 MiB/],
-      ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
-      // Trivet accepts this schema, so its backups can have it.
-      ["CREATE TABLE p (k); CREATE TABLE c (a REFERENCES p (k)); INSERT INTO c VALUES (1)", null],
-      [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
-    ] as const) {
-      const path = await temporaryPath(t);
-      await promisify(execFile)("sqlite3", [path, `${shop}; ${sql}`]);
-      const loading = prepareLoad(path, systemClock, { leaveBytes: 0 });
-      if (message !== null) await t.rejects(loading, { code: "not-loadable", message }, sql);
-      else await loading.then(() => load(node, path));
-    }
-    t.match(await node.executeOne("INSERT INTO sale VALUES (1, NULL)"), { rowsAffected: 1 });
-  },
-);
+    await prepareLoad(path, systemClock, { leaveBytes: 0 });
+    t.match(await load(node, path), [{ kind: "changed", rowsAffected: 500 }], layout);
+    await node.execute(["DELETE FROM t"]);
+    t.ok(await node.store.vacuum());
+    t.ok((await stat(join(node.directory, "app.db"))).size < 100_000, "the file has shrunk");
+  }
+});
+
+t.test("prepareLoad() names the features that would not work here", async (t) => {
+  const node = await createNode(t);
+  const shop =
+    "CREATE TABLE till (id INTEGER PRIMARY KEY); CREATE TABLE sale (id INTEGER PRIMARY KEY, till REFERENCES till)";
+  const trigger = (text: string): string =>
+    `CREATE TRIGGER "my log" AFTER INSERT ON sale BEGIN INSERT INTO till VALUES (length(${text})); END`;
+  for (const [sql, message] of [
+    [
+      "INSERT INTO sale VALUES (1, NULL), (7, 9)",
+      /rowid 7 in sale references a missing row in till \(foreign key: till\).*foreign_key_check/,
+    ],
+    [
+      'CREATE VIEW lost AS SELECT * FROM gone; CREATE VIEW v AS SELECT "a" AS kind FROM sale',
+      /view "v" would always fail: "a" is in double/,
+    ],
+    [trigger('"sold"'), /trigger "my log" would always fail: "sold" is in double quotes/],
+    ['CREATE TABLE c (a CHECK (a <> "x"))', /no such column: "x".*Statement: CREATE TABLE c/],
+    ['CREATE INDEX i ON sale (till) WHERE till = "x"', /"x".*Statement: CREATE INDEX i/],
+    [
+      "CREATE INDEX i ON sale (till); INSERT INTO till VALUES (5); INSERT INTO sale VALUES (1, 5); PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON sale (id)' WHERE name = 'i'",
+      /Table sale is inconsistent.*REINDEX/,
+    ],
+    ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /row in huge exceeds the limit of 16 MiB/],
+    ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
+    // Trivet accepts this schema, so its backups can have it.
+    ["CREATE TABLE p (k); CREATE TABLE c (a REFERENCES p (k)); INSERT INTO c VALUES (1)", null],
+    [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
+  ] as const) {
+    const path = await temporaryPath(t);
+    await promisify(execFile)("sqlite3", [path, `${shop}; ${sql}`]);
+    const loading = prepareLoad(path, systemClock, { leaveBytes: 0 });
+    if (message !== null) await t.rejects(loading, { code: "not-loadable", message }, sql);
+    else await loading.then(() => load(node, path));
+  }
+  t.match(await node.executeOne("INSERT INTO sale VALUES (1, NULL)"), { rowsAffected: 1 });
+});
 
 t.test("a database that cannot be loaded leaves the old one unchanged on every node", async (t) => {
   const nodes = [await createNode(t, ["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"])];

@@ -8,16 +8,15 @@ import type { Test } from "tap";
 import { hashFile } from "../../../agent/services/fleet/artifact.ts";
 import type { FleetDocument, SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { MOSQUITTO, Mosquitto } from "../../harness/mosquitto.ts";
-import { until } from "../../harness/until.ts";
+import { Mosquitto } from "../../harness/mosquitto.ts";
+import { pathOf } from "../../harness/programs.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import type { VirtualHost } from "../../system/network/virtual-network.ts";
 
-/** The programs that the fixture needs, each with its Debian package. */
-export const HEAD_OFFICE = { ...MOSQUITTO, nginx: "nginx-light" } as const;
-const COMMAND_MS = 1_800_000;
-const START_MS = 10_000;
+const COMMAND_MS = 20 * DEADLINE_MS;
+const START_MS = DEADLINE_MS;
 
 type Place = Pick<VirtualHost, "address" | "enter">;
 
@@ -149,7 +148,7 @@ export class HeadOffice {
     await rm(this.path("nginx.pid"), { force: true });
     const [program = "", ...args] = [
       ...this.#place.enter,
-      "/usr/sbin/nginx",
+      pathOf("nginx"),
       "-p",
       this.directory,
       "-e",

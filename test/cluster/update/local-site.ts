@@ -17,12 +17,12 @@ import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import type { StatusResponse } from "../../../agent/services/format-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
+import { startTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { until } from "../../harness/until.ts";
-import { startTrivet } from "../cli/run-trivet.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import type { HeadOffice } from "./head-office.ts";
 
-export const DEADLINE_MS = 240_000;
+export const WAIT_MS = 3 * DEADLINE_MS;
 
 /** Agents on loopback, each with a real installer. Its hooks install nothing: they write to a journal, and run the test's script. */
 export class LocalSite {
@@ -58,13 +58,12 @@ export class LocalSite {
           "--agent-socket",
           at(`${name}.sock`),
         ],
-        {},
       ),
     );
     for (const { stderr } of installers) stderr?.resume();
     await until(
       "the installers listen",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => names.every((name) => existsSync(at(`${name}.sock`))) || null,
     );
     const cluster = await TestCluster.start(size, (name) => [
@@ -117,7 +116,7 @@ export class LocalSite {
   /** Waits until a summary of the first running agent's status matches. It has one line each for the state, the software and the notes. */
   async untilShown(...patterns: readonly RegExp[]): Promise<string> {
     let summary = "";
-    return until(patterns.join(), DEADLINE_MS, async () => {
+    return until(patterns.join(), WAIT_MS, async () => {
       const agent = this.cluster.agents.find(({ isRunning }) => isRunning);
       const { fleet, update }: Partial<StatusResponse> = (await agent?.status().catch(() => null)) ?? {};
       const software = Object.entries(update?.software ?? {}).map((each) => `installed ${each.join(" ")}`);

@@ -4,15 +4,11 @@ import { join } from "node:path";
 import { t } from "tap";
 import { installerAt } from "../../../agent/services/update/installer-client.ts";
 import { operate } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
-import { HEAD_OFFICE, HeadOffice } from "./head-office.ts";
-import { DEADLINE_MS, LocalSite } from "./local-site.ts";
+import { HeadOffice } from "./head-office.ts";
+import { LocalSite, WAIT_MS } from "./local-site.ts";
 
-const skip = (await needPrograms(HEAD_OFFICE)) ?? false;
-const ONLY_LONG = { skip: !IS_LONG && "npm test -- updates runs it" };
 const PHASES = ["check", "install", "verify", "cleanup"];
 
 /** Returns a window of one hour that begins `hours` from now. */
@@ -22,7 +18,7 @@ function windowIn(hours: number): string {
   return `${at(0)}-${at(1)} UTC`;
 }
 
-t.test("three boxes install what the fleet's document names", { skip, timeout: 1_800_000 }, async (t) => {
+t.test("three boxes install what the fleet's document names", async (t) => {
   const office = await HeadOffice.open(t);
   const site = await LocalSite.start(t, office, 3, []);
   const { cluster } = site;
@@ -37,7 +33,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     await office.killWebServer();
     await office.startWebServer("limit_rate 400k;");
     await office.publish({ settings: { "update-window": windowIn(2) }, software: { till: twelve } });
-    await until("half is downloaded", DEADLINE_MS, async () => {
+    await until("half is downloaded", WAIT_MS, async () => {
       const paths = cluster.agents.map(({ directory }) =>
         join(directory, "artifacts", `${twelve.sha256}.part`),
       );
@@ -116,7 +112,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     t.match(site.journal("till", "13").join(), /^(n\d) check,\1 install,\1 verify,\1 rollback,\1 cleanup$/);
     await until(
       "the operator sees why",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await office.attempt("fleet", "status")).output.includes(why) || null,
     );
     const version = await office.publish({ software: { till: twelve } });
@@ -124,7 +120,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     for (const { directory } of cluster.agents)
       await until(
         "unwanted files are deleted",
-        DEADLINE_MS,
+        WAIT_MS,
         async () =>
           (await readdir(join(directory, "artifacts"))).every((name) => name.startsWith(twelve.sha256)) ||
           null,
@@ -145,7 +141,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     t.equal((await asRoot).stdout, "till 3 is installed.\n", "also if the installer gets no CPU for a while");
   });
 
-  await t.test("a new attempt waits while a hook says 21, without keeping the turn", ONLY_LONG, async (t) => {
+  await t.test("a new attempt waits while a hook says 21, without keeping the turn", async (t) => {
     site.setScript('[ "$FW_PHASE" != check ] || { echo a sale is open >&2; exit 21; }');
     await office.publish({ software: { till: { ...thirteen, attempt: 2 } } });
     const shown = await site.untilShown(/^waiting/, /(?:pending: 13: 50-test: a sale is open.*){2}/s);
@@ -154,7 +150,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     await site.untilShown(/^applied \d+\ninstalled till 13$/);
   });
 
-  await t.test("a file that is still being uploaded to the server is waited for", ONLY_LONG, async (t) => {
+  await t.test("a file that is still being uploaded to the server is waited for", async (t) => {
     const [scale, path] = [await build("scale", "1"), office.path("www/scale-1.tvt")];
     const whole = await readFile(path);
     await writeFile(path, whole.subarray(0, 1_000));
@@ -164,7 +160,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     await site.untilShown(/^applied \d+\ninstalled scale 1\n/);
   });
 
-  await t.test("a file that is damaged or deleted before its turn is fetched again", ONLY_LONG, async (t) => {
+  await t.test("a file that is damaged or deleted before its turn is fetched again", async (t) => {
     const software = { kiosk: await build("kiosk", "1") };
     await office.publish({ settings: { "update-window": windowIn(2) }, software });
     await site.untilShown(/(?:pending: 1: waiting for the update window.*){3}/s);
@@ -178,12 +174,12 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     t.equal(site.journal("kiosk", "1").length, 3 * PHASES.length);
   });
 
-  await t.test("a dead box keeps its turn until it is removed", ONLY_LONG, async (t) => {
+  await t.test("a dead box keeps its turn until it is removed", async (t) => {
     site.setScript('[ "$FW_PHASE" != install ] || sleep 20');
     await office.publish({ software: { till: await build("till", "14") } });
     const name = await until(
       "a box installs",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => site.journal("till", "14")[0]?.slice(0, 2) ?? null,
     );
     await cluster.agents.find((agent) => agent.name === name)?.kill();
@@ -191,7 +187,7 @@ t.test("three boxes install what the fleet's document names", { skip, timeout: 1
     // Give the other boxes ample time to take a turn that they should not get.
     await until(
       "the box has been away for 45 s",
-      DEADLINE_MS,
+      WAIT_MS,
       async () => (await leader.status()).members.some(({ awayMs }) => Number(awayMs) > 45_000) || null,
     );
     await site.untilShown(

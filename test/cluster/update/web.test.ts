@@ -5,11 +5,11 @@ import { openUrl } from "../../../agent/services/update/web.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
-import { HEAD_OFFICE, HeadOffice } from "./head-office.ts";
+import { HeadOffice } from "./head-office.ts";
 
-const skip = (await needPrograms({ ...HEAD_OFFICE, openssl: "openssl" })) ?? false;
+needPrograms("openssl");
 
-t.test("openUrl() downloads from nginx over HTTPS", { skip }, async (t) => {
+t.test("openUrl() downloads from nginx over HTTPS", async (t) => {
   const office = await HeadOffice.open(t);
   const { certificate } = await selfSigned(office.directory);
   const [port] = await freePorts(1);

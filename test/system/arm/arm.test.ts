@@ -1,16 +1,17 @@
 import { execFile } from "node:child_process";
-import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { checkKept, createKept, startWriters, stopWriters } from "../../cluster/kept-rows.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
+import { makePackage } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
-import { projectPath } from "../../harness/project.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
+
+needPrograms("qemu-aarch64-static", "qemu-arm-static");
 
 /**
  * Tests the ARM tarballs on emulated CPUs. Everything that the agent runs, including Node and its libraries, comes from the tarball.
@@ -21,21 +22,11 @@ const EMULATORS = { arm64: "qemu-aarch64-static", armv7l: "qemu-arm-static" } as
 /** Too large for a double, and for 32 bits. */
 const LARGE = "9007199254740993";
 
-const skip =
-  process.env["TRIVET_ARM"] === "1"
-    ? ((await needPrograms({
-        "qemu-aarch64-static": "qemu-user-static",
-        "qemu-arm-static": "qemu-user-static",
-      })) ?? false)
-    : "npm test -- arm runs it";
-
 /** Starts `size` agents, each with two ports, that know each other's brokers. */
 async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): Promise<TestCluster> {
   const directory = t.testdir();
-  const dist = projectPath("dist");
-  const tarball = (await readdir(dist)).find((name) => name.endsWith(`-linux-${arch}.tar.xz`));
-  if (tarball === undefined) throw new Error(`npm run tarball -- --arch ${arch} makes what is missing`);
-  await promisify(execFile)("tar", ["-xJf", join(dist, tarball), "-C", directory]);
+  const tarball = makePackage("tarball", "--arch", arch);
+  await promisify(execFile)("tar", ["-xJf", tarball, "-C", directory]);
   const home = join(directory, "opt/trivet");
 
   const key = await newKeyFile(directory);
@@ -63,7 +54,7 @@ async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): 
   return cluster;
 }
 
-t.test("one agent on armv7 serves", { skip, timeout: 2 * DEADLINE_MS }, async (t) => {
+t.test("one agent on armv7 serves", async (t) => {
   const { agents } = await startBoxes(t, "armv7l", 1);
   const [agent] = agents;
   await agent?.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)", `INSERT INTO sale VALUES (${LARGE})`]);
@@ -71,33 +62,27 @@ t.test("one agent on armv7 serves", { skip, timeout: 2 * DEADLINE_MS }, async (t
   t.equal(await agent?.stop(), 0);
 });
 
-t.test(
-  "three agents on arm64 elect a leader, write, and lose nothing to kill -9",
-  { skip, timeout: 4 * DEADLINE_MS },
-  async (t) => {
-    const cluster = await startBoxes(t, "arm64", 3);
-    await createKept(cluster);
-    const leader = await cluster.untilLed();
-    const writers = startWriters(cluster.agents);
-    t.teardown(() => stopWriters(writers));
-    const untilAllWrite = (sinceMs: number, agents: readonly AgentProcess[]): Promise<true> =>
-      until("a write through each", DEADLINE_MS, async () => {
-        const asked = writers.filter(({ agent }) => agents.includes(agent));
-        return asked.every((writer) => writer.firstSentAfter(sinceMs) !== null) ? true : null;
-      });
-    await untilAllWrite(0, cluster.agents);
-    const killedMs = performance.now();
-    await leader.kill();
-    const survivors = cluster.agents.filter((agent) => agent !== leader);
-    await untilAllWrite(killedMs, survivors);
-    t.comment(
-      `${Math.round(performance.now() - killedMs)} ms from the kill to a write through both survivors`,
-    );
-    leader.start();
-    await cluster.untilLed();
-    await stopWriters(writers);
-    await cluster.untilEqual();
-    await checkKept(t, cluster.agents, writers);
-    t.strictSame([...cluster.termsWithSeveralLeaders()], [], "no term had two leaders");
-  },
-);
+t.test("three agents on arm64 elect a leader, write, and lose nothing to kill -9", async (t) => {
+  const cluster = await startBoxes(t, "arm64", 3);
+  await createKept(cluster);
+  const leader = await cluster.untilLed();
+  const writers = startWriters(cluster.agents);
+  t.teardown(() => stopWriters(writers));
+  const untilAllWrite = (sinceMs: number, agents: readonly AgentProcess[]): Promise<true> =>
+    until("a write through each", DEADLINE_MS, async () => {
+      const asked = writers.filter(({ agent }) => agents.includes(agent));
+      return asked.every((writer) => writer.firstSentAfter(sinceMs) !== null) ? true : null;
+    });
+  await untilAllWrite(0, cluster.agents);
+  const killedMs = performance.now();
+  await leader.kill();
+  const survivors = cluster.agents.filter((agent) => agent !== leader);
+  await untilAllWrite(killedMs, survivors);
+  t.comment(`${Math.round(performance.now() - killedMs)} ms from the kill to a write through both survivors`);
+  leader.start();
+  await cluster.untilLed();
+  await stopWriters(writers);
+  await cluster.untilEqual();
+  await checkKept(t, cluster.agents, writers);
+  t.strictSame([...cluster.termsWithSeveralLeaders()], [], "no term had two leaders");
+});

@@ -16,9 +16,6 @@ const LOW = 7 * MIB;
 const VOLUME_MIB = 64;
 const DEADLINE_MS = 30_000;
 
-/** The reason why these tests cannot run here, or false if they can. */
-const skip = await Volume.whyNot();
-
 /** Starts three agents. The first `small` of them each get a small file system of their own. */
 async function start(
   t: Test,
@@ -65,7 +62,7 @@ const conditions =
 const isHealthy = (status: { readonly node: { readonly conditions: readonly string[] } }): boolean =>
   status.node.conditions.length === 0;
 
-t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
+t.test("one of three disks fills up", async (t) => {
   const { cluster, volumes } = await start(t, 1);
   const [small, second, third] = cluster.agents;
   const [volume] = volumes;
@@ -133,7 +130,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   t.equal(await idsOf(small), await idsOf(third), "it has all that it missed");
 });
 
-t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
+t.test("all three disks fill up", async (t) => {
   const { cluster, volumes } = await start(t, 3);
   const [first] = cluster.agents;
   if (!first) throw new Error("three agents");
@@ -169,62 +166,58 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
 const GENERATED = "INSERT INTO photo (jpeg) VALUES (zeroblob(1000000))";
 const SENT = ["INSERT INTO photo (jpeg) VALUES (?)", "x".repeat(1_000_000)];
 
-t.test(
-  "the database fills all three disks, and the user can recover",
-  { timeout: 240_000, skip },
-  async (t) => {
-    const { cluster, volumes } = await start(t, 3);
-    const [first] = cluster.agents;
-    if (!first) throw new Error("three agents");
-    const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
-    t.teardown(() => rm(directory, { recursive: true }));
-    const trivet = (...args: readonly string[]) =>
-      runTrivet([...args, "--api", first.url, "--data", first.directory], {
-        cwd: directory,
-        timeoutMs: 60_000,
-      });
-    const fill = async (insert: unknown): Promise<void> => {
-      const table = "CREATE TABLE IF NOT EXISTS photo (id INTEGER PRIMARY KEY, jpeg BLOB)";
-      await until("a table", DEADLINE_MS, async () => (await first.execute([table])).status === 200 || null);
-      const add = () => first.execute([insert]);
-      // The write-ahead log and checkpoints make the free space fluctuate around the watermark for a while.
-      const refusal = await until("the disks stay full", 120_000, async () => {
-        while ((await add()).status === 200);
-        const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
-        const answer = await add();
-        return statuses.filter(conditions(/Free some space/)).length > 1 && answer.status === 507
-          ? answer
-          : null;
-      });
-      t.match(refusal.error, /DELETE or DROP TABLE/);
-    };
-    const untilFreed = async (): Promise<void> => {
-      await write(first);
-      for (const volume of volumes)
-        await until("the file system has the space back", DEADLINE_MS, async () =>
-          (await volume.freeBytes()) > 2 * WATERMARK ? true : null,
-        );
-      for (const agent of cluster.agents) await agent.untilStatus("reports no problems", isHealthy);
-    };
-    t.match(await trivet("backup", "small.db"), { code: 0 });
-
-    await fill(GENERATED);
-    t.match(await trivet("backup", "full.db"), { code: 0, stderr: /^$/ });
-    t.ok((await stat(join(directory, "full.db"))).size > 2 * WATERMARK);
-    t.notOk((await readFile(join(directory, "full.db"))).includes("_trivet_"));
-    t.strictSame(await readdir(directory), ["full.db", "small.db"]);
-    t.match(await runTrivet(["sql", "--api", first.url, "DELETE FROM photo WHERE id > 3"]), { code: 0 });
-    await untilFreed();
-
-    await fill(SENT);
-    t.match(await runTrivet(["sql", "--api", first.url, "DROP TABLE photo"]), { code: 0 });
-    await untilFreed();
-
-    await fill(GENERATED);
-    t.match(await trivet("restore", "--yes", "small.db"), {
-      code: 0,
-      stdout: /The previous data is saved in/,
+t.test("the database fills all three disks, and the user can recover", async (t) => {
+  const { cluster, volumes } = await start(t, 3);
+  const [first] = cluster.agents;
+  if (!first) throw new Error("three agents");
+  const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
+  t.teardown(() => rm(directory, { recursive: true }));
+  const trivet = (...args: readonly string[]) =>
+    runTrivet([...args, "--api", first.url, "--data", first.directory], {
+      cwd: directory,
+      timeoutMs: 60_000,
     });
-    await untilFreed();
-  },
-);
+  const fill = async (insert: unknown): Promise<void> => {
+    const table = "CREATE TABLE IF NOT EXISTS photo (id INTEGER PRIMARY KEY, jpeg BLOB)";
+    await until("a table", DEADLINE_MS, async () => (await first.execute([table])).status === 200 || null);
+    const add = () => first.execute([insert]);
+    // The write-ahead log and checkpoints make the free space fluctuate around the watermark for a while.
+    const refusal = await until("the disks stay full", 120_000, async () => {
+      while ((await add()).status === 200);
+      const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
+      const answer = await add();
+      return statuses.filter(conditions(/Free some space/)).length > 1 && answer.status === 507
+        ? answer
+        : null;
+    });
+    t.match(refusal.error, /DELETE or DROP TABLE/);
+  };
+  const untilFreed = async (): Promise<void> => {
+    await write(first);
+    for (const volume of volumes)
+      await until("the file system has the space back", DEADLINE_MS, async () =>
+        (await volume.freeBytes()) > 2 * WATERMARK ? true : null,
+      );
+    for (const agent of cluster.agents) await agent.untilStatus("reports no problems", isHealthy);
+  };
+  t.match(await trivet("backup", "small.db"), { code: 0 });
+
+  await fill(GENERATED);
+  t.match(await trivet("backup", "full.db"), { code: 0, stderr: /^$/ });
+  t.ok((await stat(join(directory, "full.db"))).size > 2 * WATERMARK);
+  t.notOk((await readFile(join(directory, "full.db"))).includes("_trivet_"));
+  t.strictSame(await readdir(directory), ["full.db", "small.db"]);
+  t.match(await runTrivet(["sql", "--api", first.url, "DELETE FROM photo WHERE id > 3"]), { code: 0 });
+  await untilFreed();
+
+  await fill(SENT);
+  t.match(await runTrivet(["sql", "--api", first.url, "DROP TABLE photo"]), { code: 0 });
+  await untilFreed();
+
+  await fill(GENERATED);
+  t.match(await trivet("restore", "--yes", "small.db"), {
+    code: 0,
+    stdout: /The previous data is saved in/,
+  });
+  await untilFreed();
+});

@@ -8,11 +8,13 @@ import { join } from "node:path";
 import t from "tap";
 import { KEYS_FILE } from "../../../agent/core/security/keys/cluster-keys.ts";
 import type { BoxSpec } from "../../../agent/services/kubernetes/box-spec.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
+import { needRoot } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 
 /** Tests commands that root runs against a compromised agent. */
-const skip = process.getuid?.() !== 0 && "it needs root";
+needRoot();
+
 const AGENT_UID = 65_534;
 
 t.test("trivet backup follows no link in the agent's backup directory", async (t) => {
@@ -48,7 +50,7 @@ t.test("trivet key show does not follow links or block on a pipe", async (t) => 
   t.match(await runTrivet(["key", "show", "--data", join(directory, "piped")]), { code: Number });
 });
 
-t.test("root cannot run an agent in another user's data directory", { skip }, async (t) => {
+t.test("root cannot run an agent in another user's data directory", async (t) => {
   const data = t.testdir();
   await chown(data, AGENT_UID, AGENT_UID);
   const ended = await runTrivet(["agent", "--data", data, "--http", "127.0.0.1:0", "--mqtt", "off"]);
@@ -62,7 +64,7 @@ cp box.json /run/trivet-kubernetes
 ln -s "$PWD/victim" /var/lib/trivet/images/.till.tar
 "$@" image import till.tar 2>&1 || true`;
 
-t.test("trivet image import writes nowhere that the agent can plant a link", { skip }, async (t) => {
+t.test("trivet image import writes nowhere that the agent can plant a link", async (t) => {
   const pem = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
   const box: BoxSpec = {
     name: "a",
@@ -92,25 +94,21 @@ t.test("trivet image import writes nowhere that the agent can plant a link", { s
   t.equal(await readFile(join(cwd, "victim"), "utf8"), "precious");
 });
 
-t.test(
-  "trivet backup does no work in the agent's directory when the agent's disk is full",
-  { skip },
-  async (t) => {
-    const backups = t.testdir();
-    await chown(backups, AGENT_UID, AGENT_UID);
-    let seen: readonly string[] | undefined;
-    const agent = createServer((request, response) => {
-      if (request.url?.includes("fmt=raw")) seen = readdirSync(backups);
-      response.writeHead(507).end(JSON.stringify({ code: "no-backup-space", error: "The disk is full." }));
-    });
-    await once(agent.listen(0, "127.0.0.1"), "listening");
-    t.teardown(() => agent.close());
-    await runTrivet([
-      "backup",
-      join(backups, "shop.db"),
-      "--api",
-      `http://127.0.0.1:${(agent.address() as AddressInfo).port}`,
-    ]);
-    t.strictSame(seen, [], "the agent could swap a working directory for one with links");
-  },
-);
+t.test("trivet backup does no work in the agent's directory when the agent's disk is full", async (t) => {
+  const backups = t.testdir();
+  await chown(backups, AGENT_UID, AGENT_UID);
+  let seen: readonly string[] | undefined;
+  const agent = createServer((request, response) => {
+    if (request.url?.includes("fmt=raw")) seen = readdirSync(backups);
+    response.writeHead(507).end(JSON.stringify({ code: "no-backup-space", error: "The disk is full." }));
+  });
+  await once(agent.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => agent.close());
+  await runTrivet([
+    "backup",
+    join(backups, "shop.db"),
+    "--api",
+    `http://127.0.0.1:${(agent.address() as AddressInfo).port}`,
+  ]);
+  t.strictSame(seen, [], "the agent could swap a working directory for one with links");
+});

@@ -1,12 +1,9 @@
 import { writeFile } from "node:fs/promises";
 import { fileURLToPath } from "node:url";
 import { t } from "tap";
-import { BUNDLE } from "../../harness/agent-process.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { until } from "../../harness/until.ts";
-
-t.setTimeout(1_800_000);
 
 /** Each box has to be up for a while before it gets a vote. */
 const START_DEADLINE_MS = 180_000;
@@ -16,9 +13,7 @@ const WRITE_EVERY_MS = 500;
 
 const PROGRAM = ["--import", fileURLToPath(new URL("slow-sync.js", import.meta.url)), BUNDLE, "agent"];
 
-const skip = IS_LONG ? false : "takes some minutes: npm test -- long";
-
-t.test("a voter whose disk becomes slow gives its vote to a better box", { skip }, async (t) => {
+t.test("a voter whose disk becomes slow gives its vote to a better box", async (t) => {
   const agents = await plugIn(t, 4, { program: PROGRAM });
   for (const agent of agents) agent.start();
   const membersOf = async (role: string) => {

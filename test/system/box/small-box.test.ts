@@ -6,7 +6,7 @@ import { t } from "tap";
 import { HERE } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { needRoot } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
@@ -18,17 +18,14 @@ const [ROOT, LIMIT_FILE] = existsSync("/sys/fs/cgroup/memory")
   : ["/sys/fs/cgroup", "memory.max"];
 
 const group = join(ROOT, `trivet-test-${process.pid}`);
-const skip = await mkdir(group)
-  .then(() => writeFile(join(group, LIMIT_FILE), String(256 * MIB)))
-  .then(
-    () => false,
-    (error: unknown) => `no control group for memory here: ${error}`,
-  );
+needRoot();
+await mkdir(group);
+await writeFile(join(group, LIMIT_FILE), String(256 * MIB));
 
 const series = (count: number): string =>
   `WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})`;
 
-t.test("an agent with 256 MB", { skip, timeout: 900_000 }, async (t) => {
+t.test("an agent with 256 MB", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const [http = 0] = await freePorts(1);
   const enter = [...HERE.enter, "sh", "-ec", `echo $$ > ${group}/cgroup.procs; exec "$@"`, "sh"];
@@ -56,22 +53,18 @@ t.test("an agent with 256 MB", { skip, timeout: 900_000 }, async (t) => {
     t.ok(agent.isRunning);
   });
 
-  await t.test(
-    "restores its own backup, whose index it could not sort",
-    { skip: !IS_LONG && "npm test -- long runs it" },
-    async (t) => {
-      await agent.execute(["CREATE TABLE t (key TEXT)", "CREATE INDEX by_key ON t (key)"]);
-      for (let mib = 0; mib < INDEX_MIB; mib += 5) {
-        const fill = `${series(5_500)} INSERT INTO t SELECT printf('%04d%0950d', ${mib}, i) FROM n`;
-        t.match(await agent.execute([fill], "?timeout=25s"), { results: [{ rows_affected: 5_500 }] });
-      }
-      const count = "SELECT count(*) FROM t INDEXED BY by_key WHERE key > ''";
-      const before = await agent.rows(count);
-      t.match(await trivet("backup", "big.db"), { code: 0 });
-      await agent.execute(["CREATE TABLE later (a)"]);
-      t.match(await trivet("restore", "--yes", "--no-backup", "big.db"), { code: 0, stderr: /^$/ });
-      t.strictSame(await agent.rows(count), before);
-      t.match(await agent.query("SELECT * FROM later"), { results: [{ error: /no such table/ }] });
-    },
-  );
+  await t.test("restores its own backup, whose index it could not sort", async (t) => {
+    await agent.execute(["CREATE TABLE t (key TEXT)", "CREATE INDEX by_key ON t (key)"]);
+    for (let mib = 0; mib < INDEX_MIB; mib += 5) {
+      const fill = `${series(5_500)} INSERT INTO t SELECT printf('%04d%0950d', ${mib}, i) FROM n`;
+      t.match(await agent.execute([fill], "?timeout=25s"), { results: [{ rows_affected: 5_500 }] });
+    }
+    const count = "SELECT count(*) FROM t INDEXED BY by_key WHERE key > ''";
+    const before = await agent.rows(count);
+    t.match(await trivet("backup", "big.db"), { code: 0 });
+    await agent.execute(["CREATE TABLE later (a)"]);
+    t.match(await trivet("restore", "--yes", "--no-backup", "big.db"), { code: 0, stderr: /^$/ });
+    t.strictSame(await agent.rows(count), before);
+    t.match(await agent.query("SELECT * FROM later"), { results: [{ error: /no such table/ }] });
+  });
 });

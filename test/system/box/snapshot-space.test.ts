@@ -14,15 +14,12 @@ const ROWS = 4_000;
 const ROWS_PER_WRITE = 200;
 const TEXT = "x".repeat(3_000);
 
-const skip = await Volume.whyNot();
-
 function bodyOf(id: number): string {
   return `row ${id} ${TEXT}`;
 }
 
 t.test(
   "two of three replicas are damaged and lack space for a snapshot: service continues, and they report how much they need",
-  { timeout: 200_000, skip },
   async (t) => {
     const volumes = [await Volume.create(VOLUME_MIB), await Volume.create(VOLUME_MIB)];
     let cluster: TestCluster | null = null;

@@ -3,6 +3,7 @@ import { mkdir, mkdtemp, open, rm, statfs, truncate } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { needRoot } from "../../harness/programs.ts";
 
 const run = promisify(execFile);
 const MIB = 1024 * 1024;
@@ -18,17 +19,8 @@ export class Volume {
     this.path = join(directory, "mounted");
   }
 
-  /** The reason why this machine cannot create a volume, or false if it can. */
-  static async whyNot(): Promise<string | false> {
-    try {
-      await (await Volume.create(8)).end();
-      return false;
-    } catch (error) {
-      return `no file system of its own here: ${error instanceof Error ? error.message : error}`;
-    }
-  }
-
   static async create(mib: number): Promise<Volume> {
+    needRoot();
     const directory = await mkdtemp(join(tmpdir(), "trivet-volume-"));
     const volume = new Volume(directory);
     const image = join(directory, "image");

@@ -8,10 +8,10 @@ import { fileURLToPath } from "node:url";
 import { stripVTControlCharacters } from "node:util";
 import { chromium } from "playwright-core";
 import { t } from "tap";
-import { VirtualNetwork } from "../network/virtual-network.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { AgentProcess, BUNDLE } from "../../harness/agent-process.ts";
-import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
+import { needRoot, pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
@@ -28,16 +28,14 @@ const apiOf = (node: number): string => `http://127.0.0.1:${4000 + node}`;
 const trivet = (...args: readonly string[]) => runTrivet(args, { timeoutMs: DEADLINE_MS });
 const sql = (text: string) => trivet("sql", "--mode", "csv", text);
 
-const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ chromium: "chromium" }));
-if (skip !== null) t.plan(0, skip);
-else if (process.argv.includes(INSIDE)) await demo();
+needRoot();
+if (process.argv.includes(INSIDE)) await demo();
 else {
   const env = Object.fromEntries(
     Object.entries(process.env).filter(([name]) => !/^(?:TRIVET|npm)_/.test(name)),
   );
   const args = ["--net", ...KILL_WITH_PARENT, process.execPath, fileURLToPath(import.meta.url), INSIDE];
-  t.setTimeout(600_000);
-  t.spawn("unshare", args, { env, timeout: 600_000 }, "the README's demo");
+  t.spawn("unshare", args, { env, timeout: 10 * DEADLINE_MS }, "the README's demo");
 }
 
 /** Runs one script of `npm run release`, and returns the name of the file that it writes to the empty `folder`. */
@@ -47,7 +45,6 @@ function make(script: string, folder: string): string {
 }
 
 async function demo(): Promise<void> {
-  t.setTimeout(600_000);
   execFileSync("ip", ["link", "set", "lo", "up"]);
   // Not t.testdir(): inside the project, npx and Node would find its package.json and its node_modules.
   const scratch = mkdtempSync(join(tmpdir(), "trivet-demo-"));
@@ -64,7 +61,7 @@ async function demo(): Promise<void> {
   dev.stdout.on("data", (text) => {
     screen += text;
   });
-  const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+  const browser = await chromium.launch({ executablePath: pathOf("chromium") });
   const isUp = (node: number): Promise<boolean> =>
     fetch(`${apiOf(node)}/livez`).then(
       ({ ok }) => ok,

@@ -2,8 +2,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { chromium } from "playwright-core";
 import { t } from "tap";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { until } from "../../harness/until.ts";
 
@@ -11,69 +10,64 @@ const SHOP = projectPath("examples/shop/shop.mjs");
 /** The example needs 40 consecutive ports. These are below those of `freePorts`. */
 const PORT = 8_400;
 const DEADLINE_MS = 180_000;
-const skip = IS_LONG ? ((await needPrograms({ chromium: "chromium" })) ?? false) : "npm test -- data runs it";
 
-t.test(
-  "examples/shop keeps selling while a box is dead and the uplink is cut",
-  { skip, timeout: 900_000 },
-  async (t) => {
-    const shop = spawn(process.execPath, [SHOP], {
-      env: { ...process.env, SHOP_PORT: `${PORT}` },
-      stdio: ["pipe", "pipe", "inherit"],
-    });
-    t.teardown(() => (shop.kill() ? once(shop, "exit") : undefined));
-    let output = "";
-    shop.stdout.on("data", (chunk) => {
-      output += chunk;
-    });
-    const untilSaid = (text: string) => until(text, DEADLINE_MS, async () => output.includes(text) || null);
-    await untilSaid("Ctrl-C");
-    const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
-    t.teardown(() => browser.close());
-    const open = async (url: string) => {
-      const page = await browser.newPage();
-      page.setDefaultTimeout(DEADLINE_MS);
-      await page.goto(url);
-      return page;
-    };
-    const [till, kitchen] = [
-      await open(`http://127.0.0.1:${PORT}/till`),
-      await open(`http://127.0.0.1:${PORT}/kitchen`),
-    ];
-    const officeUrl = `http://127.0.0.1:${PORT + 10}`;
-    const totals = async (): Promise<string> => {
-      const sql =
-        "SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site";
-      const body = await (await fetch(`${officeUrl}/db/query?${new URLSearchParams({ q: sql })}`)).text();
-      return `${JSON.parse(body).results[0].values}`;
-    };
-    const untilTotal = (cents: number) =>
-      until(`${cents} cents`, DEADLINE_MS, async () => (await totals()) === `0007,590,0421,${cents}` || null);
-    const sell = async (what: string, nth: number): Promise<void> => {
-      await till.getByRole("button", { name: what }).click();
-      await till.getByText(`${nth} sold`).waitFor();
-      await kitchen
-        .getByRole("listitem")
-        .nth(nth - 1)
-        .waitFor();
-    };
+t.test("examples/shop keeps selling while a box is dead and the uplink is cut", async (t) => {
+  const shop = spawn(process.execPath, [SHOP], {
+    env: { ...process.env, SHOP_PORT: `${PORT}` },
+    stdio: ["pipe", "pipe", "inherit"],
+  });
+  t.teardown(() => (shop.kill() ? once(shop, "exit") : undefined));
+  let output = "";
+  shop.stdout.on("data", (chunk) => {
+    output += chunk;
+  });
+  const untilSaid = (text: string) => until(text, DEADLINE_MS, async () => output.includes(text) || null);
+  await untilSaid("Ctrl-C");
+  const browser = await chromium.launch({ executablePath: pathOf("chromium") });
+  t.teardown(() => browser.close());
+  const open = async (url: string) => {
+    const page = await browser.newPage();
+    page.setDefaultTimeout(DEADLINE_MS);
+    await page.goto(url);
+    return page;
+  };
+  const [till, kitchen] = [
+    await open(`http://127.0.0.1:${PORT}/till`),
+    await open(`http://127.0.0.1:${PORT}/kitchen`),
+  ];
+  const officeUrl = `http://127.0.0.1:${PORT + 10}`;
+  const totals = async (): Promise<string> => {
+    const sql =
+      "SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site";
+    const body = await (await fetch(`${officeUrl}/db/query?${new URLSearchParams({ q: sql })}`)).text();
+    return `${JSON.parse(body).results[0].values}`;
+  };
+  const untilTotal = (cents: number) =>
+    until(`${cents} cents`, DEADLINE_MS, async () => (await totals()) === `0007,590,0421,${cents}` || null);
+  const sell = async (what: string, nth: number): Promise<void> => {
+    await till.getByRole("button", { name: what }).click();
+    await till.getByText(`${nth} sold`).waitFor();
+    await kitchen
+      .getByRole("listitem")
+      .nth(nth - 1)
+      .waitFor();
+  };
 
-    await sell("Tea", 1);
-    await untilTotal(250);
-    await (await open(officeUrl)).getByText("2 ok").waitFor();
-    shop.stdin.write("u\n1\n");
-    await untilSaid("Box 1 is dead.");
-    await sell("Cake", 2);
-    await sell("Tea", 3);
-    const shown = await kitchen.getByRole("status").textContent();
-    await until(
-      "the fridge reports",
-      DEADLINE_MS,
-      async () => (await kitchen.getByRole("status").textContent()) !== shown || null,
-    );
-    t.equal(await totals(), "0007,590,0421,250", "nothing gets through");
-    shop.stdin.write("u\n");
-    await untilTotal(920);
-    t.strictSame(await kitchen.getByRole("listitem").allTextContents(), ["Tea", "Cake", "Tea"]);
-  },
-);
+  await sell("Tea", 1);
+  await untilTotal(250);
+  await (await open(officeUrl)).getByText("2 ok").waitFor();
+  shop.stdin.write("u\n1\n");
+  await untilSaid("Box 1 is dead.");
+  await sell("Cake", 2);
+  await sell("Tea", 3);
+  const shown = await kitchen.getByRole("status").textContent();
+  await until(
+    "the fridge reports",
+    DEADLINE_MS,
+    async () => (await kitchen.getByRole("status").textContent()) !== shown || null,
+  );
+  t.equal(await totals(), "0007,590,0421,250", "nothing gets through");
+  shop.stdin.write("u\n");
+  await untilTotal(920);
+  t.strictSame(await kitchen.getByRole("listitem").allTextContents(), ["Tea", "Cake", "Tea"]);
+});

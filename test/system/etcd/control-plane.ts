@@ -9,11 +9,10 @@ import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
+import { pathOf } from "../../harness/programs.ts";
 import { until } from "../../harness/until.ts";
 
 export const WAIT_MS = 180_000;
-/** The directory of the Kubernetes binaries. Set the variable if they are not installed. */
-export const BIN = process.env["TRIVET_KUBERNETES_BIN"] ?? "/usr/bin";
 const TOKEN = "secret";
 const LOG_CHARACTERS = 2_000;
 
@@ -69,7 +68,7 @@ export class ControlPlane {
   }
 
   #start(name: string, flags: readonly string[]): void {
-    const [program = "", ...args] = [...KILL_WITH_PARENT, join(BIN, name), ...flags];
+    const [program = "", ...args] = [...KILL_WITH_PARENT, pathOf(name), ...flags];
     // This makes an API server exit if its cache differs from the store. It compares them every five minutes.
     const env = { ...process.env, KUBE_WATCHCACHE_CONSISTENCY_CHECKER: "true" };
     const child = spawn(program, args, { cwd: this.#directory, env, stdio: ["ignore", "ignore", "pipe"] });

@@ -1,19 +1,16 @@
 import { spawn } from "node:child_process";
 import { Resolver } from "node:dns/promises";
-import { existsSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { WAIT_MS } from "../../cluster/etcd/etcd-client.ts";
 import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { until } from "../../harness/until.ts";
-import { BIN } from "./control-plane.ts";
+import { pathOf } from "../../harness/programs.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const COREDNS = join(BIN, "coredns");
-const skip = existsSync(COREDNS) ? false : "coredns is missing: set TRIVET_KUBERNETES_BIN";
+const COREDNS = pathOf("coredns");
 
-t.test("CoreDNS serves records from the etcd API, also after an agent dies", { skip }, async (t) => {
+t.test("CoreDNS serves records from the etcd API, also after an agent dies", async (t) => {
   const { cluster, agents, portOf, connect } = await startEtcdCluster(t);
   const [port] = await freePorts(1);
   const endpoints = agents.map((agent) => `http://127.0.0.1:${portOf(agent)}`).join(" ");
@@ -25,10 +22,10 @@ t.test("CoreDNS serves records from the etcd API, also after an agent dies", { s
   resolver.setServers([`127.0.0.1:${port}`]);
   const client = connect(t, agents[2]);
   const publish = async (name: string, host: string): Promise<void> => {
-    await until("the put succeeds", WAIT_MS, () =>
+    await until("the put succeeds", DEADLINE_MS, () =>
       client.put(`/skydns/test/shop/${name}`, JSON.stringify({ host })).catch(() => null),
     );
-    const found = await until("CoreDNS responds", WAIT_MS, () =>
+    const found = await until("CoreDNS responds", DEADLINE_MS, () =>
       resolver.resolve4(`${name}.shop.test`).catch(() => null),
     );
     t.strictSame(found, [host]);

@@ -8,23 +8,19 @@ import { COMPACTION_REQUEST } from "../../../agent/core/store/data/kv-messages.t
 import { EtcdClient } from "../../cluster/etcd/etcd-client.ts";
 import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { missingPrograms } from "../../harness/programs.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
-import { BIN, ControlPlane, WAIT_MS } from "./control-plane.ts";
+import { ControlPlane, WAIT_MS } from "./control-plane.ts";
 
-const API_SERVERS = IS_LONG ? 3 : 1;
-const OBJECTS = IS_LONG ? 1_000 : 200;
+const API_SERVERS = parameter("API_SERVERS", 1);
+const OBJECTS = parameter("OBJECTS", 200);
+/** How often the API servers compact. With 0, the test compacts instead. */
+const COMPACTION_S = parameter("COMPACTION_S", 0);
 const SHOP = "/api/v1/namespaces/shop";
 const MAPS = `${SHOP}/configmaps`;
-const programs = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-const missing = await missingPrograms(programs.map((name) => join(BIN, name)));
-const advice =
-  "no Kubernetes: micromamba create -p DIR -c conda-forge kubernetes-server, then TRIVET_KUBERNETES_BIN=DIR/bin";
-const options = { skip: missing.length > 0 && advice, timeout: 900_000 };
 
-t.test("Kubernetes runs on it", options, async (t) => {
+t.test("Kubernetes runs on it", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const keyFile = await newKeyFile(directory);
@@ -54,7 +50,7 @@ t.test("Kubernetes runs on it", options, async (t) => {
     agents.slice(0, API_SERVERS).map(async (agent, nth) => {
       const way =
         nth === 1 ? await overTls(portOf(agent)) : [`--etcd-servers=unix://${socketOf(agent.name)}`];
-      return plane.startApiServer([...way, `--etcd-compaction-interval=${IS_LONG ? "30s" : "0"}`]);
+      return plane.startApiServer([...way, `--etcd-compaction-interval=${COMPACTION_S}s`]);
     }),
   );
   const [server] = servers;
@@ -88,11 +84,11 @@ t.test("Kubernetes runs on it", options, async (t) => {
   const ours = `${MAPS}?fieldSelector=metadata.name!=kube-root-ca.crt`;
   const start = (await server.list(ours)).metadata.resourceVersion;
 
-  await t.test("a deployment, down to its scheduled pods and its events", options, async (t) => {
+  await t.test("a deployment, down to its scheduled pods and its events", async (t) => {
     t.strictSame(await deploy("till"), deployed);
   });
 
-  await t.test(`watchers see each of ${OBJECTS} objects once, while leaders die`, options, async (t) => {
+  await t.test(`watchers see each of ${OBJECTS} objects once, while leaders die`, async (t) => {
     const watched = await Promise.all(
       servers.map((each) => each.watch(`${ours}&watch=1&resourceVersion=${start}`)),
     );
@@ -109,7 +105,7 @@ t.test("Kubernetes runs on it", options, async (t) => {
     }
   });
 
-  await t.test("the pages of a list are from one revision", options, async (t) => {
+  await t.test("the pages of a list are from one revision", async (t) => {
     const pages = [await server.list(`${ours}&limit=70`)];
     await server.create(MAPS, "map-later");
     for (const { metadata } of pages)
@@ -121,12 +117,11 @@ t.test("Kubernetes runs on it", options, async (t) => {
     );
   });
 
-  await t.test("after a compaction, an old revision is 410 Gone", options, async (t) => {
+  await t.test("after a compaction, an old revision is 410 Gone", async (t) => {
     // The API server does not cache events, so these responses come from the store.
     const old = `${SHOP}/events?resourceVersion=${start}`;
     const listStatus = async () => (await server.ask(`${old}&resourceVersionMatch=Exact`)).status;
-    // The long test run waits for the API servers' own compaction.
-    if (!IS_LONG) {
+    if (COMPACTION_S === 0) {
       t.strictSame((await server.list(`${old}&resourceVersionMatch=Exact`)).items, []);
       const client = new EtcdClient("http://localhost", { createConnection: () => connect(socketOf("n1")) });
       await client.call("KV/Compact", COMPACTION_REQUEST.encode({ revision: Number(start) + 2 }));
@@ -136,22 +131,23 @@ t.test("Kubernetes runs on it", options, async (t) => {
     t.match(JSON.parse((await server.ask(`${old}&watch=1`)).body), { type: "ERROR", object: { code: 410 } });
   });
 
-  const slow = { ...options, skip: !IS_LONG && "an API server first compares after five minutes" };
-  await t.test("each API server finds its cache equal to the store, while leaders die", slow, async (t) => {
-    const outcomes = () => Promise.all(servers.map((each) => each.consistencyChecks("configmaps")));
-    for (let round = 0; (await outcomes()).some((each) => each.length === 0); round++) {
-      for (let nth = 0; nth < 30; nth++) {
-        await (servers[nth % servers.length] ?? server).create(MAPS, `more-${round}-${nth}`);
-        await delay(1_000);
+  // This takes five minutes, so only the long form runs it.
+  if (API_SERVERS > 1)
+    await t.test("each API server finds its cache equal to the store, while leaders die", async (t) => {
+      const outcomes = () => Promise.all(servers.map((each) => each.consistencyChecks("configmaps")));
+      for (let round = 0; (await outcomes()).some((each) => each.length === 0); round++) {
+        for (let nth = 0; nth < 30; nth++) {
+          await (servers[nth % servers.length] ?? server).create(MAPS, `more-${round}-${nth}`);
+          await delay(1_000);
+        }
+        const leader = await cluster.untilLed();
+        await leader.kill();
+        leader.start();
       }
-      const leader = await cluster.untilLed();
-      await leader.kill();
-      leader.start();
-    }
-    t.strictSame(await outcomes(), Array(API_SERVERS).fill(["success"]));
-  });
+      t.strictSame(await outcomes(), Array(API_SERVERS).fill(["success"]));
+    });
 
-  await t.test("a node is lost for good, and all programs on the others keep running", options, async (t) => {
+  await t.test("a node is lost for good, and all programs on the others keep running", async (t) => {
     await cluster.untilLed();
     await agents[2].kill();
     await cluster.untilLed();

@@ -4,10 +4,11 @@ import { once } from "node:events";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
-import { VirtualNetwork } from "../network/virtual-network.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { eventually } from "../kubernetes/shop.ts";
+
+needPrograms("arping");
 
 /** Tests `fence.sh` on its own, in namespaces. The pods are plain processes in directories named like the kubelet's cgroups. */
 
@@ -18,7 +19,6 @@ mkdir /run/trivet /run/trivet-kubernetes; touch /run/trivet-kubernetes/box.json;
 ip link add eth0 up type veth peer name far; ip link set far up; ip address add 10.0.0.1/24 dev eth0
 while :; do bash "$0" > /run/log 2>&1; done &
 echo; while :; do sleep 1000; done`;
-const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ arping: "iputils-arping" })) ?? false;
 
 async function boot(t: Test) {
   const flags = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
@@ -49,41 +49,37 @@ async function boot(t: Test) {
 
 t.jobs = 3;
 
-t.test(
-  "when the lease expires, the kubelet and all pods that are not exempt are killed",
-  { skip },
-  async (t) => {
-    const { sh, until, allow, startPod, startKubelet } = await boot(t);
-    const cgroupsOf = (uid: string) => [
-      `memory/kubepods/burstable/pod${uid}/container`,
-      `kubepods.slice/kubepods-pod${uid.replaceAll("-", "_")}.slice/cri-containerd-1.scope`,
-    ];
-    const uid = randomUUID();
-    const spared = await Promise.all([...cgroupsOf(uid), "system.slice/ssh.service"].map(startPod));
-    const exclusive = await Promise.all(cgroupsOf(randomUUID()).map(startPod));
-    const kubelet = await startKubelet();
-    t.equal(await sh(`cat /proc/${kubelet}/comm`), "bash", "no kubelet starts without a lease");
-    await allow("pods", 1_000, uid);
-    await until(`grep kubelet /proc/${kubelet}/comm`);
-    await sh(`kill -0 ${exclusive.join(" ")}`);
+t.test("when the lease expires, the kubelet and all pods that are not exempt are killed", async (t) => {
+  const { sh, until, allow, startPod, startKubelet } = await boot(t);
+  const cgroupsOf = (uid: string) => [
+    `memory/kubepods/burstable/pod${uid}/container`,
+    `kubepods.slice/kubepods-pod${uid.replaceAll("-", "_")}.slice/cri-containerd-1.scope`,
+  ];
+  const uid = randomUUID();
+  const spared = await Promise.all([...cgroupsOf(uid), "system.slice/ssh.service"].map(startPod));
+  const exclusive = await Promise.all(cgroupsOf(randomUUID()).map(startPod));
+  const kubelet = await startKubelet();
+  t.equal(await sh(`cat /proc/${kubelet}/comm`), "bash", "no kubelet starts without a lease");
+  await allow("pods", 1_000, uid);
+  await until(`grep kubelet /proc/${kubelet}/comm`);
+  await sh(`kill -0 ${exclusive.join(" ")}`);
 
-    await until(`grep "^${await allow("pods", 3, uid)}" /run/trivet-fence/pods.lease`);
-    // The agent exits, and the fence crashes.
-    await sh("rm -r /run/trivet; pkill -KILL -f '^bash .*fence.sh$'");
-    for (const pid of [kubelet, ...exclusive]) await until(`! kill -0 ${pid}`);
-    t.equal(await sh(`for pid in ${spared.join(" ")}; do kill -0 $pid && echo -n +; done`), "+++");
-    t.match(await until("grep . /run/log"), /^Lease expired[^\n]*$/);
-    const late = await startPod(cgroupsOf(randomUUID())[0] ?? "");
-    t.equal(await until(`! kill -0 ${late}`), "", "so is a pod that was still starting");
+  await until(`grep "^${await allow("pods", 3, uid)}" /run/trivet-fence/pods.lease`);
+  // The agent exits, and the fence crashes.
+  await sh("rm -r /run/trivet; pkill -KILL -f '^bash .*fence.sh$'");
+  for (const pid of [kubelet, ...exclusive]) await until(`! kill -0 ${pid}`);
+  t.equal(await sh(`for pid in ${spared.join(" ")}; do kill -0 $pid && echo -n +; done`), "+++");
+  t.match(await until("grep . /run/log"), /^Lease expired[^\n]*$/);
+  const late = await startPod(cgroupsOf(randomUUID())[0] ?? "");
+  t.equal(await until(`! kill -0 ${late}`), "", "so is a pod that was still starting");
 
-    const next = await startKubelet();
-    await sh("mkdir /run/trivet");
-    await allow("pods", 1_000);
-    t.ok(await until(`grep kubelet /proc/${next}/comm`));
-  },
-);
+  const next = await startKubelet();
+  await sh("mkdir /run/trivet");
+  await allow("pods", 1_000);
+  t.ok(await until(`grep kubelet /proc/${next}/comm`));
+});
 
-t.test("the address comes and goes with its lease", { skip }, async (t) => {
+t.test("the address comes and goes with its lease", async (t) => {
   const { sh, until, allow } = await boot(t);
   await allow("address", 1_000, "10.0.0.50 eth0");
   await until("ip address | grep 10.0.0.50/32");
@@ -96,7 +92,7 @@ t.test("the address comes and goes with its lease", { skip }, async (t) => {
   t.match(await sh("ip address"), "10.0.0.1/24", "even if the fence hangs; the box's own address stays");
 });
 
-t.test("it does not touch an address that is in use, and follows no link", { skip }, async (t) => {
+t.test("it does not touch an address that is in use, and follows no link", async (t) => {
   const { sh, until, allow } = await boot(t);
   await sh("ip address add 10.0.0.2/32 dev eth0; ip route add default via 10.0.0.254");
   const list = "ip -4 -oneline address; ip route";
@@ -123,7 +119,7 @@ t.test("it does not touch an address that is in use, and follows no link", { ski
   t.equal(await sh("cat /run/trivet-fence/pods.lease 2> /dev/null || true"), "");
 });
 
-t.test("it takes no orders, and kills no pods of another Kubernetes", { skip }, async (t) => {
+t.test("it takes no orders, and kills no pods of another Kubernetes", async (t) => {
   const { sh, until, allow, startPod } = await boot(t);
   const foreign = await startPod(`kubepods/pod${randomUUID()}`);
   await sh("rm /run/trivet-kubernetes/box.json");

@@ -2,8 +2,8 @@ import { execFileSync } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { t } from "tap";
-import { reaches } from "../../harness/time-goal.ts";
-import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
+import { reportTime } from "../../harness/time-goal.ts";
+import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 import { Scene } from "./scene.ts";
 
 /** On its own, Kubernetes evicts a pod 300 s after its Node stops being ready, and never replaces a StatefulSet's pod. */
@@ -45,7 +45,7 @@ class Card {
   }
 }
 
-t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("a box is half dead", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   const [witness, other, victim] = shop.boxes as [Box, Box, Box];
   const card = new Card(victim);
@@ -87,21 +87,17 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
       reason: "the agent has been unreachable for too long",
     },
   ];
-  await t.test(
-    "a frozen kubelet is restarted, even if no pod waits for the fence",
-    { timeout: 900_000 },
-    async (t) => {
-      await scene.place(other, ["ticker"]);
-      await scene.place(victim, ["web"]);
-      const kubelet = () => victim.run(["pgrep", "-x", "kubelet"]);
-      const frozen = await kubelet();
-      await freezeKubelet();
-      await scene.untilMoved(witness, victim, "web", 2);
-      await witness.untilHealthy(3);
-      t.not(await kubelet(), frozen);
-    },
-  );
-  await t.test("its agent comes back, and its API server does not", { timeout: 900_000 }, async (t) => {
+  await t.test("a frozen kubelet is restarted, even if no pod waits for the fence", async (t) => {
+    await scene.place(other, ["ticker"]);
+    await scene.place(victim, ["web"]);
+    const kubelet = () => victim.run(["pgrep", "-x", "kubelet"]);
+    const frozen = await kubelet();
+    await freezeKubelet();
+    await scene.untilMoved(witness, victim, "web", 2);
+    await witness.untilHealthy(3);
+    t.not(await kubelet(), frozen);
+  });
+  await t.test("its agent comes back, and its API server does not", async (t) => {
     await scene.place(victim, ["web", "ticker"]);
     const signalApi = (signal: string) => victim.run(["pkill", signal, "-x", "kube-apiserver"]);
     await signalApi("-STOP");
@@ -121,19 +117,19 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
   });
   for (const { name, fail, isFrozen, reason } of cases) {
     if (!t.passing()) break;
-    await t.test(name, { timeout: 900_000 }, async (t) => {
+    await t.test(name, async (t) => {
       await scene.place(victim, ["web", "ticker"]);
       const startMs = performance.now();
       if (isFrozen) await victim.signalAgent("STOP");
       await fail();
-      reaches(
+      reportTime(
         t,
         ALONE_MS,
         (await scene.untilMoved(witness, victim, "web", 2)) - startMs,
         "the Deployment is whole",
       );
       t.match(await witness.trivet("status"), `shop-3 is out of service: ${reason}.`);
-      reaches(
+      reportTime(
         t,
         ALONE_MS,
         (await scene.untilMoved(witness, victim, "ticker", 1)) - startMs,

@@ -2,13 +2,11 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
 import { LEASE_MS } from "../../../agent/services/failover/lease.ts";
-import { reaches } from "../../harness/time-goal.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { serveImage, writeBusyboxImage } from "../kubernetes/images.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked } from "../kubernetes/shop.ts";
+import { type Box, eventually, Shop, stepsOf } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, statefulSetOf, workloadOf } from "../kubernetes/workloads.ts";
 import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "./scene.ts";
-
-const options = { skip: await unlessAsked(), timeout: 3_000_000 };
 
 async function openShop(t: Test, flags: readonly (readonly string[])[]) {
   const shop = await Shop.open(flags.map((_, nth) => `shop-${nth + 1}`));
@@ -43,7 +41,7 @@ async function sqlClient(shop: Shop, box: Box): Promise<(sql: string) => Promise
     });
 }
 
-t.test("the site address, without Kubernetes", options, async (t) => {
+t.test("the site address, without Kubernetes", async (t) => {
   const off = ["--kubernetes", "off"];
   const { shop, boxes, boot, step } = await openShop(t, [off, off, off]);
   await untilHealthy(boxes[0]);
@@ -69,7 +67,7 @@ t.test("the site address, without Kubernetes", options, async (t) => {
       const startMs = performance.now();
       await fail(victim);
       await eventually("SQL answers again", () => sql("CREATE TABLE IF NOT EXISTS sale (id)"), undefined, 50);
-      reaches(t, 10_000, performance.now() - startMs, "the next write");
+      reportTime(t, 10_000, performance.now() - startMs, "the next write");
       if (name.includes("frozen"))
         t.ok(await eventually("it gives the address up", async () => !(await holders()).includes(victim)));
       await mend(victim);
@@ -104,7 +102,7 @@ t.test("the site address, without Kubernetes", options, async (t) => {
   });
 });
 
-t.test("three boxes with Kubernetes", options, async (t) => {
+t.test("three boxes with Kubernetes", async (t) => {
   const { shop, boxes, boot, step } = await openShop(t, [[], [], []]);
   const [one, two, three] = boxes;
   const scene = await Scene.open(shop, 3);
@@ -246,7 +244,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
   });
 });
 
-t.test("two strong boxes and a vote", options, async (t) => {
+t.test("two strong boxes and a vote", async (t) => {
   const { shop, boxes, boot, step } = await openShop(t, [[], [], ["--kubernetes", "vote"]]);
   const [one, two, vote] = boxes;
   const scene = await Scene.open(shop, 2);
@@ -267,13 +265,13 @@ t.test("two strong boxes and a vote", options, async (t) => {
       if (victim !== vote) await scene.place(victim, ["web", "ticker"]);
       const before = await scene.pods(witness);
       const cutMs = await victim.cutPower();
-      reaches(
+      reportTime(
         t,
         10_000,
         (await scene.untilMoved(witness, victim, "web", 2)) - cutMs,
         "the Deployment is whole",
       );
-      reaches(
+      reportTime(
         t,
         25_000,
         (await scene.untilMoved(witness, victim, "ticker", 1)) - cutMs,

@@ -5,14 +5,17 @@ import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import type { StatusResponse } from "../../../agent/services/format-status.ts";
-import { VirtualNetwork } from "../network/virtual-network.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { AgentProcess, BUNDLE } from "../../harness/agent-process.ts";
+import { AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
 import { HostClient } from "../network/host-client.ts";
+import { VirtualNetwork } from "../network/virtual-network.ts";
+
+needPrograms("arping");
 
 const DEADLINE_MS = 60_000;
 const SITE = "10.77.1.50";
@@ -21,9 +24,8 @@ const BOX = `mount -t tmpfs none /run; mkdir /run/trivet
 own=$(ip -4 -brief address show eth0 | awk '{ print $3 }'); ip address flush eth0; ip address add $own dev eth0 label eth0:1
 ${KILL_WITH_PARENT.join(" ")} unshare --pid --kill-child bash "$0" & echo $! > /run/fence.pid
 exec "$@"`;
-const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ arping: "iputils-arping" })) ?? false;
 
-t.test("status names the box that really has the site address", { skip, timeout: 280_000 }, async (t) => {
+t.test("status names the box that really has the site address", async (t) => {
   const network = await VirtualNetwork.create(2, "10.77.1");
   t.teardown(() => network.remove());
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));

@@ -3,6 +3,7 @@ import { existsSync } from "node:fs";
 import { mkdir, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { needRoot, pathOf } from "../../harness/programs.ts";
 
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
 /** Bookworm's Node is too old for the agent, so the tarball brings its own. */
@@ -35,6 +36,7 @@ export function baseOf(release: DebianRelease): string {
 
 /** Creates the base system if it is missing, which takes a minute or two and up to 500 MB. */
 export async function makeBase(release: DebianRelease): Promise<void> {
+  needRoot();
   const base = baseOf(release);
   if (existsSync(base)) return;
   const unfinished = `${base}.unfinished`;
@@ -42,6 +44,6 @@ export async function makeBase(release: DebianRelease): Promise<void> {
   await mkdir(unfinished, { recursive: true });
   const packages = [...PACKAGES, ...MORE_PACKAGES[release]].join(",");
   const args = ["--variant=minbase", `--include=${packages}`, release.replace(/\+.*/, ""), unfinished];
-  await promisify(execFile)("debootstrap", args, { maxBuffer: OUTPUT_BYTES_MAX });
+  await promisify(execFile)(pathOf("debootstrap"), args, { maxBuffer: OUTPUT_BYTES_MAX });
   await rename(unfinished, base);
 }

@@ -4,10 +4,11 @@ import { chmod, copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:f
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
-import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { logPath } from "../../harness/logs.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { until } from "../../harness/until.ts";
+import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 import { baseOf, type DebianRelease, makeBase } from "./debian-base.ts";
 import { OwnCgroup } from "./own-cgroup.ts";
 
@@ -35,24 +36,9 @@ export class DebianHosts {
   readonly hosts: readonly DebianHost[];
   readonly #directory: string;
 
-  /** Why such hosts cannot run here and what to do about it, or null if they can. Creates the base if it is missing. */
-  static async obstacle(release: DebianRelease): Promise<string | null> {
-    const obstacle =
-      (await VirtualNetwork.obstacle()) ??
-      (await needPrograms({
-        "systemd-nspawn": "systemd-container",
-        debootstrap: "debootstrap",
-        nsenter: "util-linux",
-        "dpkg-deb": "dpkg",
-      }));
-    if (obstacle !== null) return obstacle;
-    return makeBase(release).then(
-      () => null,
-      (error: unknown) => `debootstrap could not make a ${release}: ${String(error)}`,
-    );
-  }
-
   static async boot(count: number, release: DebianRelease): Promise<DebianHosts> {
+    needPrograms("systemd-nspawn", "nsenter", "dpkg-deb");
+    await makeBase(release);
     const directory = await mkdtemp(join(tmpdir(), "trivet-hosts-"));
     const network = await VirtualNetwork.create(count, SUBNET);
     const booted = new DebianHosts(directory, network, release);
@@ -172,6 +158,9 @@ export class DebianHost {
   async scrap(): Promise<void> {
     await this.kill();
     if (!this.#isMounted) return;
+    // A host that never booted has no journal.
+    const save = 'chroot "$0" journalctl --directory /var/log/journal > "$1" 2>&1 || true';
+    await run("sh", ["-c", save, this.#root, logPath(`${basename(this.place.namespace)}.log`)]);
     await run("umount", ["--recursive", this.#root]);
     await this.#cgroup.remove();
   }

@@ -5,7 +5,6 @@ import { baseOf, makeBase } from "./debian-base.ts";
 
 /** Tests the hook that installs Debian packages, with the real dpkg and apt of a fresh Debian that cannot reach a mirror. */
 const HOOK = projectPath("firmware-hooks/debian-packages");
-const skip = !process.env["TRIVET_HOSTS"] && "npm test -- hosts runs it";
 
 const ENTER = `mount -t tmpfs none "$1"; cd "$1"; mkdir upper work root
 mount -t overlay none -o lowerdir="$2",upperdir=upper,workdir=work root
@@ -57,9 +56,7 @@ async function onDebian(t: Test, script: string): Promise<readonly string[]> {
   return stdout.trimEnd().split("\n");
 }
 
-t.setTimeout(900_000);
-
-t.test("a rollback also preserves deleted, linked and corrupted conffiles", { skip }, async (t) => {
+t.test("a rollback also preserves deleted, linked and corrupted conffiles", async (t) => {
   const said = await onDebian(
     t,
     `package till 1; by_hand till-1.deb
@@ -76,7 +73,7 @@ t.test("a rollback also preserves deleted, linked and corrupted conffiles", { sk
   t.strictSame(said, ["rolled back", kept(1), "rolled back", kept(1), "1", "installed", kept(4)]);
 });
 
-t.test("the update after a rollback keeps an edited conffile", { skip }, async (t) => {
+t.test("the update after a rollback keeps an edited conffile", async (t) => {
   const said = await onDebian(
     t,
     `package till 1; by_hand till-1.deb; echo mine > /etc/till/edited
@@ -86,7 +83,7 @@ t.test("the update after a rollback keeps an edited conffile", { skip }, async (
   t.strictSame(said, ["rolled back", "installed", "mine"]);
 });
 
-t.test("an update finishes the work of an interrupted dpkg", { skip }, async (t) => {
+t.test("an update finishes the work of an interrupted dpkg", async (t) => {
   const said = await onDebian(
     t,
     `package other 1 '[ -e /once ] || { touch /once; kill -9 $PPID; }'; by_hand other-1.deb
@@ -96,7 +93,7 @@ t.test("an update finishes the work of an interrupted dpkg", { skip }, async (t)
   t.strictSame(said, ["dpkg was interrupted", "installed", "other 1 installed", "till 1 installed"]);
 });
 
-t.test("a package that stays broken is named, and an update can replace it", { skip }, async (t) => {
+t.test("a package that stays broken is named, and an update can replace it", async (t) => {
   const [rejected, ...rest] = await onDebian(
     t,
     `package other 1 'exit 1'; by_hand other-1.deb; echo mine > /etc/other/edited
@@ -108,7 +105,7 @@ t.test("a package that stays broken is named, and an update can replace it", { s
   t.strictSame(rest, ["rolled back", "other 1 half-configured", "installed", "mine"]);
 });
 
-t.test("a rollback restores the files that another package has taken over", { skip }, async (t) => {
+t.test("a rollback restores the files that another package has taken over", async (t) => {
   const said = await onDebian(
     t,
     `package till 1 '' '' 'echo old > moved'; by_hand till-1.deb
@@ -119,7 +116,7 @@ t.test("a rollback restores the files that another package has taken over", { sk
   t.strictSame(said, ["rolled back", "old", "rolled back", "old", "till: /moved"]);
 });
 
-t.test("a version whose removal scripts fail is rolled back, too", { skip }, async (t) => {
+t.test("a version whose removal scripts fail is rolled back, too", async (t) => {
   const said = await onDebian(
     t,
     `package till 1; by_hand till-1.deb
@@ -131,7 +128,7 @@ t.test("a version whose removal scripts fail is rolled back, too", { skip }, asy
   t.strictSame(said, ["rolled back", "till 1 installed", "rolled back", "installed"]);
 });
 
-t.test("without a mirror, Recommends are left out and a missing dependency is named", { skip }, async (t) => {
+t.test("without a mirror, Recommends are left out and a missing dependency is named", async (t) => {
   const said = await onDebian(
     t,
     `package till 1 '' 'Recommends: hello'; update till-1.deb
@@ -146,7 +143,7 @@ t.test("without a mirror, Recommends are left out and a missing dependency is na
   ]);
 });
 
-t.test("a dependency is installed although the package lists are missing or stale", { skip }, async (t) => {
+t.test("a dependency is installed although the package lists are missing or stale", async (t) => {
   const said = await onDebian(
     t,
     `rm -r /var/lib/apt/lists/*; echo 'deb [trusted=yes] copy:/mirror ./' > /etc/apt/sources.list

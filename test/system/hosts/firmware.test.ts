@@ -1,8 +1,6 @@
 import { randomBytes } from "node:crypto";
-import { readdir } from "node:fs/promises";
-import { join } from "node:path";
 import { t } from "tap";
-import { projectPath } from "../../harness/project.ts";
+import { makePackage } from "../../harness/bundle.ts";
 import { until } from "../../harness/until.ts";
 import { shortenVerify } from "../update/packages.ts";
 import { DebianHosts } from "./debian-hosts.ts";
@@ -10,10 +8,6 @@ import { DebianHosts } from "./debian-hosts.ts";
 /** Tests firmware updates on a real system, with its units, package manager and reboots. */
 const DEADLINE_MS = 180_000;
 const VERSION_FILE = "/usr/share/till/version";
-
-const skip = process.env["TRIVET_HOSTS"]
-  ? ((await DebianHosts.obstacle("trixie")) ?? false)
-  : "npm test -- hosts runs it";
 
 /**
  * Shell functions: `package NAME VERSION [CONTROL-LINE]`, which reads a postinst from standard input, and `artifact NAME VERSION
@@ -35,10 +29,8 @@ artifact() {
 }
 `;
 
-t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, async (t) => {
-  const dist = projectPath("dist");
-  const name = (await readdir(dist)).find((each) => each.endsWith(".deb"));
-  if (name === undefined) throw new Error("npm run deb makes the package");
+t.test("a box installs firmware and rolls it back", async (t) => {
+  const deb = makePackage("deb");
   const machines = await DebianHosts.boot(1, "trixie");
   t.teardown(() => machines.end());
   const [host] = machines.hosts;
@@ -61,7 +53,7 @@ t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, 
       (await shell("systemctl is-active trivet-firmware || true")) === "inactive\n" ? true : null,
     );
 
-  await host.put(join(dist, name), "root/trivet.deb");
+  await host.put(deb, "root/trivet.deb");
   await shell("apt-get install -y ./trivet.deb");
   await shell(shortenVerify(0, 30));
   await shell(

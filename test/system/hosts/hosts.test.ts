@@ -1,12 +1,12 @@
 import { execFile } from "node:child_process";
-import { readdir, readFile, writeFile } from "node:fs/promises";
+import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { projectPath } from "../../harness/project.ts";
+import { makePackage } from "../../harness/bundle.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
-import { DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
@@ -14,11 +14,9 @@ import { DEADLINE_MS, Shops } from "./shops.ts";
  * systemd, and only the cluster key configured. A client writes continuously, and every acknowledged write must end up on every
  * host.
  */
-const SIZE = Number(process.env["TRIVET_HOSTS"] ?? 0);
+const SIZE = parameter("HOSTS", 3);
 const OUTAGE_MS = 15_000;
 const run = promisify(execFile);
-
-const skip = SIZE > 0 ? ((await DebianHosts.obstacle("trixie")) ?? false) : "npm test -- hosts runs it";
 
 /** The same package with a newer version. */
 async function newerPackage(path: string, directory: string): Promise<string> {
@@ -31,15 +29,13 @@ async function newerPackage(path: string, directory: string): Promise<string> {
   return `${tree}.deb`;
 }
 
-t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_000 }, async (t) => {
-  const dist = projectPath("dist");
-  const name = (await readdir(dist)).find((each) => each.endsWith(".deb"));
-  if (name === undefined) throw new Error("npm run deb makes the package");
+t.test("boxes with nothing but the package and the key", async (t) => {
+  const deb = makePackage("deb");
   const shops = await Shops.boot(SIZE, "trixie");
   t.teardown(() => shops.end());
   const { hosts, network } = shops;
   for (const host of hosts) {
-    await host.put(join(dist, name), "root/trivet.deb");
+    await host.put(deb, "root/trivet.deb");
     // The agent does not need it if systemd opens the notification socket for the service.
     await host.run("rm", "/usr/bin/systemd-notify");
   }
@@ -139,7 +135,7 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     );
   });
   await shops.phase(t, "upgrade to a newer package one at a time, and downgrade again", async () => {
-    const newer = await newerPackage(join(dist, name), t.testdir());
+    const newer = await newerPackage(deb, t.testdir());
     for (const host of hosts) await host.put(newer, "root/newer.deb");
     for (const file of ["newer.deb", "trivet.deb"])
       for (const host of hosts) {

@@ -1,9 +1,9 @@
 import { randomBytes } from "node:crypto";
 import type { Test } from "tap";
 import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
-import type { VirtualNetwork } from "../network/virtual-network.ts";
 import { until } from "../../harness/until.ts";
 import { HostClient } from "../network/host-client.ts";
+import type { VirtualNetwork } from "../network/virtual-network.ts";
 import type { DebianRelease } from "./debian-base.ts";
 import { type DebianHost, DebianHosts } from "./debian-hosts.ts";
 import { API, SaleWriter } from "./sale-writer.ts";

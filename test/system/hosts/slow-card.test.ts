@@ -1,14 +1,13 @@
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
-import { readdir, writeFile } from "node:fs/promises";
+import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
+import { makePackage } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
-import { projectPath } from "../../harness/project.ts";
 import { until } from "../../harness/until.ts";
 import { Volume } from "../box/volume.ts";
-import { DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /** One entry takes several times the watchdog timeout, just as 400 MB at 10 MB/s would with the real unit's 60 s. */
@@ -20,19 +19,13 @@ const THROTTLE = "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device";
 
 const run = promisify(execFile);
 
-async function obstacle(): Promise<string | false> {
-  if (process.env["TRIVET_HOSTS"] === undefined) return "npm test -- hosts runs it";
-  if (!existsSync(THROTTLE)) return "this kernel cannot throttle a disk";
-  return (await needPrograms({ sqlite3: "sqlite3" })) ?? (await DebianHosts.obstacle("trixie")) ?? false;
-}
+needPrograms("sqlite3");
 
 t.test(
   "a box with a slow card is not killed by its watchdog",
-  { skip: await obstacle(), timeout: 1_800_000 },
+  { skip: !existsSync(THROTTLE) && "this kernel cannot throttle a disk" },
   async (t) => {
-    const dist = projectPath("dist");
-    const name = (await readdir(dist)).find((each) => each.endsWith(".deb"));
-    if (name === undefined) throw new Error("npm run deb makes the package");
+    const deb = makePackage("deb");
     const card = await Volume.create(1024);
     const device = (await run("mountpoint", ["--fs-devno", card.path])).stdout.trim();
     const shops = await Shops.boot(1, "trixie");
@@ -48,7 +41,7 @@ t.test(
     const backup = join(t.testdir(), "big.db");
     await run("sqlite3", [backup, FILL]);
     await host.put(backup, "root/big.db");
-    await host.put(join(dist, name), "root/trivet.deb");
+    await host.put(deb, "root/trivet.deb");
     await host.write(
       "etc/systemd/system/trivet.service.d/watchdog.conf",
       `[Service]\nWatchdogSec=${WATCHDOG_S}\n`,

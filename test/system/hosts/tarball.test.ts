@@ -4,9 +4,9 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { projectPath } from "../../harness/project.ts";
+import { makePackage } from "../../harness/bundle.ts";
 import { until } from "../../harness/until.ts";
-import { type DebianHost, DebianHosts } from "./debian-hosts.ts";
+import { type DebianHost } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
@@ -18,10 +18,6 @@ const WATCHDOG_SECONDS = 20;
 const OUTAGE_MS = 15_000;
 const NEWER = "0.1.999";
 const run = promisify(execFile);
-
-const skip = process.env["TRIVET_HOSTS"]
-  ? ((await DebianHosts.obstacle("bookworm")) ?? false)
-  : "npm test -- hosts runs it";
 
 /** Installs the tarball as the README describes. */
 async function install(host: DebianHost, tarball: string): Promise<void> {
@@ -48,16 +44,14 @@ async function show(host: DebianHost, property: string): Promise<string> {
   return (await host.run("systemctl", "show", "--value", `--property=${property}`, "trivet")).trim();
 }
 
-t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_000 }, async (t) => {
-  const dist = projectPath("dist");
-  const name = (await readdir(dist)).find((each) => each.endsWith(`-linux-${process.arch}.tar.xz`));
-  if (name === undefined) throw new Error(`npm run tarball -- --arch ${process.arch} makes what is missing`);
+t.test("boxes with Debian 12, the tarball and the key", async (t) => {
+  const tarball = makePackage("tarball", "--arch", process.arch);
   const shops = await Shops.boot(SIZE, "bookworm");
   t.teardown(() => shops.end());
   const { hosts } = shops;
   const watchdog = `[Service]\nWatchdogSec=${WATCHDOG_SECONDS}\nTimeoutAbortSec=1\n`;
   for (const host of hosts) await host.write("etc/systemd/system/trivet.service.d/watchdog.conf", watchdog);
-  await Promise.all(hosts.map((host) => install(host, join(dist, name))));
+  await Promise.all(hosts.map((host) => install(host, tarball)));
   await shops.open(t);
 
   await shops.phase(t, "are not killed by their watchdogs", async (t) => {
@@ -100,7 +94,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
     await host.run("systemctl", "start", "trivet");
   });
   await shops.phase(t, "upgrade to a newer tarball one at a time", async (t) => {
-    const newer = await newerTarball(join(dist, name), t.testdir());
+    const newer = await newerTarball(tarball, t.testdir());
     for (const host of hosts) {
       await install(host, newer);
       await shops.untilHealthy();
@@ -124,7 +118,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
     await host.run("ls", ...kept);
     t.equal(await show(host, "LoadState"), "not-found");
     await t.rejects(host.run("ls", "/opt/trivet"));
-    await install(host, join(dist, name));
+    await install(host, tarball);
     await shops.untilHealthy();
   });
 });

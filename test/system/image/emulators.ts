@@ -19,8 +19,8 @@ export interface Machine {
 /** How a machine is emulated. */
 export interface Emulator {
   readonly program: string;
-  /** The programs or paths that it needs, each with the Debian package that provides it. */
-  readonly packages: Readonly<Record<string, string>>;
+  /** The programs or paths that it needs. */
+  readonly files: readonly string[];
   /** Without a network, tests cannot log in. */
   readonly hasNetwork: boolean;
   /** Arguments for the program. */
@@ -30,18 +30,13 @@ export interface Emulator {
 }
 
 /** A machine with UEFI and paravirtualized devices. */
-function virtualMachine(
-  program: string,
-  packageName: string,
-  firmware: readonly [path: string, packageName: string],
-  args: readonly string[],
-): Emulator {
+function virtualMachine(program: string, firmware: string, args: readonly string[]): Emulator {
   return {
     program,
-    packages: { [program]: packageName, [firmware[0]]: firmware[1] },
+    files: [program, firmware],
     hasNetwork: true,
     argsFor: ({ card, tap, mac, console }) => [
-      ...[...args, "-bios", firmware[0], "-smp", "2", "-m", "1024", "-device", "virtio-rng-pci"],
+      ...[...args, "-bios", firmware, "-smp", "2", "-m", "1024", "-device", "virtio-rng-pci"],
       ...["-drive", `file=${card},format=raw,if=virtio`],
       ...["-nic", `tap,ifname=${tap},script=no,downscript=no,model=virtio-net-pci,mac=${mac}`],
       ...["-serial", `file:${console}`],
@@ -53,16 +48,12 @@ function virtualMachine(
 /** The emulator for each image architecture. */
 export const EMULATORS: Readonly<Record<string, Emulator>> = {
   arm64: virtualMachine(
-    ...(["qemu-system-aarch64", "qemu-system-arm"] as const),
-    ["/usr/share/qemu-efi-aarch64/QEMU_EFI.fd", "qemu-efi-aarch64"],
+    "qemu-system-aarch64",
+    "/usr/share/qemu-efi-aarch64/QEMU_EFI.fd",
     // The CPU of a Raspberry Pi 4.
     ["-machine", "virt", "-cpu", "cortex-a72"],
   ),
-  amd64: virtualMachine(
-    ...(["qemu-system-x86_64", "qemu-system-x86"] as const),
-    ["/usr/share/ovmf/OVMF.fd", "ovmf"],
-    ["-machine", "q35", "-cpu", "max"],
-  ),
+  amd64: virtualMachine("qemu-system-x86_64", "/usr/share/ovmf/OVMF.fd", ["-machine", "q35", "-cpu", "max"]),
 };
 
 const U_BOOT = "u-boot.bin";
@@ -74,7 +65,7 @@ const DEVICE_TREE = "bcm2837-rpi-3-b.dtb";
  */
 export const RASPBERRY_PI: Emulator = {
   program: "qemu-system-aarch64",
-  packages: { "qemu-system-aarch64": "qemu-system-arm" },
+  files: ["qemu-system-aarch64"],
   hasNetwork: false,
   argsFor: ({ card, console }) => [
     ...["-machine", "raspi3b", "-kernel", `${card}.${U_BOOT}`, "-dtb", `${card}.${DEVICE_TREE}`],

@@ -1,9 +1,8 @@
+import { execFileSync } from "node:child_process";
 import { readdir } from "node:fs/promises";
 import { resolve } from "node:path";
 import { type Test, t } from "tap";
 import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { VirtualNetwork } from "../network/virtual-network.ts";
-import { HEAD_OFFICE } from "../../cluster/update/head-office.ts";
 import { type AgentProcess } from "../../harness/agent-process.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -20,14 +19,7 @@ import { testSystemUpdates } from "./system-updates.ts";
  */
 const DEADLINE_MS = 1_800_000;
 const ROWS = 20;
-const PROGRAMS = {
-  ...{ dnsmasq: "dnsmasq-base", ssh: "openssh-client", "ssh-keygen": "openssh-client" },
-  ...{ mcopy: "mtools", xz: "xz-utils", debugfs: "e2fsprogs" },
-  ...HEAD_OFFICE,
-};
-
-const isAsked = process.env["TRIVET_IMAGE"] === "1";
-const skip = isAsked ? ((await VirtualNetwork.obstacle()) ?? false) : "npm test -- image runs it";
+const PROGRAMS = ["dnsmasq", "ssh", "ssh-keygen", "mcopy", "xz", "debugfs"];
 
 /** The values that identify a box and must survive a power cut. `agent` is another member of its cluster. */
 async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<ReadonlyMap<string, unknown>> {
@@ -136,7 +128,10 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
   });
 }
 
-t.test("a disk image", { skip, timeout: 0 }, async (t) => {
+t.test("a disk image", async (t) => {
+  execFileSync("npm", ["run", "image", "--", "--arch", process.env["TEST_ARCH"] ?? "amd64"], {
+    stdio: "pipe",
+  });
   const dist = projectPath("dist");
   const images = (await readdir(dist)).filter((name) => name.endsWith(".img.xz"));
   t.not(images.length, 0, "npm run image makes one");
@@ -144,10 +139,10 @@ t.test("a disk image", { skip, timeout: 0 }, async (t) => {
     const [, arch = ""] = /-([^-]+)\.img\.xz$/.exec(image) ?? [];
     const emulator = EMULATORS[arch];
     if (emulator === undefined) throw new Error(`nothing here emulates ${image}`);
-    const obstacle = await needPrograms({ ...emulator.packages, ...PROGRAMS });
-    await t.test(arch, { skip: obstacle ?? false }, (t) => testImage(t, resolve(dist, image), emulator));
+    needPrograms(...emulator.files, ...PROGRAMS);
+    await t.test(arch, (t) => testImage(t, resolve(dist, image), emulator));
     if (arch !== "arm64") continue;
-    await t.test("on a Raspberry Pi", { skip: obstacle ?? false }, async (t) => {
+    await t.test("on a Raspberry Pi", async (t) => {
       const options = { emulator: RASPBERRY_PI, image: resolve(dist, image), deadlineMs: DEADLINE_MS };
       const box = await (await Shop.open(t, options)).addBox();
       const logElapsed = switchOn(t, box);

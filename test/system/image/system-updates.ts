@@ -4,7 +4,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import type { Test } from "tap";
 import { HeadOffice } from "../../cluster/update/head-office.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { until } from "../../harness/until.ts";
 import type { EmulatedBox } from "./emulated-box.ts";
 import type { Shop } from "./shop.ts";

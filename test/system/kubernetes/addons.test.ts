@@ -1,13 +1,12 @@
 import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
-import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { SITE, SITE_FLAGS } from "../failover/scene.ts";
 import { baseOf, makeBase } from "../hosts/debian-base.ts";
 import { BUSYBOX } from "./images.ts";
 import { checkNetworkPolicies } from "./network-policy.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
 import { listOf, serviceOf, WEB } from "./workloads.ts";
 
 /** Gives the box its own `/dev` with a stand-in serial port and GPU. Both are this machine's `/dev/fuse`, which a plain pod cannot open. */
@@ -27,8 +26,6 @@ END`;
 
 /** CDI needs containerd 1.7, as the package does. Puts that of Debian 13 first on the PATH. */
 async function useContainerdOfPackage(directory: string): Promise<void> {
-  const obstacle = await needPrograms({ debootstrap: "debootstrap" });
-  if (obstacle !== null) throw new Error(obstacle);
   await makeBase("trixie+kubernetes");
   mkdirSync(directory);
   for (const name of ["containerd", "containerd-shim-runc-v2", "ctr"])
@@ -41,7 +38,7 @@ function example(name: string): string {
   return readFileSync(projectPath(`examples/${name}`), "utf8").replace(/image: \S+/, `image: ${BUSYBOX}`);
 }
 
-t.test("add-ons", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("add-ons", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   t.teardown(() => shop.close());
   await useContainerdOfPackage(join(shop.directory, "bin"));

@@ -4,9 +4,9 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import type { VirtualHost } from "../network/virtual-network.ts";
 import { SITE, SITE_FLAGS } from "../failover/scene.ts";
-import { type Box, eventually, Shop, unlessAsked } from "./shop.ts";
+import type { VirtualHost } from "../network/virtual-network.ts";
+import { type Box, eventually, Shop } from "./shop.ts";
 import { listOf, podOf, podSpecOf, serviceOf, WEB_SCRIPT } from "./workloads.ts";
 
 /** Puts an `nft` on the box's PATH that fails on SCTP rules, as it would on a kernel that lacks a feature. */
@@ -18,7 +18,6 @@ END
 chmod +x /run/bin/nft`;
 const NODE_PORT = 30_080;
 const SETTLE_MS = 60_000;
-const STEP = { timeout: 600_000 };
 
 function policyOf(name: string, app: string, ingress: readonly object[]): object {
   const spec = { podSelector: { matchLabels: { app } }, ingress };
@@ -29,7 +28,7 @@ function times<T>(length: number, make: (nth: number) => T): readonly T[] {
   return Array.from({ length }, (_, nth) => make(nth));
 }
 
-t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("the borders of a site", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2"]);
   t.teardown(() => shop.close());
   const [one, two] = shop.boxes as [Box, Box];
@@ -54,7 +53,7 @@ t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 
   const service = await one.kubectl("get service till -o jsonpath={.spec.clusterIP}");
   const ask = (host: string) => eventually(host, () => shop.customer.ask(`http://${host}/`), SETTLE_MS);
 
-  await t.test("a LAN host reaches only node ports and load balancers", STEP, async (t) => {
+  await t.test("a LAN host reaches only node ports and load balancers", async (t) => {
     const [program = "", ...args] = stranger.enter;
     const onLan = (script: string) => promisify(execFile)(program, [...args, "sh", "-ec", script]);
     const bridge = till.replace(/\d+$/, "1");
@@ -91,7 +90,7 @@ t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 
     await two.run(["ip", "address", "delete", "10.42.0.2/32", "dev", "eth0"]);
   });
 
-  await t.test("a load balancer admits only its source ranges", STEP, async (t) => {
+  await t.test("a load balancer admits only its source ranges", async (t) => {
     const limited = (port: number, range: string) =>
       balancerOf(`limited-${port}`, { port }, { loadBalancerSourceRanges: [range] });
     await one.apply(listOf(limited(90, "192.0.2.0/24")));
@@ -101,7 +100,7 @@ t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 
     await t.rejects(shop.customer.ask(`http://${SITE}:90/`));
   });
 
-  await t.test("no Service or pod gets a port that any box listens on", STEP, async (t) => {
+  await t.test("no Service or pod gets a port that any box listens on", async (t) => {
     const chosenByKernel = Number(new URL((await two.status()).node.etcd ?? "").port);
     for (const port of [1883, 31_883, chosenByKernel]) {
       await one.apply(listOf(balancerOf(`thief-${port}`, { port })));
@@ -117,7 +116,7 @@ t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 
       await t.rejects(one.apply(listOf(thief)), /The boxes need TCP ports .* 1883, .* 31883/);
   });
 
-  await t.test("a NetworkPolicy affects only its own pods", STEP, async (t) => {
+  await t.test("a NetworkPolicy affects only its own pods", async (t) => {
     const setPolicies = async (...policies: readonly object[]): Promise<void> => {
       await one.kubectl("delete networkpolicies --all --wait=false");
       await untilOpen("till", "safe");
@@ -165,14 +164,14 @@ t.test("the borders of a site", { skip: await unlessAsked(), timeout: 3_000_000 
     await two.untilHealthy(2);
   });
 
-  await t.test("the metrics API has OpenAPI documents", STEP, async (t) => {
+  await t.test("the metrics API has OpenAPI documents", async (t) => {
     const isMerged = async () => (await one.kubectl("get --raw /openapi/v2")).includes("NodeMetrics");
     t.ok(await eventually("the API server has merged version 2", isMerged, 2 * SETTLE_MS));
     t.ok(await one.untilShown("explain nodes --api-version=metrics.k8s.io/v1beta1", /usage/, 2 * SETTLE_MS));
     t.notOk(readFileSync(join(one.directory, "log/kube-apiserver.log"), "utf8").includes("no such metrics"));
   });
 
-  await t.test("a box whose add-ons fail does not take metrics from the others", STEP, async (t) => {
+  await t.test("a box whose add-ons fail does not take metrics from the others", async (t) => {
     await one.untilShown("top nodes", /shop-1 +\d+m/);
     const version = () =>
       one.kubectl("get apiservice v1beta1.metrics.k8s.io -o jsonpath={.metadata.resourceVersion}");

@@ -2,7 +2,7 @@ import { generateKeyPairSync } from "node:crypto";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { type Box, eventually, Shop, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop } from "./shop.ts";
 import { listOf, podOf, podSpecOf, serviceOf, WEB_SCRIPT, workloadOf } from "./workloads.ts";
 
 /**
@@ -13,7 +13,7 @@ import { listOf, podOf, podSpecOf, serviceOf, WEB_SCRIPT, workloadOf } from "./w
 const SLEEP = "exec sleep 86400";
 const WAIT = "--timeout=180s";
 
-t.test("samples from the conformance areas", { skip: await unlessAsked(), timeout: 1_800_000 }, async (t) => {
+t.test("samples from the conformance areas", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2"]);
   t.teardown(() => shop.close());
   const [one, two] = shop.boxes as [Box, Box];
@@ -21,8 +21,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
   await one.untilHealthy(2);
   await eventually("the default service account", () => one.kubectl("get serviceaccount default"));
   await one.kubectl("label namespace default pod-security.kubernetes.io/enforce=privileged");
-  const area = (name: string, body: (t: Test) => Promise<unknown>) =>
-    t.test(name, { timeout: 600_000 }, body);
+  const area = (name: string, body: (t: Test) => Promise<unknown>) => t.test(name, body);
   const until = (words: string, wanted: RegExp) => one.untilShown(words, wanted);
   const shell = (pod: string, script: string) =>
     eventually(script, () => one.kubectl(`exec ${pod} -- sh -ec`, script));

@@ -4,11 +4,11 @@ import { mkdirSync, readdirSync, readFileSync, renameSync, statfsSync, writeFile
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
-import { reaches } from "../../harness/time-goal.ts";
 import { projectPath } from "../../harness/project.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { Load, Scene, SITE, SITE_FLAGS } from "../failover/scene.ts";
 import { writeBusyboxImage } from "./images.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf, WEB_SCRIPT, workloadOf } from "./workloads.ts";
 
 /** Workloads that try to take their boxes down. They run in the namespace `default`, which `Scene` labels as privileged. */
@@ -74,7 +74,7 @@ function writeSharedLayers(directory: string, count: number): string {
   return join(directory, "../shared.tar");
 }
 
-t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("no workload takes its box down", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   const disks = shop.boxes.map(mountDisk);
   t.teardown(async () => {
@@ -121,7 +121,7 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
       performance.now(),
     ];
     const gapMs = Math.max(...times.map((ms, nth) => ms - (times[nth - 1] ?? ms)));
-    reaches(
+    reportTime(
       t,
       GAP_MS,
       gapMs,
@@ -282,7 +282,7 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
     const startMs = performance.now();
     await one.apply(listOf(workloadOf("Deployment", "after", podSpecOf("exec sleep 3600"))));
     await one.untilShown("get pods -l app=after -o jsonpath={.items[0].spec.nodeName}", /shop/);
-    reaches(t, 20_000, performance.now() - startMs, "a new pod is scheduled");
+    reportTime(t, 20_000, performance.now() - startMs, "a new pod is scheduled");
   });
 
   await step("twelve tags that share 135 MB reach busy boxes, the awaited one first", async (t) => {
@@ -305,9 +305,9 @@ t.test("no workload takes its box down", { skip: await unlessAsked(), timeout: 3
     const fetched = (box: Box): readonly string[] =>
       logOf(box, "trivet").match(/(?<=Fetched an image.*)shared:\d+/g) ?? [];
     await eventually("the first tag", async () => fetched(two).length > 0);
-    reaches(t, 60_000, performance.now() - startMs, "the first tag has arrived");
+    reportTime(t, 60_000, performance.now() - startMs, "the first tag has arrived");
     await eventually("all tags", async () => fetched(two).length === 12 && fetched(three).length === 12);
-    reaches(t, 120_000, performance.now() - startMs, "all tags are on all boxes");
+    reportTime(t, 120_000, performance.now() - startMs, "all tags are on all boxes");
     t.equal(fetched(two)[0], "shared:21");
     t.ok((await received()) - bytesBefore < 2 * 135e6, "the shared layer was sent once");
     await one.kubectl("wait --for=condition=Ready pod/waiting --timeout=120s");

@@ -3,20 +3,21 @@ import { join } from "node:path";
 import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
-import { reaches } from "../../harness/time-goal.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { SITE, SITE_FLAGS } from "../failover/scene.ts";
 import { writeBusyboxImage, writeProgramImage } from "./images.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked, WAIT_MS } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf, WAIT_MS } from "./shop.ts";
 import { listOf, podSpecOf, workloadOf } from "./workloads.ts";
+
+needPrograms("skopeo", "docker-registry");
 
 const CHART = projectPath("test/system/kubernetes/chart");
 const IMAGE = "localhost:32000/shop/kiosk:1.0";
 const CUTS = 5;
 
-t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
-  t.equal(await needPrograms({ skopeo: "skopeo", "docker-registry": "docker-registry" }), null);
+t.test("a Helm chart", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   t.teardown(() => shop.close());
   const [one] = shop.boxes as [Box];
@@ -141,7 +142,7 @@ t.test("a Helm chart", { skip: await unlessAsked(), timeout: 3_000_000 }, async 
         await witness.trivet("status", "--wait", "ha", "--timeout", "4m");
         await witness.kubectl("rollout status daemonset/intruder");
       }
-      reaches(t, 10_000, tookMs.sort((a, b) => a - b)[Math.floor(CUTS / 2)] ?? Number.NaN, "the median");
+      reportTime(t, 10_000, tookMs.sort((a, b) => a - b)[Math.floor(CUTS / 2)] ?? Number.NaN, "the median");
     },
   );
 });

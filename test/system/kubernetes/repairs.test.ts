@@ -1,9 +1,9 @@
 import { join } from "node:path";
 import { t } from "tap";
-import { type Box, eventually, Shop, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop } from "./shop.ts";
 import { WEB } from "./workloads.ts";
 
-t.test("Kubernetes after accidents", { skip: await unlessAsked(), timeout: 1_500_000 }, async (t) => {
+t.test("Kubernetes after accidents", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   t.teardown(() => shop.close());
   const [one, two, three] = shop.boxes as [Box, Box, Box];
@@ -13,38 +13,30 @@ t.test("Kubernetes after accidents", { skip: await unlessAsked(), timeout: 1_500
   const endpoints = () => one.kubectl("get endpointslice kubernetes -o jsonpath={.endpoints[*].nodeName}");
   const hasAllEndpoints = async (): Promise<boolean> => (await endpoints()).split(" ").length === 3;
 
-  await t.test(
-    "Trivet's own objects come back after a deletion, and after a restore",
-    { timeout: 600_000 },
-    async (t) => {
-      const backup = join(shop.directory, "backup.db");
-      await one.kubectl(
-        "delete endpointslice/kubernetes storageclass/local-path clusterrolebinding/trivet:admin namespace/trivet --wait=false",
-      );
-      await one.trivet("backup", backup);
-      await eventually("the endpoints", hasAllEndpoints, 120_000);
-      await eventually("the rest", () =>
-        one.kubectl("get -n trivet service/sql storageclass/local-path clusterrolebinding/trivet:admin"),
-      );
-      await one.trivet("restore", "--yes", backup);
-      t.ok(await eventually("the endpoints, again", hasAllEndpoints, 120_000));
-    },
-  );
+  await t.test("Trivet's own objects come back after a deletion, and after a restore", async (t) => {
+    const backup = join(shop.directory, "backup.db");
+    await one.kubectl(
+      "delete endpointslice/kubernetes storageclass/local-path clusterrolebinding/trivet:admin namespace/trivet --wait=false",
+    );
+    await one.trivet("backup", backup);
+    await eventually("the endpoints", hasAllEndpoints, 120_000);
+    await eventually("the rest", () =>
+      one.kubectl("get -n trivet service/sql storageclass/local-path clusterrolebinding/trivet:admin"),
+    );
+    await one.trivet("restore", "--yes", backup);
+    t.ok(await eventually("the endpoints, again", hasAllEndpoints, 120_000));
+  });
 
-  await t.test(
-    "the survivor of three runs new pods after trivet recover",
-    { timeout: 600_000 },
-    async (t) => {
-      await Promise.all([two.cutPower(), three.cutPower()]);
-      await eventually("it goes on alone", () => one.trivet("recover", "--yes"));
-      for (const { name } of [two, three])
-        await eventually(`${name} is removed`, () => one.trivet("remove", name));
-      await one.untilHealthy(1);
-      await eventually("it takes a Deployment", () => one.apply(WEB));
-      t.match(
-        await eventually("that runs", () => one.kubectl("rollout status deployment/web --timeout=30s")),
-        "successfully",
-      );
-    },
-  );
+  await t.test("the survivor of three runs new pods after trivet recover", async (t) => {
+    await Promise.all([two.cutPower(), three.cutPower()]);
+    await eventually("it goes on alone", () => one.trivet("recover", "--yes"));
+    for (const { name } of [two, three])
+      await eventually(`${name} is removed`, () => one.trivet("remove", name));
+    await one.untilHealthy(1);
+    await eventually("it takes a Deployment", () => one.apply(WEB));
+    t.match(
+      await eventually("that runs", () => one.kubectl("rollout status deployment/web --timeout=30s")),
+      "successfully",
+    );
+  });
 });

@@ -5,13 +5,15 @@ import { join } from "node:path";
 import { t } from "tap";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf } from "./workloads.ts";
+
+needPrograms("etcdctl");
 
 const WARNING = /Run: trivet recovery-key export/;
 const SECURITY = readFileSync(projectPath("docs/security.md"), "utf8");
 
-t.test("secure defaults", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("secure defaults", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3", "new-1", "new-2", "new-3"]);
   t.teardown(() => shop.close());
   const [old, fresh] = [shop.boxes.slice(0, 3), shop.boxes.slice(3)];
@@ -139,7 +141,6 @@ t.test("secure defaults", { skip: await unlessAsked(), timeout: 3_000_000 }, asy
   );
 
   await step("without the recovery key, the docs' command makes Kubernetes work again", async (t) => {
-    t.equal(await needPrograms({ etcdctl: "etcd-client" }), null);
     await Promise.all(fresh.map((box) => box.cutPower()));
     execFileSync("rm", ["-r", join(newOne.directory, "lib/trivet")]);
     newOne.boot();

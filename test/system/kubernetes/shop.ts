@@ -1,21 +1,22 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { closeSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
-import { mkdtemp, rm } from "node:fs/promises";
+import { closeSync, existsSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
+import { cp, mkdtemp, rm } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
-import { basename, join } from "node:path";
+import { basename, join, relative } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import type { Test } from "tap";
-import { bootCommand, cleanUpCommand, missingForBoxes } from "../../../agent/cli/dev/dev-box.ts";
+import { bootCommand, cleanUpCommand } from "../../../agent/cli/dev/dev-box.ts";
 import { messageOf } from "../../../agent/platform/trivet-error.ts";
 import { CONTAINERD_SOCKET } from "../../../agent/privileged/kubernetes-host/images.ts";
 import type { StatusResponse } from "../../../agent/services/format-status.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
+import { logPath } from "../../harness/logs.ts";
+import { CONDA_BIN, needPrograms } from "../../harness/programs.ts";
 import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
-import { BUNDLE } from "../../harness/agent-process.ts";
-import { needPrograms } from "../../harness/programs.ts";
 import { Customer } from "./customer.ts";
 import { writeBusyboxImage } from "./images.ts";
 
@@ -26,36 +27,8 @@ export const WAIT_MS = 240_000;
 const POLL_MS = 500;
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
 
-/** Why Kubernetes boxes cannot run here and what to do about it, or null if they can. Downloads the parts that Debian provides. */
-export async function kubernetesObstacle(): Promise<string | null> {
-  const bin = process.env["TRIVET_KUBERNETES_BIN"];
-  if (bin) process.env["PATH"] = `${bin}:${process.env["PATH"]}`;
-  const obstacle =
-    (await VirtualNetwork.obstacle()) ??
-    (await needPrograms({
-      ...{
-        containerd: "containerd",
-        runc: "runc",
-        catatonit: "catatonit",
-        iptables: "iptables",
-        curl: "curl",
-        arping: "iputils-arping",
-      },
-      ...{ busybox: "busybox-static", "/usr/lib/cni/bridge": "containernetworking-plugins" },
-    }));
-  return obstacle ?? (missingForBoxes().join(" ") || null);
-}
-
-/**
- * The value for tap's `skip`. These tests take minutes and both cores, so only `npm test -- kubernetes` runs them, and then they
- * must not be skipped.
- */
-export async function unlessAsked(): Promise<string | false> {
-  if (!process.env["TRIVET_TEST_KUBERNETES"]) return "npm test -- kubernetes runs it";
-  const obstacle = await kubernetesObstacle();
-  if (obstacle !== null) throw new Error(obstacle);
-  return false;
-}
+// A box looks for the Kubernetes programs on the PATH.
+process.env["PATH"] = `${CONDA_BIN}:${process.env["PATH"]}`;
 
 /** Polls `poll` until it resolves with something other than null or false. On a timeout, reports the last failure. */
 export async function eventually<T>(
@@ -84,6 +57,7 @@ export class Shop {
 
   /** Creates a box for each name. All boxes are off at first. */
   static async open(names: readonly string[]): Promise<Shop> {
+    needPrograms("kubelet", "coredns", "containerd", "runc", "catatonit", "iptables", "arping", "busybox");
     const directory = await mkdtemp(join(tmpdir(), "trivet-shop-"));
     const network = await VirtualNetwork.create(names.length + 1, "10.77.0");
     const customer = await Customer.open(network.hosts.at(-1) as VirtualHost, join(directory, "customer"));
@@ -106,12 +80,16 @@ export class Shop {
     );
   }
 
-  /** `TRIVET_KEEP=1` keeps the disks, with the logs of all programs. */
+  /** Removes the boxes, and saves the logs of their programs. */
   async close(): Promise<void> {
     await Promise.all(this.boxes.map((box) => box.cutPower()));
     this.customer.close();
     await this.network.remove();
-    if (!process.env["TRIVET_KEEP"]) await rm(this.directory, { recursive: true });
+    for (const { directory } of this.boxes) {
+      const [from, to] = [join(directory, "log"), logPath(relative(tmpdir(), directory))];
+      if (existsSync(from)) await cp(from, to, { recursive: true });
+    }
+    await rm(this.directory, { recursive: true });
   }
 }
 
@@ -308,6 +286,6 @@ const KUBECTL = ["kubectl", "--kubeconfig=/run/trivet-kubernetes/kubeconfig", "-
 /** Defines subtests that build on each other. After one fails, the rest are skipped. */
 export function stepsOf(t: Test): (name: string, body: (t: Test) => Promise<unknown>) => Promise<void> {
   return async (name, body) => {
-    if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
+    if (t.passing()) await t.test(name, body);
   };
 }

@@ -3,10 +3,10 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { CONTAINERD_SOCKET } from "../../../agent/privileged/kubernetes-host/images.ts";
-import { reaches } from "../../harness/time-goal.ts";
 import { projectPath } from "../../harness/project.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { writeBusyboxImage, writeNodeImage } from "./images.ts";
-import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf, statefulSetOf, WEB } from "./workloads.ts";
 
 const TILL = readFileSync(projectPath("examples/till.yaml"), "utf8");
@@ -80,7 +80,7 @@ async function nodeNames(box: Box): Promise<string> {
   return box.kubectl("get nodes -o jsonpath={.items[*].metadata.name}");
 }
 
-t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+t.test("three boxes with Kubernetes", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "Shop.3", "shop-2"]);
   t.teardown(() => shop.close());
   const [one, two, three, spare] = shop.boxes as [Box, Box, Box, Box];
@@ -111,7 +111,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     two.boot();
     three.boot();
     await one.untilHealthy(3);
-    reaches(t, READY_MS, performance.now() - startMs, "all nodes are ready");
+    reportTime(t, READY_MS, performance.now() - startMs, "all nodes are ready");
     for (const box of boxes)
       t.match(await box.trivet("kubectl", "get", "nodes"), /shop-1 +Ready.*\nshop-2 +Ready.*\nshop-3 +Ready/);
     t.equal(
@@ -296,7 +296,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const startMs = performance.now();
     await one.kubectl("rollout restart deployment/web");
     await one.kubectl("rollout status deployment/web");
-    reaches(t, 40_000, performance.now() - startMs, "a rollout, which has not waited for an old lease");
+    reportTime(t, 40_000, performance.now() - startMs, "a rollout, which has not waited for an old lease");
   });
 
   await step("a deleted Node comes back", async (t) => {
@@ -330,7 +330,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const startMs = performance.now();
     for (const box of boxes) box.boot();
     await one.untilHealthy(3);
-    reaches(t, READY_MS, performance.now() - startMs, "all nodes are ready");
+    reportTime(t, READY_MS, performance.now() - startMs, "all nodes are ready");
     await checkNetwork(t, two);
     t.equal(await eventually("the volume", () => two.kubectl("exec ledger-0 -- cat /data/note")), "kept");
     t.equal(await sales(two), '{"sales":1,"cents":250}');

@@ -3,12 +3,9 @@ import type { AgentStatus } from "../../../agent/core/membership/view/agent-stat
 import { checkKept } from "../../cluster/network/check-kept.ts";
 import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
 import { untilServed } from "../../cluster/network/until-served.ts";
-import { type PortFault, VirtualNetwork } from "./virtual-network.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { MOSQUITTO } from "../../harness/mosquitto.ts";
-import { needPrograms } from "../../harness/programs.ts";
 import { MQTT_PORT, startVirtualCluster, type VirtualCluster } from "./virtual-cluster.ts";
+import { type PortFault } from "./virtual-network.ts";
 
 const SIZE = 3;
 const SITES = 2;
@@ -33,15 +30,8 @@ type Part = (typeof BROKERS)[number] | (typeof AGENTS)[number];
 /** A paused target keeps its connections open, but sends nothing. */
 type Harm = "killed" | "paused";
 
-const SAMPLE: readonly (readonly [Harm, readonly Part[]])[] = [
-  ["killed", ["site 1", "leader's broker"]],
-  ["paused", ["site 1", "site 2"]],
-  ["paused", ["leader's broker", "follower 1's broker"]],
-  ["killed", ["leader", "site 2"]],
-];
-
 /** Each broker and each pair of brokers, plus each agent: alone, and together with a broker that the others could have used. */
-function everyCase(): typeof SAMPLE {
+function everyCase(): readonly (readonly [Harm, readonly Part[]])[] {
   const pairs = BROKERS.flatMap((one, nth) => BROKERS.slice(nth + 1).map((other) => [one, other] as const));
   const others: readonly (readonly Part[])[] = [
     ...AGENTS.flatMap((agent) => [[agent], [agent, "site 1"], [agent, "site 2"]] as const),
@@ -52,11 +42,8 @@ function everyCase(): typeof SAMPLE {
   return (["killed", "paused"] as const).flatMap((harm) => all.map((parts) => [harm, parts] as const));
 }
 
-const obstacle = (await VirtualNetwork.obstacle()) ?? (await needPrograms(MOSQUITTO));
-
 t.test(
   "three agents and two Mosquittos survive losing one or two brokers, with no election unless the leader itself is hit",
-  { skip: obstacle ?? false, timeout: IS_LONG ? 1_800_000 : 120_000 },
   async (t) => {
     const virtual = await startVirtualCluster(t, SIZE, TIMING, { siteBrokerCount: SITES });
     const { cluster } = virtual;
@@ -66,7 +53,7 @@ t.test(
     const workload = await RecordedClients.start(cluster, { perAgent: 2, seed: 1 });
     t.teardown(() => workload.stop());
 
-    for (const [harm, parts] of IS_LONG ? everyCase() : SAMPLE) {
+    for (const [harm, parts] of everyCase()) {
       const leader = await cluster.untilLed();
       const before = await leader.status();
       const cast = castOf(virtual, leader);
@@ -117,7 +104,7 @@ interface Hit {
 
 function castOf({ network, cluster }: VirtualCluster, leader: AgentProcess): Readonly<Record<Part, Hit>> {
   const at = (host: number, agent: AgentProcess | null = null): Hit => {
-    return { url: `mqtt://${network.hosts[host]?.address}:${MQTT_PORT}`, host, agent };
+    return { url: `mqtts://${network.hosts[host]?.address}:${MQTT_PORT}`, host, agent };
   };
   const leads = cluster.agents.indexOf(leader);
   const [one = 0, other = 0] = cluster.agents.map((_, nth) => nth).filter((nth) => nth !== leads);

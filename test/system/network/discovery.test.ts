@@ -2,17 +2,14 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { VirtualNetwork } from "./virtual-network.ts";
 import type { AgentPlace } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { HostClient } from "./host-client.ts";
-
-const obstacle = await VirtualNetwork.obstacle();
+import { VirtualNetwork } from "./virtual-network.ts";
 
 t.test(
   "agents discover each other on a network, but not an agent that listens only on loopback",
-  { skip: obstacle ?? false, timeout: 120_000 },
   async (t) => {
     const network = await VirtualNetwork.create(2);
     t.teardown(() => network.remove());

@@ -7,13 +7,12 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { t } from "tap";
 import type { NamedFinding } from "../../../agent/cli/doctor/checks.ts";
-import { VirtualNetwork } from "./virtual-network.ts";
-import { AgentProcess, BUNDLE } from "../../harness/agent-process.ts";
+import { AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { HostClient } from "./host-client.ts";
-
-const options = { skip: (await VirtualNetwork.obstacle()) ?? false, timeout: 120_000 };
+import { VirtualNetwork } from "./virtual-network.ts";
 
 /** Runs `trivet` with the command prefix `enter`. */
 async function trivet(enter: readonly string[], args: readonly string[], env: NodeJS.ProcessEnv = {}) {
@@ -33,7 +32,7 @@ async function doctor(enter: readonly string[], args: readonly string[], env?: N
   return { code, lines: findings.map(({ result, check, text }) => `${result} ${check}: ${text}`).join("\n") };
 }
 
-t.test("trivet doctor on two boxes", options, async (t) => {
+t.test("trivet doctor on two boxes", async (t) => {
   const network = await VirtualNetwork.create(2, "10.77.0");
   t.teardown(() => network.remove());
   const places = network.hosts.map((host) => new HostClient(host));
@@ -152,7 +151,7 @@ t.test("trivet doctor on two boxes", options, async (t) => {
   });
 });
 
-t.test("trivet doctor finds the service's settings, and its full and read-only disk", options, async (t) => {
+t.test("trivet doctor finds the service's settings, and its full and read-only disk", async (t) => {
   const script = `mount -t tmpfs -o ro,size=1m none /mnt; mount -t tmpfs none /etc; mkdir /etc/trivet /etc/default
 echo TRIVET_DATA=/mnt > /etc/default/trivet
 printf 'heartbeat-ms: soon\\nnaem: shop-1' > /etc/trivet/trivet.yaml

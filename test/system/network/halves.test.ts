@@ -2,12 +2,9 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
-import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";
-
-const obstacle = await VirtualNetwork.obstacle();
+import { bothWays } from "./virtual-network.ts";
 
 /** Over time, brokers are retried less often, and those of nodes outside the cluster are dropped. */
 const LONG_OUTAGE_MS = 150_000;
@@ -46,34 +43,26 @@ const untilHalved = (agents: readonly AgentProcess[]) =>
     ),
   );
 
-t.test(
-  "two halves that start during a partition find each other when it heals",
-  { skip: obstacle ?? false, timeout: 200_000 },
-  async (t) => {
-    const { network, first, others, heal } = await openHalves(t);
-    // Write `peers.json` here, because an agent may take five minutes to do so.
-    const statuses = await Promise.all(others.map((agent) => agent.status()));
-    const known = Object.fromEntries(statuses.map(({ node }) => [node.id, node.broker]));
-    await Promise.all([first, ...others].map((agent) => agent.kill()));
-    await Promise.all(
-      others.map(({ directory }) => writeFile(join(directory, "peers.json"), JSON.stringify(known))),
-    );
-    await network.setFaults({ cuts });
-    for (const agent of others) agent.start();
-    await untilHalved(others);
-    await heal();
-  },
-);
+t.test("two halves that start during a partition find each other when it heals", async (t) => {
+  const { network, first, others, heal } = await openHalves(t);
+  // Write `peers.json` here, because an agent may take five minutes to do so.
+  const statuses = await Promise.all(others.map((agent) => agent.status()));
+  const known = Object.fromEntries(statuses.map(({ node }) => [node.id, node.broker]));
+  await Promise.all([first, ...others].map((agent) => agent.kill()));
+  await Promise.all(
+    others.map(({ directory }) => writeFile(join(directory, "peers.json"), JSON.stringify(known))),
+  );
+  await network.setFaults({ cuts });
+  for (const agent of others) agent.start();
+  await untilHalved(others);
+  await heal();
+});
 
-t.test(
-  "two halves find each other after an outage of minutes",
-  { skip: obstacle ?? (IS_LONG ? false : "takes minutes"), timeout: 200_000 + LONG_OUTAGE_MS },
-  async (t) => {
-    const { network, first, others, heal } = await openHalves(t);
-    await network.setFaults({ cuts });
-    await first.kill();
-    await untilHalved(others);
-    await delay(LONG_OUTAGE_MS);
-    await heal();
-  },
-);
+t.test("two halves find each other after an outage of minutes", async (t) => {
+  const { network, first, others, heal } = await openHalves(t);
+  await network.setFaults({ cuts });
+  await first.kill();
+  await untilHalved(others);
+  await delay(LONG_OUTAGE_MS);
+  await heal();
+});

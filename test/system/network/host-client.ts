@@ -1,9 +1,9 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { fileURLToPath } from "node:url";
-import type { VirtualHost } from "./virtual-network.ts";
 import type { AgentPlace, PlaceAnswer, PlaceRequest } from "../../harness/agent-place.ts";
 import type { HostAnswer, HostRequest } from "./host-client-child.ts";
+import type { VirtualHost } from "./virtual-network.ts";
 
 const CHILD = fileURLToPath(new URL("./host-client-child.js", import.meta.url));
 

@@ -2,15 +2,14 @@ import { t } from "tap";
 import { checkKept } from "../../cluster/network/check-kept.ts";
 import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
 import { send } from "../../cluster/network/sql-client.ts";
-import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";
+import { bothWays } from "./virtual-network.ts";
 
 const SIZE = 5;
-/** `npm test -- network` runs more rounds. */
-const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
-const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
+const ROUNDS = parameter("ROUNDS", 5);
 const DEADLINE_MS = 30_000;
 /** Check-quorum runs once per election timeout, and two may pass before a check covers only the time after the cut. */
 const STEP_DOWN_ELECTIONS = 3;
@@ -19,11 +18,8 @@ const WRITES = 5;
 const WRITE = { kind: "write", statements: ["UPDATE lists SET entries = 'minority'"] } as const;
 const READ = { kind: "read", statements: ["SELECT * FROM kept"] } as const;
 
-const obstacle = await VirtualNetwork.obstacle();
-
 t.test(
   "a leader that is partitioned with one of its four followers steps down, and both report that there is no leader",
-  { skip: obstacle ?? false, timeout: 120_000 + 60_000 * ROUNDS },
   async (t) => {
     const { network, cluster } = await startVirtualCluster(t, SIZE);
     const { agents } = cluster;

@@ -1,15 +1,14 @@
 import { t } from "tap";
-import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { IS_LONG, reaches } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { MQTT_PORT, startVirtualCluster } from "./virtual-cluster.ts";
+import { bothWays } from "./virtual-network.ts";
 
-const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
+const ROUNDS = parameter("ROUNDS", 5);
 const BEAT = "INSERT INTO pulse VALUES (1)";
 
-const obstacle = await VirtualNetwork.obstacle();
-
-t.test("three quiescent agents", { skip: obstacle ?? false, timeout: 180_000 * ROUNDS }, async (t) => {
+t.test("three quiescent agents", async (t) => {
   const { network, cluster } = await startVirtualCluster(t, 3);
   const { agents } = cluster;
   await agents[0]?.execute(["CREATE TABLE pulse (beat INTEGER)"]);
@@ -34,7 +33,7 @@ t.test("three quiescent agents", { skip: obstacle ?? false, timeout: 180_000 * R
         "there is a new leader",
         ({ raft }) => raft.term > term && raft.leader !== null,
       );
-    reaches(t, 3_000, performance.now() - struckMs, `${how}: a new leader`);
+    reportTime(t, 3_000, performance.now() - struckMs, `${how}: a new leader`);
     const answers = await Promise.all(others.map((agent) => agent.execute([BEAT])));
     t.comment(`${how}: a write through each of the others after ${since()}`);
     for (const answer of answers)
@@ -49,7 +48,6 @@ t.test("three quiescent agents", { skip: obstacle ?? false, timeout: 180_000 * R
       network.setFaults({ cuts: agents.flatMap((_, nth) => bothWays(agents.indexOf(leader), nth)) }),
     );
     await network.setFaults({});
-    if (!IS_LONG) continue;
 
     // Heartbeat responses go through this broker, and nothing acknowledges them during quiescence.
     const { leader, term, others } = await untilResting();

@@ -2,9 +2,10 @@ import { randomBytes } from "node:crypto";
 import { t } from "tap";
 import { checkKept } from "../../cluster/network/check-kept.ts";
 import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
-import { bothWays, VirtualNetwork } from "./virtual-network.ts";
+import { SEED } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";
+import { bothWays } from "./virtual-network.ts";
 
 const LOG_RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 16 * 1024;
@@ -12,13 +13,9 @@ const LOSS_PERCENT = 8;
 /** Slow enough that the snapshot of about 700 KB takes seconds. Otherwise the transfer would finish before the test saw it. */
 const ARRIVING_KB_PER_SECOND = 150;
 const DEADLINE_MS = 60_000;
-const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
-
-const obstacle = await VirtualNetwork.obstacle();
 
 t.test(
   "a follower that is behind the compacted log gets a snapshot, even if its source is cut off during the transfer",
-  { skip: obstacle ?? false, timeout: 240_000 },
   async (t) => {
     const { network, cluster } = await startVirtualCluster(t, 3, ["--log-retain", String(LOG_RETAIN_BYTES)]);
     const { agents } = cluster;

@@ -1,10 +1,10 @@
 import type { Test } from "tap";
-import { VirtualNetwork } from "./virtual-network.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { DEFAULT_PORTS, TestCluster } from "../../harness/test-cluster.ts";
 import { HostClient } from "./host-client.ts";
+import { VirtualNetwork } from "./virtual-network.ts";
 
-export const MQTT_PORT = DEFAULT_PORTS.mqtt;
+export const MQTT_PORT = DEFAULT_PORTS.mqtts;
 
 /** One agent per host, in the order of the hosts. */
 export interface VirtualCluster {

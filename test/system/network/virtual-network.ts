@@ -2,7 +2,7 @@ import { execFile, execFileSync, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { promisify } from "node:util";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { needPrograms, needRoot } from "../../harness/programs.ts";
 
 const run = promisify(execFile);
 
@@ -72,26 +72,10 @@ export class VirtualNetwork {
     if (process.listenerCount(signal) === 0) process.kill(process.pid, signal);
   };
 
-  /** Explains why no virtual network can be created here, and what to do about it. Null if one can. */
-  static async obstacle(): Promise<string | null> {
-    if (process.platform !== "linux" || process.getuid?.() !== 0)
-      return "network namespaces need root on Linux";
-    const missing = await needPrograms({
-      ip: "iproute2",
-      nft: "nftables",
-      setpriv: "util-linux",
-      sysctl: "procps",
-    });
-    if (missing !== null) return missing;
-    await sweep();
-    const probe = nameOf("probe");
-    const { status } = spawnSync("ip", ["netns", "add", probe]);
-    spawnSync("ip", ["netns", "delete", probe]);
-    return status === 0 ? null : "this system does not allow creating network namespaces";
-  }
-
   /** `subnet` is the first three octets of all addresses. */
   static async create(size: number, subnet = "127.77.0"): Promise<VirtualNetwork> {
+    needRoot();
+    needPrograms("ip", "nft", "setpriv", "sysctl");
     await sweep();
     const network = new VirtualNetwork(size, subnet);
     try {

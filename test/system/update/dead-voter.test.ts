@@ -1,20 +1,16 @@
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { HEAD_OFFICE, HeadOffice } from "../../cluster/update/head-office.ts";
-import { DEADLINE_MS, LocalSite } from "../../cluster/update/local-site.ts";
+import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { LocalSite, WAIT_MS } from "../../cluster/update/local-site.ts";
 import { operate } from "../../harness/key-cluster.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
-import { needPrograms } from "../../harness/programs.ts";
 import { until } from "../../harness/until.ts";
 
-const skip = IS_LONG ? ((await needPrograms(HEAD_OFFICE)) ?? false) : "npm test -- updates runs it";
-
-t.test("an update waits for a dead voter until it is replaced", { skip, timeout: 900_000 }, async (t) => {
+t.test("an update waits for a dead voter until it is replaced", async (t) => {
   const office = await HeadOffice.open(t);
   const site = await LocalSite.start(t, office, 4, []);
   const leader = await site.cluster.untilLed();
   await operate(leader, "fleet", "join", await office.enrol("0421"));
-  const members = await until("three boxes vote", DEADLINE_MS, async () => {
+  const members = await until("three boxes vote", WAIT_MS, async () => {
     const { members } = await leader.status();
     return members.map(({ role }) => role).join() === "voter,voter,voter,learner" ? members : null;
   });

@@ -1,16 +1,12 @@
 import { execFileSync } from "node:child_process";
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { HEAD_OFFICE, HeadOffice } from "../../cluster/update/head-office.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { makePackage } from "../../harness/bundle.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually } from "../kubernetes/shop.ts";
-import { agentPackage, shortenVerify } from "./packages.ts";
+import { shortenVerify } from "./packages.ts";
 import { SystemdSite, sh } from "./systemd-site.ts";
-
-const skip = process.env["TRIVET_HOSTS"]
-  ? ((await DebianHosts.obstacle("trixie")) ?? (await needPrograms(HEAD_OFFICE)) ?? false)
-  : "npm test -- updates runs it";
 
 const RUNS = "ExecStart=/bin/sleep infinity";
 const START =
@@ -23,14 +19,14 @@ printf '#!/bin/sh\\n%s\\n' "$4" > tree/DEBIAN/postinst
 chmod 755 tree/DEBIAN/postinst
 dpkg-deb --build --root-owner-group tree $1_$2_all.deb`;
 
-t.test("a box updates the operator's own programs", { skip, timeout: 1_800_000 }, async (t) => {
+t.test("a box updates the operator's own programs", async (t) => {
   const machines = await DebianHosts.boot(2, "trixie");
   t.teardown(() => machines.end());
   const [desk, host] = machines.hosts as [DebianHost, DebianHost];
   const office = await HeadOffice.open(t, desk.place);
   const site = new SystemdSite("0001", [host]);
   t.teardown(() => site.end());
-  await site.install(office, [agentPackage()]);
+  await site.install(office, [makePackage("deb")]);
   await sh(host, shortenVerify(5, 10));
   const pack = (name: string, version: string, service: string, postinst = START): string => {
     execFileSync("sh", ["-ec", PACKAGE, "sh", name, version, service, postinst], { cwd: office.directory });

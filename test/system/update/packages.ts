@@ -1,6 +1,6 @@
 import { execFileSync } from "node:child_process";
-import { readdirSync, readFileSync } from "node:fs";
-import { join } from "node:path";
+import { readFileSync } from "node:fs";
+import { makePackage } from "../../harness/bundle.ts";
 import { projectPath } from "../../harness/project.ts";
 
 const { version: VERSION } = JSON.parse(readFileSync(projectPath("package.json"), "utf8"));
@@ -11,13 +11,6 @@ export function shortenVerify(steadyS: number, deadlineS: number): string {
     install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/verify/90-agent`;
 }
 
-/** The package that `npm run deb` has built. */
-export function agentPackage(): string {
-  const name = readdirSync(projectPath("dist")).find((each) => /^trivet_.*\.deb$/.test(each));
-  if (name === undefined) throw new Error("npm run deb makes the package");
-  return join(projectPath("dist"), name);
-}
-
 /** Writes the agent's package under another version into `directory`, and returns its file name. `edit` runs in `/usr/lib/trivet`. */
 export function repackAgent(directory: string, version: string, edit = ""): string {
   const name = `trivet_${version}_all.deb`;
@@ -25,6 +18,6 @@ export function repackAgent(directory: string, version: string, edit = ""): stri
     sed -i 's/^Version: .*/Version: ${version}/' tree/DEBIAN/control
     (cd tree/usr/lib/trivet; sed -i 's/"${VERSION}"/"${version}"/' *.mjs; ${edit})
     dpkg-deb -Zgzip --build --root-owner-group tree ${name}`;
-  execFileSync("sh", ["-ec", script, "sh", agentPackage()], { cwd: directory });
+  execFileSync("sh", ["-ec", script, "sh", makePackage("deb")], { cwd: directory });
   return name;
 }

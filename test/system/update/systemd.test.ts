@@ -1,16 +1,12 @@
 import { readdir } from "node:fs/promises";
 import { t } from "tap";
 import type { StatusResponse } from "../../../agent/services/format-status.ts";
-import { HEAD_OFFICE, HeadOffice } from "../../cluster/update/head-office.ts";
-import { needPrograms } from "../../harness/programs.ts";
+import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { makePackage } from "../../harness/bundle.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
-import { agentPackage, repackAgent, shortenVerify } from "./packages.ts";
+import { repackAgent, shortenVerify } from "./packages.ts";
 import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
-
-const skip = process.env["TRIVET_HOSTS"]
-  ? ((await DebianHosts.obstacle("trixie")) ?? (await needPrograms(HEAD_OFFICE)) ?? false)
-  : "npm test -- updates runs it";
 
 const KEYS = ["--key", "fleet.key", "--artifact-key", "shop.key"];
 const PILOT = ["--pilots", "0001", "--steps", "100", "--soak", "2s"];
@@ -47,7 +43,7 @@ function untilPaused(hosts: readonly DebianHost[], phase: string): Promise<Debia
   return eventually(`an installer is in ${phase}`, poll, WAIT_MS, 300);
 }
 
-t.test("a fleet of three sites updates its agents", { skip, timeout: 3_600_000 }, async (t) => {
+t.test("a fleet of three sites updates its agents", async (t) => {
   const machines = await DebianHosts.boot(8, "trixie");
   t.teardown(() => machines.end());
   const [desk, ...hosts] = machines.hosts;
@@ -82,7 +78,7 @@ t.test("a fleet of three sites updates its agents", { skip, timeout: 3_600_000 }
   const untilHighlyAvailable = () =>
     pilot.untilAll("three vote", ({ cluster }) => cluster.failuresTolerated === 1);
 
-  for (const site of sites) await site.install(office, [agentPackage()]);
+  for (const site of sites) await site.install(office, [makePackage("deb")]);
   await untilHighlyAvailable();
   for (const site of sites) await site.startSelling();
 

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import t from "tap";
 import type { ListenerKind } from "../../../agent/core/api/http/api-request.ts";
 import { createRequestGuard } from "../../../agent/core/api/http/authorizer.ts";
@@ -10,6 +9,7 @@ import { Budget } from "../../../agent/platform/budget.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { parseJson } from "../../../agent/platform/json/parse-json.ts";
 import { type JsonValue, writeJson } from "../../../agent/platform/json/write-json.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 const DEEP = 16;
 

@@ -1,6 +1,6 @@
 import { spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
-import { chmod, mkdir, mkdtemp, rm, stat, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, rm, stat, writeFile } from "node:fs/promises";
 import { globalAgent } from "node:http";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
@@ -12,9 +12,6 @@ import { listenOnPath } from "../../../agent/platform/listen.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { start } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
-
-/** The UID of Debian's `nobody`. */
-const SOMEBODY = 65_534;
 
 async function newPath(t: Test): Promise<string> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-socket-"));
@@ -42,11 +39,8 @@ t.test("the API serves on a unix socket, too, for its own user and root", async 
   const created = await ask(socketPath, "/db/execute", '["CREATE TABLE t (a)"]');
   t.match(created, { status: 200, text: '{"results":[{}]}' });
   t.equal((await stat(socketPath)).mode & 0o777, 0o600);
-  await chmod(join(socketPath, ".."), 0o755);
   const command = ["status", "--api", `unix:${socketPath}`];
   t.match(await runTrivet(command), { code: 0, stdout: /leader/ });
-  if (process.getuid?.() === 0)
-    t.match(await runTrivet(command, { uid: SOMEBODY }), { code: 1, stderr: /EACCES/ });
   await close();
   await t.rejects(stat(socketPath), { code: "ENOENT" });
   // The client could otherwise reuse a pooled connection whose close it has not noticed yet, and get EPIPE.

@@ -2,7 +2,7 @@ import t from "tap";
 import type { PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import { reaches } from "../../harness/time-goal.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { until } from "../../harness/until.ts";
 import {
   Cable,
@@ -52,7 +52,7 @@ t.test("a node killed with SIGKILL", async (t) => {
       await rejected;
       stop();
       t.strictSame(kinds, ["suspect f", "down f"]);
-      reaches(t, 500, downMs - killedMs, "SIGKILL to down");
+      reportTime(t, 500, downMs - killedMs, "SIGKILL to down");
       t.comment(
         `SIGKILL to suspect ${(suspectedMs - killedMs).toFixed(1)} ms, to down ${(downMs - killedMs).toFixed(1)} ms`,
       );

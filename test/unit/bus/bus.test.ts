@@ -7,6 +7,7 @@ import { ENVELOPE } from "../../../agent/core/bus/envelope.ts";
 import { BATCH, REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import {
   Cable,
   CLUSTER,
@@ -79,7 +80,7 @@ t.test("three nodes with one seed", async (t) => {
     const startMs = performance.now();
     const request = a.request(nodeIdOf("b"), "slow", Buffer.alloc(0), { timeoutMs: 100 });
     await t.rejects(request, { code: "request-timeout" });
-    t.ok((await notified) - startMs < 5_000);
+    reportTime(t, 5_000, (await notified) - startMs, "the handler is notified");
   });
 
   await t.test("request() ends when its signal aborts", async (t) => {

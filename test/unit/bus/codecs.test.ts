@@ -1,5 +1,4 @@
 import { isDeepStrictEqual } from "node:util";
-import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
 import { ReplayGuard, ReplayWindow } from "../../../agent/core/bus/datagrams/replay-window.ts";
@@ -14,6 +13,7 @@ import { parseBrokerUrl } from "../../../agent/core/bus/open-broker-client.ts";
 import { EPOCHS, PRESENCE, withSeenAddress } from "../../../agent/core/bus/presence.ts";
 import { REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { parseNodeTopic } from "../../../agent/core/bus/topics.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const count = fc.maxSafeNat();

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import t from "tap";
 import type { Bus } from "../../../agent/core/bus/bus.ts";
 import {
@@ -14,6 +13,7 @@ import { PRESENCE, type PresenceMessage } from "../../../agent/core/bus/presence
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../../agent/platform/identity-key.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
+import { fc } from "../../harness/fast-check.ts";
 import {
   Cable,
   CLUSTER,

@@ -36,7 +36,7 @@ function hearEachOther(a: Bus, b: Bus): Promise<true> {
   );
 }
 
-t.test("a node that another agent has impersonated is heard again", { timeout: 60_000 }, async (t) => {
+t.test("a node that another agent has impersonated is heard again", async (t) => {
   const kept: number[] = [];
   const a = await openBus("a", {
     keepEpoch: async (epoch) => {

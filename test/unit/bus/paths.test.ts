@@ -13,9 +13,9 @@ import {
 } from "../../../agent/core/bus/datagrams/paths.ts";
 import { ENVELOPE } from "../../../agent/core/bus/envelope.ts";
 import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { reaches } from "../../harness/time-goal.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import {
   Cable,
   CLUSTER,
@@ -371,7 +371,7 @@ t.test("a connection that stays open and carries nothing", async (t) => {
           ),
         );
         const worst = [heard.follower, heard.leader].map((times) => Math.max(...gaps(times)));
-        reaches(t, 2 * ELECTION_MS, Math.max(...worst), "longest silence");
+        reportTime(t, 2 * ELECTION_MS, Math.max(...worst), "longest silence");
         t.ok(
           a.links().every(({ up }) => up),
           "MQTT has not noticed anything yet",

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import t from "tap";
 import { newBusCounters } from "../../../agent/core/bus/bus-counters.ts";
 import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
@@ -12,6 +11,7 @@ import { OWN_CONNECTION, type PresenceMessage } from "../../../agent/core/bus/pr
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { Backoff } from "../../../agent/platform/async/retry.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testContext, testScope } from "../../harness/test-scope.ts";
 import { cipherOf, nodeIdOf, presenceMessageOf, presenceOf } from "./bus-fixture.ts";

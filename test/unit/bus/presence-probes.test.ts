@@ -8,6 +8,7 @@ import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import {
   CLUSTER,
   cipherOf,
@@ -58,7 +59,7 @@ t.test("nodes whose presence a site broker retains", async (t) => {
     const isUp = nextPeerEvent(a, ({ kind, nodeId }) => kind === "up" && nodeId === idOfB);
     a.announce(presenceOf("a", null));
     await isUp;
-    t.ok(performance.now() - startMs < 5_000);
+    reportTime(t, 5_000, performance.now() - startMs, "the peer is up");
     b.handle("echo", (_from, body) => body);
     t.strictSame(
       Buffer.from(await a.request(idOfB, "echo", Buffer.from("x"), { timeoutMs: 5_000 })),

@@ -1,8 +1,8 @@
-import fc from "fast-check";
 import t from "tap";
 import { completeNames } from "../../../agent/cli/sql/sql-prompt.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { drawTable, printable } from "../../../agent/platform/text-table.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 t.test("splitStatements() ends statements where SQLite does", async (t) => {
   const cases: readonly (readonly [string, readonly string[], string])[] = [

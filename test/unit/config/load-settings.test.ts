@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import t from "tap";
 import { parseClusterKey } from "../../../agent/cli/agent-settings.ts";
 import { ConfigError, nearestWord } from "../../../agent/core/config/config-error.ts";
@@ -6,6 +5,7 @@ import { parseDuration } from "../../../agent/core/config/duration.ts";
 import { loadSettings, type SettingsInput } from "../../../agent/core/config/load-settings.ts";
 import { formatHostPort, isLoopbackHost, parseHostPort } from "../../../agent/core/config/setting-kind.ts";
 import { SETTINGS, type Setting, type Settings, variableOf } from "../../../agent/core/config/settings.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 function load(input: Partial<SettingsInput> & { readonly yaml?: string }): Settings {
   const { yaml, ...rest } = input;

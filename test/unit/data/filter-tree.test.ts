@@ -1,7 +1,7 @@
-import fc from "fast-check";
 import { t } from "tap";
 import { isTopicFilter, matchesTopic } from "../../../agent/core/replica/topic-filter.ts";
 import { FilterTree } from "../../../agent/services/devices/filter-tree.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 const pathOf = (...levels: readonly string[]) =>
   fc.array(fc.constantFrom(...levels), { minLength: 1, maxLength: 4 }).map((each) => each.join("/"));

@@ -1,6 +1,5 @@
 import type { networkInterfaces } from "node:os";
 import { encode } from "dns-packet";
-import fc from "fast-check";
 import t from "tap";
 import {
   type Announcement,
@@ -10,6 +9,7 @@ import {
 } from "../../../agent/core/discovery/announcement.ts";
 import { listBrokers, recordBroker } from "../../../agent/core/discovery/mdns.ts";
 import { type ServedNetwork, servedNetworks } from "../../../agent/core/discovery/served-networks.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 

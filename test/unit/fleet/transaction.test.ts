@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import { t } from "tap";
 import {
   ATTEMPTS_MAX,
@@ -10,6 +9,7 @@ import {
   type Step,
   type Transaction,
 } from "../../../agent/services/update/transaction.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { BY_ROOT, MANIFEST } from "./sample-release.ts";
 
 const DONE: Outcome = { kind: "done", needsReboot: false };

@@ -36,7 +36,7 @@ import {
 import type { BoxState } from "../../../agent/services/kubernetes/report.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
-/** Tests the agent's decisions about Kubernetes without running it. `npm test -- kubernetes` tests the real thing. */
+/** Tests the agent's decisions about Kubernetes without running it. `npm test -- system/kubernetes` tests the real thing. */
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
 const newSecret = (): string => deriveSecret(randomBytes(32));

@@ -1,5 +1,5 @@
-import fc from "fast-check";
 import { type Test, t } from "tap";
+import { fc } from "../../harness/fast-check.ts";
 import {
   APPEND_LIST,
   type AppendListInput,

@@ -1,7 +1,7 @@
-import fc from "fast-check";
 import t from "tap";
 import { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import type { ConfigurationEntry, Entry } from "../../../agent/core/raft/types.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import {
   command,

@@ -53,7 +53,7 @@ class Confirming {
 }
 
 function testConfirming(name: string, play: (t: Test, confirming: Confirming) => Promise<void>): void {
-  t.test(name, { timeout: 60_000 }, async (t) => {
+  t.test(name, async (t) => {
     const members = await MemberSet.open();
     t.teardown(() => members.end());
     const confirming = new Confirming(members);

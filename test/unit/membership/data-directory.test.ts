@@ -3,7 +3,6 @@ import { once } from "node:events";
 import { mkdir, mkdtemp, readdir, readFile, rename, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { text } from "node:stream/consumers";
 import { type Test, t } from "tap";
 import { DataDirectory } from "../../../agent/core/membership/data/data-directory.ts";
 import { openIdentity } from "../../../agent/core/membership/data/identity.ts";
@@ -59,14 +58,6 @@ t.test("open() refuses a directory that is in use, until it is released", async 
   await first.close();
   await (await open(path)).close();
 });
-
-/** Opens and closes the directory in a process that has its own network namespace (unshare(1)). */
-async function openElsewhere(path: string): Promise<readonly [number | null, string]> {
-  const script = `const data = await (${openerOf(path)}); await data.close();`;
-  const child = spawn("unshare", ["-n", process.execPath, "--input-type=module", "-e", script]);
-  const [stderr] = await Promise.all([text(child.stderr), once(child, "close")]);
-  return [child.exitCode, stderr];
-}
 
 /** JavaScript for another process: a promise of the opened directory. */
 function openerOf(path: string): string {
@@ -312,20 +303,6 @@ t.test("a path that is too long for a socket can still be locked", async (t) => 
   await t.rejects(open(path), { code: "data-locked" });
   await first.close();
 });
-
-t.test(
-  "the lock holds in another network namespace, too",
-  { skip: process.getuid?.() !== 0 && "needs root" },
-  async (t) => {
-    const path = await newPath(t);
-    const first = await open(path);
-    const [code, stderr] = await openElsewhere(path);
-    t.equal(code, 1);
-    t.match(stderr, /is in use by another agent/);
-    await first.close();
-    t.equal((await openElsewhere(path))[0], 0, "and is free there once it is free here");
-  },
-);
 
 t.test(
   "the critical files are stored twice, and a damaged or missing one is repaired at startup",

@@ -52,123 +52,119 @@ function announce(bus: Bus, leader: string | null, clusterId = "one", term = 2):
   bus.announce({ ...known, name: "n", memberId: null, raft });
 }
 
-t.test(
-  "a damaged node waits until the leader confirms, then becomes a learner",
-  { timeout: 30_000 },
-  async (t) => {
-    const leader = await openBus(t, A);
-    const node = await openBus(t, C, [leader]);
-    announce(node, null);
-    let members: PresentMembers = { voters: [a, b, c], outgoing: [], learners: [] };
-    const active = new Set([c]);
-    let leadsInTerm: number | null = null;
-    let quorum: TrivetError | null = new TrivetError("timeout", "no quorum");
-    const asked: Members[] = [];
-    let pending: TrivetError | null = null;
-    let isTooOld = true;
-    const admitted: string[] = [];
-    const asking = { clusterId: "one", leadsIn: (term: number) => term === leadsInTerm };
-    handleRejoinRequests(leader, {
-      ...asking,
-      confirmQuorum: async (withoutNode) => {
-        t.equal(withoutNode, C, "the requesting node does not count");
-        if (quorum !== null) throw quorum;
-      },
+t.test("a damaged node waits until the leader confirms, then becomes a learner", async (t) => {
+  const leader = await openBus(t, A);
+  const node = await openBus(t, C, [leader]);
+  announce(node, null);
+  let members: PresentMembers = { voters: [a, b, c], outgoing: [], learners: [] };
+  const active = new Set([c]);
+  let leadsInTerm: number | null = null;
+  let quorum: TrivetError | null = new TrivetError("timeout", "no quorum");
+  const asked: Members[] = [];
+  let pending: TrivetError | null = null;
+  let isTooOld = true;
+  const admitted: string[] = [];
+  const asking = { clusterId: "one", leadsIn: (term: number) => term === leadsInTerm };
+  handleRejoinRequests(leader, {
+    ...asking,
+    confirmQuorum: async (withoutNode) => {
+      t.equal(withoutNode, C, "the requesting node does not count");
+      if (quorum !== null) throw quorum;
+    },
+  });
+  handleJoinRequests(leader, {
+    ...asking,
+    members: () => members,
+    isActive: (member) => active.has(member),
+    isRetired: (member) => member === c3,
+    isTooOld: () => isTooOld,
+    changeMembers: async (target) => {
+      if (pending !== null) throw pending;
+      asked.push(target);
+      members = { ...target, outgoing: [] };
+    },
+    admit: async (nodeId) => {
+      admitted.push(nodeId);
+    },
+  });
+  const stop = new AbortController();
+  const reasons: string[] = [];
+  const waitFor = (pattern: RegExp): Promise<void> =>
+    new Promise((resolve) => {
+      const check = (): void => {
+        if (reasons.some((reason) => pattern.test(reason))) resolve();
+        else onReason = check;
+      };
+      check();
     });
-    handleJoinRequests(leader, {
-      ...asking,
-      members: () => members,
-      isActive: (member) => active.has(member),
-      isRetired: (member) => member === c3,
-      isTooOld: () => isTooOld,
-      changeMembers: async (target) => {
-        if (pending !== null) throw pending;
-        asked.push(target);
-        members = { ...target, outgoing: [] };
-      },
-      admit: async (nodeId) => {
-        admitted.push(nodeId);
-      },
-    });
-    const stop = new AbortController();
-    const reasons: string[] = [];
-    const waitFor = (pattern: RegExp): Promise<void> =>
-      new Promise((resolve) => {
-        const check = (): void => {
-          if (reasons.some((reason) => pattern.test(reason))) resolve();
-          else onReason = check;
-        };
-        check();
-      });
-    let onReason = (): void => undefined;
-    const options: DamagedRequester = {
-      bus: node,
-      nodeId: C,
-      clusterId: "one",
-      clock: systemClock,
-      signal: stop.signal,
-      onWait: (reason) => {
-        reasons.push(reason);
-        onReason();
-      },
-    };
-    let isExpendable = false;
-    const expendable = untilExpendable(options, c).then(() => {
-      isExpendable = true;
-    });
-    await waitFor(/no leader is reachable/);
-    announce(leader, A, "one", 1);
-    await waitFor(/is not the leader/);
-    leadsInTerm = 2;
-    reasons.length = 0;
-    await waitFor(/is not the leader/);
-    t.notOk(isExpendable, "the request was for its earlier leadership");
-    announce(leader, A);
-    await waitFor(/no quorum/);
-    t.notOk(isExpendable, "without a quorum of others it may be the last copy");
-    quorum = null;
-    await expendable;
-    t.strictSame(asked, [], "the request has changed nothing");
+  let onReason = (): void => undefined;
+  const options: DamagedRequester = {
+    bus: node,
+    nodeId: C,
+    clusterId: "one",
+    clock: systemClock,
+    signal: stop.signal,
+    onWait: (reason) => {
+      reasons.push(reason);
+      onReason();
+    },
+  };
+  let isExpendable = false;
+  const expendable = untilExpendable(options, c).then(() => {
+    isExpendable = true;
+  });
+  await waitFor(/no leader is reachable/);
+  announce(leader, A, "one", 1);
+  await waitFor(/is not the leader/);
+  leadsInTerm = 2;
+  reasons.length = 0;
+  await waitFor(/is not the leader/);
+  t.notOk(isExpendable, "the request was for its earlier leadership");
+  announce(leader, A);
+  await waitFor(/no quorum/);
+  t.notOk(isExpendable, "without a quorum of others it may be the last copy");
+  quorum = null;
+  await expendable;
+  t.strictSame(asked, [], "the request has changed nothing");
 
-    const join = (memberId: string, clusterId = "one"): Promise<Joining> =>
-      requestJoin({ ...options, clusterId }, memberId);
-    const bus = {
-      peers: () => node.peers(),
-      request: node.request.bind(node),
-      duplicate: { name: "copy", address: null },
-    };
-    const refused = { kind: "refused", reason: /another agent has this node's identity key/ };
-    t.match(await requestJoin({ ...options, bus }, c2), refused, "the live node may be the real member");
-    t.match(await join(c2), { kind: "refused", reason: /still an active member/ });
-    t.strictSame(asked, [], "a node with a copy of the key cannot evict a live member");
-    active.clear();
-    t.match(await join(c2), { kind: "refused", reason: /too old/ });
-    isTooOld = false;
-    t.strictSame(await join(c2), { kind: "returned" });
-    t.strictSame(asked, [{ voters: [a, b, c], learners: [c2] }]);
-    // An uncommitted change may be rolled back, and then nothing would make the node a member.
-    pending = new TrivetError("change-pending", "not committed");
-    t.match(await join(c2), { kind: "refused", reason: /not committed/ });
-    pending = null;
-    t.strictSame(await join(c2), { kind: "returned" });
-    t.strictSame(asked[1], asked[0], "repeating the request changes nothing");
-    t.strictSame(await join(c3), { kind: "retired" }, "a removed member cannot return under its old ID");
+  const join = (memberId: string, clusterId = "one"): Promise<Joining> =>
+    requestJoin({ ...options, clusterId }, memberId);
+  const bus = {
+    peers: () => node.peers(),
+    request: node.request.bind(node),
+    duplicate: { name: "copy", address: null },
+  };
+  const refused = { kind: "refused", reason: /another agent has this node's identity key/ };
+  t.match(await requestJoin({ ...options, bus }, c2), refused, "the live node may be the real member");
+  t.match(await join(c2), { kind: "refused", reason: /still an active member/ });
+  t.strictSame(asked, [], "a node with a copy of the key cannot evict a live member");
+  active.clear();
+  t.match(await join(c2), { kind: "refused", reason: /too old/ });
+  isTooOld = false;
+  t.strictSame(await join(c2), { kind: "returned" });
+  t.strictSame(asked, [{ voters: [a, b, c], learners: [c2] }]);
+  // An uncommitted change may be rolled back, and then nothing would make the node a member.
+  pending = new TrivetError("change-pending", "not committed");
+  t.match(await join(c2), { kind: "refused", reason: /not committed/ });
+  pending = null;
+  t.strictSame(await join(c2), { kind: "returned" });
+  t.strictSame(asked[1], asked[0], "repeating the request changes nothing");
+  t.strictSame(await join(c3), { kind: "retired" }, "a removed member cannot return under its old ID");
 
-    t.match(await join(b), { kind: "refused", reason: /on behalf of another node/ });
-    announce(leader, A, "two");
-    await until("the leader announces the other cluster", 10_000, async () =>
-      node.peers().get(A)?.presence?.clusterId === "two" ? true : null,
-    );
-    t.match(await join(c2, "two"), { kind: "refused", reason: /different cluster/ });
-    t.equal(asked.length, 2);
+  t.match(await join(b), { kind: "refused", reason: /on behalf of another node/ });
+  announce(leader, A, "two");
+  await until("the leader announces the other cluster", 10_000, async () =>
+    node.peers().get(A)?.presence?.clusterId === "two" ? true : null,
+  );
+  t.match(await join(c2, "two"), { kind: "refused", reason: /different cluster/ });
+  t.equal(asked.length, 2);
 
-    announce(leader, A, "one");
-    members = { voters: [a, b], outgoing: [], learners: [] };
-    await untilExpendable(options, c);
-    t.strictSame(await join(c2), { kind: "joined" });
-    t.strictSame(admitted, [C], "a node that the cluster does not know is a new one");
-  },
-);
+  announce(leader, A, "one");
+  members = { voters: [a, b], outgoing: [], learners: [] };
+  await untilExpendable(options, c);
+  t.strictSame(await join(c2), { kind: "joined" });
+  t.strictSame(admitted, [C], "a node that the cluster does not know is a new one");
+});
 
 t.test("announcedLeaders() only considers nodes that are up and in the cluster", async (t) => {
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {

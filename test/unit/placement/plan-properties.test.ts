@@ -1,11 +1,11 @@
-import fc from "fast-check";
 import t from "tap";
 import type { PlacementPolicy } from "../../../agent/core/placement/plan/plan-types.ts";
+import { fc } from "../../harness/fast-check.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { checkStep, crowding, isVoluntary } from "./plan-rules.ts";
 import { nameOf, PlanWorld } from "./plan-world.ts";
 
-/** `npm test -- planner` runs a hundred thousand. */
-const RUNS = Number(process.env["TRIVET_PLANNER_RUNS"] ?? 2_000);
+const RUNS = parameter("RUNS", 2_000);
 
 /** Short delays, so that a cluster becomes stable within a few hundred ticks. */
 const FAST = { graceMs: 2_000, shrinkMs: 8_000, swapAfterMs: 5_000 };
@@ -34,8 +34,6 @@ const ticks = fc.constantFrom(1_000, 5_000, 5_000, 5_000, 5_000);
 const policies = fc.record({
   voters: fc.constantFrom<PlacementPolicy["voters"][]>("auto", "auto", 1, 3, 5, 7),
 });
-
-t.setTimeout(3_600_000);
 
 t.test(
   "plan() on random clusters keeps the quorum, spreads the voters, and reaches the desired state",

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import { t } from "tap";
 import { type Measures, NOTHING_MEASURED } from "../../../agent/core/placement/measure/measures.ts";
 import {
@@ -14,6 +13,7 @@ import {
   parseScoreNote,
   voteObstacles,
 } from "../../../agent/core/placement/score-note.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 const HOUR_MS = 3_600_000;
 const DAY_MS = 24 * HOUR_MS;

@@ -4,7 +4,6 @@ import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
-import fc from "fast-check";
 import { t } from "tap";
 import { LostLinks } from "../../../agent/core/placement/measure/meter.ts";
 import {
@@ -18,6 +17,7 @@ import {
 import { PresenceHistory } from "../../../agent/core/placement/plan/roster.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 

@@ -1,5 +1,4 @@
 import { isDeepStrictEqual } from "node:util";
-import fc from "fast-check";
 import { t } from "tap";
 import {
   bool,
@@ -25,6 +24,7 @@ import {
   withFormat,
 } from "../../../agent/platform/codec.ts";
 import { checksummedJson } from "../../../agent/platform/files/atomic-file.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 
 /** A codec, and a generator of valid values for it. */

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import { t } from "tap";
 import {
   bool,
@@ -10,6 +9,7 @@ import {
   repeated,
   text,
 } from "../../../agent/platform/protobuf.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 interface Tree {
   readonly name: string;

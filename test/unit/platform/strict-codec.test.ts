@@ -1,6 +1,6 @@
-import fc from "fast-check";
 import t from "tap";
 import { bytes, checked, list, nullable, strict, struct, text, uint } from "../../../agent/platform/codec.ts";
+import { fc } from "../../harness/fast-check.ts";
 
 const MESSAGE = strict(struct({ id: uint, name: text, data: nullable(bytes), more: list(uint) }));
 const ANYTHING = strict(checked<unknown>("anything", () => true));

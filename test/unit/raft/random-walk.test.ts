@@ -1,20 +1,23 @@
 import t from "tap";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { walk } from "./walk.ts";
 
-/** RAFT_SEED=n replays one seed and prints its trace. RAFT_SEEDS=n sets the number of seeds. */
-const SEED = process.env["RAFT_SEED"];
-const SEEDS = Number(process.env["RAFT_SEEDS"] ?? 300);
+/** With `TEST_SEEDS=1`, the test prints the whole trace. */
+const SEEDS = parameter("SEEDS", 300);
 const TRACE_LINES = 60;
 
 t.test("stays safe through a random walk of faults, and recovers afterwards", async (t) => {
-  const seeds = SEED === undefined ? Array.from({ length: SEEDS }, (_, seed) => seed) : [Number(SEED)];
+  const seeds = Array.from({ length: SEEDS }, (_, nth) => SEED + nth);
   const results = seeds.map((seed) => {
     try {
-      return walk(seed, SEED === undefined ? undefined : (line) => console.error(line));
+      return walk(seed, SEEDS > 1 ? undefined : (line) => console.error(line));
     } catch (error) {
-      throw new Error(`seed ${seed} (replay it with RAFT_SEED=${seed}), ending with\n${traceOf(seed)}`, {
-        cause: error,
-      });
+      throw new Error(
+        `seed ${seed} (replay it with TEST_SEEDS=1 TEST_SEED=${seed}), ending with\n${traceOf(seed)}`,
+        {
+          cause: error,
+        },
+      );
     }
   });
   const total = (count: (result: (typeof results)[number]) => number) =>

@@ -13,8 +13,6 @@ import { scopeFor } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-t.setTimeout(120_000);
-
 const TIMEOUT = { timeoutMs: 30_000 } as const;
 const ALL = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };
 const put = (key: string, size = 1): Uint8Array =>

@@ -235,9 +235,7 @@ export class MemberSet {
 
 /** Defines a test with three members and one table. The test fails if any member does. */
 export function testMembers(name: string, play: (t: Test, members: MemberSet) => Promise<void>): void {
-  // This is the timeout for the whole file. Each test gets a minute.
-  t.setTimeout(300_000);
-  t.test(name, { timeout: 60_000 }, async (t) => {
+  t.test(name, async (t) => {
     const members = await MemberSet.open();
     t.teardown(() => members.end());
     await members.start("a", ["a", "b", "c"]);

@@ -3,6 +3,7 @@ import { Deadline } from "../../../agent/core/replica/deadline.ts";
 import { SESSION_TTL_MS } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { runQuery } from "../store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
@@ -62,11 +63,7 @@ t.test("a request that can be retried does not wait until its deadline for a los
   trio.network.answersToDrop.add("command/read-index");
   t.equal(await count(12), 1);
   t.equal(trio.network.answersToDrop.size, 0, "both were lost");
-  const tookMs = performance.now() - startMs;
-  t.ok(
-    tookMs < OPTIONS.timeoutMs,
-    `${tookMs.toFixed(0)} ms for both; each could have taken ${OPTIONS.timeoutMs}`,
-  );
+  reportTime(t, OPTIONS.timeoutMs, performance.now() - startMs, "both requests");
 });
 
 t.test("execute() keeps statements out of the log whose results would differ between nodes", async (t) => {

@@ -360,34 +360,30 @@ async function runScript(t: Test, text: string): Promise<void> {
   }
 }
 
-t.test(
-  "a script that is consistent at its end loads, and so does its dump",
-  { timeout: 120_000 },
-  async (t) => {
-    const directory = await mkdtemp(join(tmpdir(), "trivet-dump-"));
-    t.teardown(() => rm(directory, { recursive: true }));
-    await runScript(t, "PRAGMA foreign_keys=OFF; DROP TABLE till; DROP TABLE sale;");
-    for (const [sample, rows] of [
-      ["northwind", 3276],
-      ["chinook", 15_607],
-    ] as const) {
-      const statements = sampleStatements(sample).join(";\n");
-      await runScript(t, `PRAGMA foreign_keys=off;\n${statements};\nPRAGMA foreign_keys=on;\n`);
-      t.strictSame(await ask(t, sampleCounts(sample)), [[rows]]);
-      const path = join(directory, sample);
-      await trio.get(0).store.backUp(path, { format: "sql", leaveBytes: 0 });
-      const dump = await readFile(path, "utf8");
-      const drops = [...dump.matchAll(/^CREATE TABLE (\[.*?\])/gm)].map(([, name]) => `DROP TABLE ${name};`);
-      const empty = `PRAGMA foreign_keys=OFF; ${drops.join(" ")}`;
-      await runScript(t, empty);
-      if (sample === "northwind") await runScript(t, dump);
-      // Load it as `POST /db/load` does.
-      else t.notMatch(await send(splitScript(dump), { transaction: true }), { 0: { kind: "error" } });
-      t.strictSame(await ask(t, sampleCounts(sample)), [[rows]], "from its dump");
-      await runScript(t, empty);
-    }
-  },
-);
+t.test("a script that is consistent at its end loads, and so does its dump", async (t) => {
+  const directory = await mkdtemp(join(tmpdir(), "trivet-dump-"));
+  t.teardown(() => rm(directory, { recursive: true }));
+  await runScript(t, "PRAGMA foreign_keys=OFF; DROP TABLE till; DROP TABLE sale;");
+  for (const [sample, rows] of [
+    ["northwind", 3276],
+    ["chinook", 15_607],
+  ] as const) {
+    const statements = sampleStatements(sample).join(";\n");
+    await runScript(t, `PRAGMA foreign_keys=off;\n${statements};\nPRAGMA foreign_keys=on;\n`);
+    t.strictSame(await ask(t, sampleCounts(sample)), [[rows]]);
+    const path = join(directory, sample);
+    await trio.get(0).store.backUp(path, { format: "sql", leaveBytes: 0 });
+    const dump = await readFile(path, "utf8");
+    const drops = [...dump.matchAll(/^CREATE TABLE (\[.*?\])/gm)].map(([, name]) => `DROP TABLE ${name};`);
+    const empty = `PRAGMA foreign_keys=OFF; ${drops.join(" ")}`;
+    await runScript(t, empty);
+    if (sample === "northwind") await runScript(t, dump);
+    // Load it as `POST /db/load` does.
+    else t.notMatch(await send(splitScript(dump), { transaction: true }), { 0: { kind: "error" } });
+    t.strictSame(await ask(t, sampleCounts(sample)), [[rows]], "from its dump");
+    await runScript(t, empty);
+  }
+});
 
 t.test("a statement that changes more or fewer rows than expected rolls back its request", async (t) => {
   const sell = (node: ServiceNode, sql: string, expect: number, transaction: boolean) => {

@@ -1,14 +1,14 @@
-import { readFileSync, writeFileSync } from "node:fs";
+import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { type RunOptions, runFiles } from "../../run/run-files.ts";
+import { runFiles } from "../../run/run-files.ts";
 
 t.setTimeout(300_000);
 
 const TAP = `import { t } from "${import.meta.resolve("tap")}";`;
 
 /** Runs test files with these sources, by name. */
-async function run(t: Test, sources: Readonly<Record<string, string>>, options: Partial<RunOptions> = {}) {
+async function run(t: Test, sources: Readonly<Record<string, string>>) {
   const directory = t.testdir();
   const files = Object.entries(sources).map(([name, source]) => {
     const path = join(directory, `${name}.mjs`);
@@ -21,11 +21,10 @@ async function run(t: Test, sources: Readonly<Record<string, string>>, options: 
     timeoutSeconds: 120,
     env: {},
     outputDirectory: directory,
-    retryLog: null,
+    isVerbose: false,
     print: (text) => printed.push(text),
-    ...options,
   });
-  return { hasPassed, output: printed.join("\n") };
+  return { hasPassed, directory, output: printed.join("\n") };
 }
 
 t.test("runFiles() sums up files that pass, with the reasons of skipped tests and any warning", async (t) => {
@@ -84,15 +83,13 @@ t.test("runFiles() ends a file at its own timeout, even if its event loop is blo
   t.match(output, /FAIL blocked: timed out \(\d\d? s\)/);
 });
 
-t.test("runFiles() retries a failed file once if it has a retry log", async (t) => {
-  const retryLog = join(t.testdir(), "retried");
-  const racy = `import { existsSync } from "node:fs";
-    console.log((existsSync(${JSON.stringify(retryLog)}) ? "ok" : "not ok") + " 1 - the race\\n1..1");`;
-  await t.test("and passes if the retry does", async (t) => {
-    t.ok((await run(t, { racy }, { retryLog })).hasPassed);
-    t.match(readFileSync(retryLog, "utf8"), /^FAIL racy: .*\n +not ok 1 - the race/);
-  });
-  await t.test("and fails otherwise", async (t) => {
-    t.notOk((await run(t, { racy, broken: "process.exit(1)" }, { retryLog })).hasPassed);
-  });
+t.test("runFiles() keeps the logs of a file only if it fails", async (t) => {
+  const source = (assertion: string) =>
+    `${TAP} (await import("node:fs")).mkdirSync(process.env.TEST_LOGS); t.${assertion}();`;
+  const { directory, output } = await run(t, { good: source("pass"), bad: source("fail") });
+  t.strictSame(
+    readdirSync(directory).filter((name) => name.endsWith(".logs")),
+    ["bad.logs"],
+  );
+  t.match(output, `logs: ${join(directory, "bad.logs")}`);
 });

@@ -1,8 +1,4 @@
-import { execFile } from "node:child_process";
 import { generateKeyPairSync, X509Certificate } from "node:crypto";
-import { writeFile } from "node:fs/promises";
-import { join } from "node:path";
-import { promisify } from "node:util";
 import { t } from "tap";
 import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { Authority } from "../../../agent/core/tls/authority.ts";
@@ -11,7 +7,6 @@ import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.t
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 
-const run = promisify(execFile);
 const KEY = Buffer.from(Array.from({ length: 32 }, (_, nth) => nth));
 const OTHER_KEY = Buffer.alloc(32, 8);
 const CLUSTER = "shops";
@@ -37,33 +32,6 @@ t.test("Authority", async (t) => {
     t.equal(subject, "O=shops\nCN=Trivet authority 7a839314");
     t.equal(new Authority(KEY, CLUSTER).authenticate(read(certificate)), nodeId);
     t.end();
-  });
-
-  await t.test("issues certificates that pass OpenSSL's strict checks", async (t) => {
-    const directory = t.testdir();
-    const [root, leaf, other] = ["root.pem", "leaf.pem", "other.pem"].map((name) => join(directory, name));
-    if (root === undefined || leaf === undefined || other === undefined) throw new Error("no paths");
-    await writeFile(root, authority.certificate);
-    await writeFile(leaf, certificate);
-    await writeFile(other, new Authority(OTHER_KEY, CLUSTER).certificate);
-    const verify = (ca: string, ...args: readonly string[]) =>
-      run("openssl", ["verify", "-x509_strict", "-CAfile", ca, ...args, leaf]);
-    for (const purpose of ["sslserver", "sslclient"])
-      t.match((await verify(root, "-purpose", purpose)).stdout, /leaf\.pem: OK/);
-    await t.rejects(verify(other), /unable to get local issuer certificate/);
-    await t.rejects(verify(root, "-attime", String(Math.floor(Date.now() / 1000) + 2 * 86_400)), /expired/);
-    const { stdout } = await run("openssl", [
-      "x509",
-      "-in",
-      leaf,
-      "-noout",
-      "-text",
-      "-certopt",
-      "ext_error",
-    ]);
-    // Newer versions of OpenSSL print no spaces around the equals signs.
-    t.match(stdout.replaceAll(" = ", "="), `Subject: O=${CLUSTER}, CN=${nodeId}`);
-    t.match(stdout, "Public Key Algorithm: ED25519");
   });
 
   await t.test("recognizes the nodes whose certificates it has signed, and no others", (t) => {

@@ -1,4 +1,3 @@
-import fc from "fast-check";
 import { t } from "tap";
 import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { ClusterKeys } from "../../../agent/core/security/keys/cluster-keys.ts";
@@ -11,6 +10,7 @@ import { fetchKeysWithToken } from "../../../agent/core/security/keys/key-fetche
 import { encodeGrant, KeyRequest, readKeyRequest } from "../../../agent/core/security/keys/key-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";

@@ -13,6 +13,7 @@ import type { NodeCertificate } from "../../../agent/core/tls/node-certificate.t
 import { signCertificate } from "../../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import {
   CLUSTER,
   eventually,
@@ -124,7 +125,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
     const sinceMs = performance.now();
     await b.close();
     await closed;
-    t.ok(performance.now() - sinceMs < 2_000);
+    reportTime(t, 2_000, performance.now() - sinceMs, "the bus is closed");
   });
 });
 

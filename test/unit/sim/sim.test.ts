@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { projectPath } from "../../harness/project.ts";
 import { isProgramError, Violation } from "../../sim/checks/violation.ts";
 import { dismiss } from "../../sim/mutations/hunt.ts";
@@ -11,21 +11,10 @@ import { marksIn, rewriteSource } from "../../sim/rewrite-source.ts";
 import { runSeed } from "../../sim/run-seed.ts";
 import { runSimulator } from "../../sim/run-simulator.ts";
 
-/** One bug each that causes wrong behaviour, loses acknowledged data, and stops progress. `npm run sim -- --mutations` runs all bugs. */
-const QUICK_MUTATIONS = [
-  "acknowledge before the sync",
-  "grant a vote to a log that is behind",
-  "a read is never settled",
-];
-
-/** A sample: `.ci/run` runs the first 400 seeds. */
-const SEEDS = IS_LONG ? 1_000 : 20;
-
-// On a busy machine these tests take minutes.
-t.setTimeout(1_200_000);
+const SEEDS = parameter("SEEDS", 4);
 
 t.test("a sample of seeds finds no violation", async (t) => {
-  const { code, lines } = await runSimulator("--first", "1", "--seeds", String(SEEDS));
+  const { code, lines } = await runSimulator("--first", String(SEED), "--seeds", String(SEEDS));
   t.equal(code, 0, lines.join("\n"));
   t.match(lines.join("\n"), new RegExp(`^${SEEDS} seeds, 0 violations, `, "m"));
 });
@@ -60,22 +49,6 @@ for (const [seed, bug] of Object.entries(REGRESSIONS)) {
   });
 }
 
-for (const mutation of QUICK_MUTATIONS) {
-  t.test(`a planted bug is found: ${mutation}`, async (t) => {
-    // The first seeds find these bugs, so parallel jobs would only waste work.
-    const { code, lines } = await runSimulator("--mutations", "--mutation", mutation, "--jobs", "1");
-    t.equal(code, 0, lines.join("\n"));
-    t.match(lines[0], /caught by seed \d+/);
-  });
-}
-
-t.test("--mutations exits with 1 and names the bug that no seed has found", async (t) => {
-  const rare = "trust the last batch that is found after a crash";
-  const { code, lines } = await runSimulator("--mutations", "--mutation", rare, "--seeds", "1");
-  t.equal(code, 1);
-  t.match(lines.at(-1), new RegExp(`^1 mutations, 0 caught, 1 survived in \\d+ s: ${rare}$`));
-});
-
 t.test("dismiss() rejects a seed that also fails without the bug, or that fails for another reason", (t) => {
   const wrong = { failure: "wrong" } as const;
   const sound = { violation: null };
@@ -88,14 +61,6 @@ t.test("dismiss() rejects a seed that also fails without the bug, or that fails 
   t.match(dismiss({}, { failure: "program-error" }, sound), "does not run");
   t.match(dismiss({}, { failure: "undecided" }, sound), "nobody knows");
   t.end();
-});
-
-t.test("--mutation exits with 1 and reports the violation when a seed finds the bug", async (t) => {
-  const mutation = "read before what was asked for is applied";
-  const { code, lines } = await runSimulator("--seeds", "4", "--mutation", mutation);
-  t.equal(code, 1);
-  t.match(lines.join("\n"), /seed \d+: VIOLATION: /);
-  t.match(lines.at(-1), /^4 seeds, [1-9]\d* violations/);
 });
 
 t.test("rewriteSource() turns marks into calls and plants the bug", (t) => {

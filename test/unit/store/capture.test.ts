@@ -1,13 +1,14 @@
 import { isDeepStrictEqual } from "node:util";
 import { t } from "tap";
 import type { SqlValue, StoreEntry } from "../../../agent/core/store/data/types.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { type Rng, seededRng } from "../raft/rng.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { entry, type StoreNode } from "./store-node.ts";
 import { capturing, type Message, messagesOf, streamEntry } from "./stream-node.ts";
 
-const [SEEDS, COMMANDS] = [IS_LONG ? 60 : 6, 200];
+const SEEDS = parameter("SEEDS", 6);
+const COMMANDS = 200;
 const CREATE_W =
   "CREATE TABLE IF NOT EXISTS w (a, b, u UNIQUE ON CONFLICT REPLACE, PRIMARY KEY (a, b)) WITHOUT ROWID";
 const SCHEMA = [

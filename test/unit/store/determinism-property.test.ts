@@ -1,7 +1,7 @@
-import fc from "fast-check";
 import t from "tap";
 import type { CommandResult, ResultDigest } from "../../../agent/core/store/data/types.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { fc } from "../../harness/fast-check.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { applyInBatches, INCIDENTS } from "./incidents.ts";
 import { listObjects, objectHistory } from "./read-objects.ts";
 import {
@@ -12,9 +12,6 @@ import {
   StoreNode,
   sessionEntry,
 } from "./store-node.ts";
-
-// Every run starts threads, which is slow on a busy machine.
-t.setTimeout(IS_LONG ? 1_800_000 : 300_000);
 
 const name = fc.constantFrom("t1", "t2", "t3");
 const value = fc.constantFrom(
@@ -125,7 +122,7 @@ t.test("apply() gives the same results for any commands, regardless of batches a
         await Promise.all([one.remove(), other.remove()]);
       },
     ),
-    { numRuns: IS_LONG ? 200 : 8 },
+    { numRuns: parameter("RUNS", 8) },
   );
 });
 

@@ -1,10 +1,7 @@
 import t from "tap";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { applyInBatches, INCIDENTS, type Incident } from "./incidents.ts";
 import { entry, logOf, StoreNode } from "./store-node.ts";
-
-// Every restart starts a thread, which is slow on a busy machine.
-t.setTimeout(300_000);
 
 /** Covers every known source of nondeterminism: randomness, time and connection state. */
 const LOG = logOf(
@@ -119,12 +116,12 @@ t.test("apply() gives the same results and data, however the entries arrive", as
 });
 
 /**
- * Each incident follows every second entry. In `npm test`, the two incidents that start a thread alternate, because either one
+ * Each incident follows every second entry. By default, the two incidents that start a thread alternate, because either one
  * reveals a dependency on connection state.
  */
 function comesAfter(nth: number, incident: Incident): boolean {
-  if (IS_LONG || (incident !== "reopen" && incident !== "kill")) return nth % 2 === 0;
-  return nth % 4 === (incident === "reopen" ? 0 : 2);
+  if (incident !== "reopen" && incident !== "kill") return nth % 2 === 0;
+  return (nth + (incident === "reopen" ? 0 : 2)) % parameter("RESTART_STRIDE", 4) === 0;
 }
 
 t.test("apply() of ANALYZE counts the same before and after the first commit", async (t) => {

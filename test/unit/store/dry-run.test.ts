@@ -14,9 +14,6 @@ import {
   statement,
 } from "./store-node.ts";
 
-// Every restart starts a thread, which is slow on a busy machine.
-t.setTimeout(300_000);
-
 const MIB = 1024 * 1024;
 const SHORT_MS = 300;
 const SHORT = { timeoutMs: SHORT_MS } as const;

@@ -5,13 +5,13 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import t from "tap";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { readSnapshot } from "./copy-snapshot.ts";
 import { entry, StoreNode } from "./store-node.ts";
 
 const script = fileURLToPath(new URL("./install-child.js", import.meta.url));
 /** `install-crash.test.ts` covers every call, so `npm test` only samples every fourth one here. */
-const STEP = IS_LONG ? 1 : 4;
+const STEP = parameter("STEP", 4);
 
 const insert = (index: number) => entry(index, [`INSERT INTO t VALUES (${index}, hex(randomblob(300)))`]);
 const log = [entry(1, ["CREATE TABLE t (a, b)"]), ...Array.from({ length: 60 }, (_, nth) => insert(nth + 2))];

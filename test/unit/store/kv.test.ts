@@ -22,7 +22,7 @@ import {
 } from "../../../agent/core/store/data/kv-messages.ts";
 import { QUERY_MEMORY_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { StateResponse } from "../../../agent/core/store/data/types.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { describeOperation } from "../../linearizability/key-space.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 import { killWorker } from "./incidents.ts";
@@ -38,8 +38,6 @@ import {
 import { askKv, kvViewOf } from "./kv-model-answers.ts";
 import { drawKeyRange, KvRequests, NO_OPERATION } from "./kv-requests.ts";
 import { commandEntry, LONG_TIMEOUT_MS, StoreNode, timeOf } from "./store-node.ts";
-
-t.setTimeout(300_000);
 
 const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 const textOf = (found: Uint8Array): string => Buffer.from(found).toString("latin1");
@@ -87,7 +85,7 @@ t.test("the store returns the same responses and changes as the model", async (t
   node.store.onApplied((changes) => reported.push(...(changes?.kv ?? [])));
   const outcomes = new Set<string>();
   let model = EMPTY_KV;
-  for (let step = 1; step <= (IS_LONG ? 30_000 : 2_000); step++) {
+  for (let step = 1; step <= parameter("STEPS", 2_000); step++) {
     const input: KvInput = random.isTrue(0.03)
       ? { method: "lease-expire", request: new Uint8Array(0) }
       : requests.draw();

@@ -5,9 +5,6 @@ import type { CommandResult, SqlStatement } from "../../../agent/core/store/data
 import { checkStatement } from "../../../agent/core/store/sql/sql-check.ts";
 import { entry, StoreNode, statement } from "./store-node.ts";
 
-// Every restart starts a thread.
-t.setTimeout(300_000);
-
 const countingWorker = new URL("./faulty-worker.js", import.meta.url);
 
 /** With this schema, an INSERT into `full` without an explicit rowid would make SQLite roll back the whole transaction. */

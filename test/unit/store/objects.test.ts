@@ -24,9 +24,6 @@ import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
 import { objectsEntry, StoreNode } from "./store-node.ts";
 
-// Some restarts start threads, which is slow on a busy machine.
-t.setTimeout(300_000);
-
 function keyOf(name: string, namespace = "", kind = "role"): ObjectKey {
   return { kind, namespace, name };
 }

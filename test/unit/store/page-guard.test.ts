@@ -11,12 +11,11 @@ import {
   findEngineInternals,
 } from "../../../agent/core/store/engine/engine-internals.ts";
 import { loadSqliteWasm, type SqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 import { CutDisk } from "./cut-disk.ts";
 
-t.setTimeout(300_000);
-
-const SEEDS = Number(process.env["TRIVET_PAGE_SEEDS"] ?? 40);
+const SEEDS = parameter("SEEDS", 40);
 const STEPS_PER_SEED = 40;
 /** A checkpoint makes a few dozen calls. */
 const CALLS_UNTIL_CUT_MAX = 60;

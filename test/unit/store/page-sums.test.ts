@@ -11,8 +11,6 @@ import {
 } from "../../../agent/core/store/engine/page-sums.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 
-t.setTimeout(60_000);
-
 const MIB = 1024 * 1024;
 /** The number of pages in a 32 GiB database. */
 const MANY_PAGES = 8 * MIB;

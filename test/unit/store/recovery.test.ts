@@ -15,9 +15,6 @@ import { runQuery } from "./query.ts";
 import { listObjects } from "./read-objects.ts";
 import { ENDLESS, ENDLESS_WRITE, entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
-// Every restart starts a thread, and the last test starts processes.
-t.setTimeout(300_000);
-
 const faultyWorker = new URL("./faulty-worker.js", import.meta.url);
 const COUNT = "SELECT count(*) FROM t";
 

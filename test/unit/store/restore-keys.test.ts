@@ -17,8 +17,6 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { commandEntry, LONG_TIMEOUT_MS, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 
-t.setTimeout(300_000);
-
 const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 const STEP = 1_000_000_000;

@@ -17,9 +17,6 @@ import {
   timeOf,
 } from "./store-node.ts";
 
-// Some restarts start threads, which is slow on a busy machine.
-t.setTimeout(300_000);
-
 const KEY = { kind: "setting", namespace: "", name: "a" };
 
 async function openSession(node: StoreNode): Promise<number> {

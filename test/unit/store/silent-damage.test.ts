@@ -13,8 +13,6 @@ import { until } from "../../harness/until.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { entry, StoreNode } from "./store-node.ts";
 
-t.setTimeout(300_000);
-
 const LONG_TIMEOUT_MS = 20_000;
 const WRONG_PAGE = /app\.db: checksum mismatch on page \d+/;
 const ROWS = 100;

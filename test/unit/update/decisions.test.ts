@@ -2,7 +2,6 @@ import { deepStrictEqual } from "node:assert";
 import { generateKeyPairSync } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
-import fc from "fast-check";
 import { load } from "js-yaml";
 import { t } from "tap";
 import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
@@ -21,6 +20,7 @@ import {
 } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
 import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { MANIFEST } from "../fleet/sample-release.ts";
 

@@ -1,11 +1,8 @@
 import { type Test, t } from "tap";
 import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { IS_LONG } from "../../harness/time-goal.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { until } from "../../harness/until.ts";
-
-t.setTimeout(900_000);
 
 /** Longer than the planner waits before it drops a voter that it cannot replace. */
 const SETTLED_DEADLINE_MS = 180_000;
@@ -62,9 +59,7 @@ class Boxes {
   }
 }
 
-const skip = IS_LONG ? false : "takes some minutes: npm test -- long";
-
-t.test("ten boxes plugged in at once, then lost one after the other", { skip }, async (t) => {
+t.test("ten boxes plugged in at once, then lost one after the other", async (t) => {
   const agents = await plugIn(t, 10);
   const boxes = new Boxes(agents);
   for (const agent of agents) agent.start();

@@ -1,0 +1,28 @@
+import { execFileSync } from "node:child_process";
+import { randomBytes } from "node:crypto";
+import { chmodSync, cpSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { projectPath } from "./project.ts";
+
+const directory = mkdtempSync(join(tmpdir(), "trivet-bundle-"));
+process.once("exit", () => rmSync(directory, { recursive: true, force: true }));
+// Some tests run the program as another user.
+chmodSync(directory, 0o755);
+
+/** The program, in a copy of `dist/` outside the checkout. As on a box, it cannot load anything from `node_modules` there. */
+export const BUNDLE = join(directory, "dist/trivet.mjs");
+cpSync(projectPath("dist"), join(directory, "dist"), { recursive: true });
+
+/** The cluster key of all agents of this test file, unless the test gives them another. */
+export const KEY_FILE = join(directory, "cluster.key");
+writeFileSync(KEY_FILE, randomBytes(32).toString("hex"), { mode: 0o600 });
+
+/** Builds one package of a release from `dist/`, with its script in `systemd/`. Returns its path, which exists until this process exits. */
+export function makePackage(kind: "deb" | "tarball", ...flags: readonly string[]): string {
+  const to = mkdtempSync(join(directory, `${kind}-`));
+  execFileSync(process.execPath, [projectPath(`systemd/make-${kind}.mjs`), "--to", to, ...flags], {
+    stdio: "pipe",
+  });
+  return join(to, ...readdirSync(to));
+}

@@ -1,0 +1,57 @@
+import { readdirSync } from "node:fs";
+import { availableParallelism } from "node:os";
+import { sep } from "node:path";
+import { projectPath } from "../harness/project.ts";
+import { DEADLINE_MS } from "../harness/until.ts";
+import { LONG_FORMS } from "../system/long-forms.ts";
+import type { TestFile } from "./run-file.ts";
+
+export interface Tier {
+  readonly about: string;
+  /** How many files run at the same time. */
+  readonly jobs: number;
+  /** The limit for each file. */
+  readonly timeoutMs: number;
+}
+
+const SUFFIX = ".test.js";
+const CORES = availableParallelism();
+
+/** Each tier is a folder in `test/`. Most tests spend some of their time waiting, so there are more jobs than cores. */
+export const TIERS: Readonly<Record<string, Tier>> = {
+  unit: { about: "needs only Node", jobs: CORES + 1, timeoutMs: 5 * DEADLINE_MS },
+  cluster: {
+    about: "real agents, and programs such as Mosquitto",
+    jobs: CORES + 1,
+    timeoutMs: 10 * DEADLINE_MS,
+  },
+  system: {
+    about: "root, Kubernetes, systemd, qemu, long forms and random seeds",
+    jobs: 1,
+    timeoutMs: 160 * DEADLINE_MS,
+  },
+};
+
+/** Lists the compiled test files and their long forms. A file is named by its path in `test/`, without the suffix: `cluster/life`. */
+export function listTestFiles(): readonly TestFile[] {
+  const files = readdirSync(projectPath(".build/test"), { recursive: true, encoding: "utf8" })
+    .filter((path) => path.endsWith(SUFFIX))
+    .sort()
+    .map((path) => ({
+      name: path.slice(0, -SUFFIX.length).replaceAll(sep, "/"),
+      path: projectPath(".build/test", path),
+    }));
+  for (const long of Object.keys(LONG_FORMS))
+    if (!files.some(({ name }) => name === long))
+      throw new Error(`test/system/long-forms.ts names ${long}, which does not exist.`);
+  const repeated = files.filter(({ name }) => name in LONG_FORMS || name.startsWith("unit/"));
+  return [...files, ...repeated.map(longFormOf)];
+}
+
+function longFormOf({ name, path }: TestFile): TestFile {
+  const parameters = Object.entries(LONG_FORMS[name] ?? {}).map(([key, value]) => [
+    `TEST_${key}`,
+    String(value),
+  ]);
+  return { name: `system/long/${name}`, path, env: Object.fromEntries(parameters) };
+}
