@@ -22,7 +22,6 @@ import { handleRequest } from "./http/handle-request.ts";
 import { type Handler, refuseExpectation } from "./http/router.ts";
 import { READING_PACE, type ReadingPace, UnsentResponses } from "./http/unsent-responses.ts";
 import type { Observer } from "./observer.ts";
-import { QueuedWrites } from "./routes/queued-writes.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 import { WatchHandler } from "./routes/watch-handler.ts";
 
@@ -60,7 +59,7 @@ const TIMEOUTS: ApiTimeouts = {
 /** A connection is closed if it is inactive for the longest request timeout plus this margin, because its client has stopped reading. */
 const SILENCE_MS = 30_000;
 
-interface ApiServerOptions extends Omit<RouteContext, "queue" | "budget" | "unsent" | "pace">, RouterOptions {
+interface ApiServerOptions extends Omit<RouteContext, "budget" | "unsent" | "pace">, RouterOptions {
   readonly listen: ListenAddress;
   /** The path of the Unix socket, or null for none. */
   readonly socketPath?: string | null;
@@ -105,8 +104,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const fastPath = new HttpFastPath({ server, isHot, onRequest: (...request) => handle(...request), clock });
   server.on("connection", (socket) => limiters[listenerKind(socket)].accept(socket));
   const port = await listenOn(server, listen, "--http");
-  const queue = new QueuedWrites(options);
-  const api = { ...options, queue, budget, unsent, pace };
+  const api = { ...options, budget, unsent, pace };
   const watches = new WatchHandler(api);
   const router = createRouter(api, watches);
   const count = options.observer?.observe(router, api);
@@ -163,7 +161,6 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
       listeners.group.close(clock, CLOSE_DEADLINE_MS),
     ]);
     timer.cancel();
-    await queue.close(CLOSE_DEADLINE_MS);
   });
   const { socketPath, network } = options;
   if (socketPath) await openSocket(listeners, socketPath);

@@ -7,7 +7,6 @@ await import("./connections.test.ts");
 await import("./metrics.test.ts");
 await import("./network-listener.test.ts");
 await import("./objects.test.ts");
-await import("./queued-writes.test.ts");
 await import("./roles.test.ts");
 await import("./rqlite-routes.test.ts");
 await import("./start-api-server.test.ts");

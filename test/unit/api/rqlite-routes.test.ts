@@ -67,7 +67,6 @@ t.test("rqlite's parameters that would change a response work or are refused", a
       const error = new RegExp(parameter.replace(/=.*/, ""));
       t.match(await (await send(`${path}?${parameter}`)).json(), { code: "bad-parameter", error });
     }
-  t.equal((await send("/db/execute?queue&session=1&sequence=1")).status, 400);
   t.equal((await fetch(`${url}/status?key=store.leader`)).status, 400);
   const harmless = "noparse&norwrandom&norwtime&retries=2&errors=v1&linearizable_timeout=1s&db_timeout=0s";
   t.equal((await send(`/db/query?${harmless}`)).status, 200);
@@ -105,30 +104,17 @@ t.test("/db/request runs as a read if no statement writes", async (t) => {
   t.equal(mixed.status, 200);
 });
 
-t.test("/db/execute?queue responds before the write is applied, or after it with wait", async (t) => {
-  const memory = new MemorySqlService();
-  let elect: () => void = () => undefined;
-  const elected = new Promise<void>((resolve) => {
-    elect = resolve;
-  });
-  const { url } = await start(t, {
-    sql: {
-      openSession: (options) => elected.then(() => memory.openSession(options)),
-      query: (query, options) => memory.query(query, options),
-      execute: (statements, options) => memory.execute(statements, options),
-    },
-  });
-  const queued = await post(`${url}/db/execute?queue`, '["CREATE TABLE t (a)"]');
-  t.match(JSON.parse(queued.text), { results: [], sequence_number: Number });
-  elect();
-  t.equal((await post(`${url}/db/execute?queue&wait`, "[]")).status, 200);
-  t.match(await post(`${url}/db/query`, '["SELECT count(*) AS n FROM t"]'), { text: /"values":\[\[0\]\]/ });
-  t.equal((await post(`${url}/db/execute?queue`, "[]")).status, 400);
-  const guarded = await post(`${url}/db/execute?queue&wait`, '[{"sql": "DELETE FROM t", "expect": 1}]');
-  t.match(guarded, { status: 400, text: /cannot use .*expect/ }, "a failed expect would go unreported");
-  const both = '["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)"]';
-  await post(`${url}/db/execute?queue&transaction&wait`, both);
-  t.match(memory.lastOptions, { transaction: true });
+t.test("/db/execute?queue is an ordinary write, with its results and errors", async (t) => {
+  const { url, sql } = await start(t);
+  await post(`${url}/db/execute`, '["CREATE TABLE t (a)"]');
+  for (const parameters of ["queue", "queue&wait"]) {
+    const write = (body: string) => post(`${url}/db/execute?${parameters}`, body);
+    t.match(await write('["INSERT INTO t VALUES (1)"]'), { status: 200, text: /"rows_affected":1/ });
+    t.match(await write('["DELETE FROM missing"]'), { text: /no such table/ });
+    t.match(await write("[]"), { status: 400 });
+  }
+  await post(`${url}/db/execute?queue&transaction`, '["DELETE FROM t"]');
+  t.match(sql.lastOptions, { transaction: true });
 });
 
 const DATABASE = "SQLite format 3\0 and so on";

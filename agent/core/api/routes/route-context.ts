@@ -11,7 +11,6 @@ import type { StreamService } from "../../replica/stream-service.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import type { QueryString } from "../http/query-string.ts";
 import type { ReadingPace, UnsentResponses } from "../http/unsent-responses.ts";
-import type { QueuedWrites } from "./queued-writes.ts";
 
 /** The services and the shared limits that the handlers use. */
 export interface RouteContext extends Pick<Context, "clock" | "logger"> {
@@ -20,7 +19,6 @@ export interface RouteContext extends Pick<Context, "clock" | "logger"> {
   readonly stream: StreamService;
   readonly database: DatabaseService;
   readonly scratch: Scratch;
-  readonly queue: QueuedWrites;
   readonly limits: ApiLimits;
   readonly budget: Budget;
   readonly unsent: UnsentResponses;

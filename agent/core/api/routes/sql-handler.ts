@@ -1,14 +1,13 @@
 import type { Socket } from "node:net";
-import { writeJson } from "../../../platform/json/write-json.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
 import { encodeResults } from "../../store/sql/encode-results.ts";
 import { parseStatements } from "../../store/sql/parse-statements.ts";
-import { type ApiRequest, type Incoming, readBody } from "../http/api-request.ts";
+import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
-import { parseTimeoutMs, type RouteContext, runRead, withDeadline } from "./route-context.ts";
+import { parseTimeoutMs, type RouteContext, runRead } from "./route-context.ts";
 
 /** The SQL routes, which are compatible with rqlite. */
 
@@ -20,7 +19,6 @@ export function run(
 ): Promise<ApiResponse> {
   const { sql, limits, budget, unsent, clock } = api;
   refuseUnsupported(parameters);
-  if (route === "execute" && parameters.flag("queue")) return enqueue(api, incoming, parameters);
   const startMs = clock.nowMs();
   const transaction = route !== "query" && isTransaction(parameters);
   const session = route === "query" ? null : parameters.session();
@@ -105,29 +103,9 @@ function disconnectSignal(client: Socket): AbortSignal {
   return gone.signal;
 }
 
-/** Queues a write. With `wait`, responds only once the write has been executed or dropped, so an empty write flushes the queue. */
-function enqueue(api: RouteContext, incoming: Incoming, parameters: QueryString): Promise<ApiResponse> {
-  const timeoutMs = parseTimeoutMs(parameters, api.limits, "requestTimeoutMs");
-  parameters.refuse("session", "sessions cannot be combined with the queue parameter");
-  const mustWait = parameters.flag("wait");
-  const transaction = isTransaction(parameters);
-  return api.budget.run(async (claim) => {
-    const body = await readBody(incoming, api.limits.bodyBytesMax, claim);
-    const statements = parseStatements(decodeUtf8(body), mustWait ? 0 : 1);
-    if (statements.some(({ expect }) => expect !== undefined)) {
-      const message =
-        'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';
-      throw new TrivetError("bad-parameter", message);
-    }
-    const { number, done } = api.queue.add(statements, body.byteLength, { transaction });
-    if (mustWait) await withDeadline(api.clock, timeoutMs, done);
-    return jsonText(writeJson({ results: [], sequence_number: number }));
-  });
-}
-
 /**
  * Rejects the unimplemented rqlite parameters that would change the response. These other rqlite parameters have no effect in Trivet and
- * are ignored: `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
+ * are ignored: `queue`, `wait`, `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
  */
 function refuseUnsupported(parameters: QueryString): void {
   parameters.refuse("qualify_columns", "name the columns with AS");

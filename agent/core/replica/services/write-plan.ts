@@ -28,7 +28,7 @@ const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
 /** True if the request cannot be batched with other requests, because its statements may affect them. May give false positives. */
-export function mustRunAlone(statements: readonly SqlStatement[]): boolean {
+function mustRunAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
 

@@ -18,13 +18,12 @@ const OBJECT_FORM = '{"sql": "...", "parameters": [...], "expect": 1}';
  * as `["INSERT ... VALUES(?, ?)", 1, "a"]` or `["INSERT ... VALUES(:a)", {"a": 1}]`. Unlike in rqlite, an item may also be an object:
  * `{"sql": "UPDATE ...", "parameters": [1, "a"], "expect": 1}`.
  *
- * A boolean becomes 0 or 1, and an array of bytes becomes a BLOB. `countMin` is the minimum number of statements. Throws `malformed-json`,
- * `wrong-shape` or `too-large`.
+ * A boolean becomes 0 or 1, and an array of bytes becomes a BLOB. Throws `malformed-json`, `wrong-shape` or `too-large`.
  */
-export function parseStatements(text: string, countMin = 1): readonly SqlStatement[] {
+export function parseStatements(text: string): readonly SqlStatement[] {
   assertFewNames(text);
   const value = parseJson(text, true);
-  if (!Array.isArray(value) || value.length < countMin) {
+  if (!Array.isArray(value) || value.length === 0) {
     throw wrongShape("request body", 'expected a JSON array of statements, such as ["SELECT 1"]');
   }
   if (value.length > STATEMENTS_MAX) {
