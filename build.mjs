@@ -37,7 +37,7 @@ const ON_DEMAND = [
   "agent/services/kubernetes/node/retire-box.ts",
 ];
 /** All of it, packed. */
-const PACKED_BYTES_MAX = 1_300_000;
+const PACKED_BYTES_MAX = 1_500_000;
 const ADDONS_DIR = "configs/addons";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;

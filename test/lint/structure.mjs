@@ -140,8 +140,8 @@ const FOLDERS = {
     packages: ["node:*"],
   },
   "services/backup": {
-    folders: ["core/bus/encryption/keys.ts", "core/config", "core/membership", "core/replica", "platform"],
-    packages: ["node:*", "aws4fetch"],
+    folders: ["core/config", "core/membership", "core/replica", "platform"],
+    packages: ["node:*", "age-encryption", "aws4fetch"],
   },
   "services/devices": {
     folders: [

@@ -8,7 +8,6 @@ import { createGunzip } from "node:zlib";
 import type { Loaded, LoadRequest } from "../../core/replica/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { AGE_VERSION, decryptAge } from "../../services/backup/age.ts";
 import { callAgent, getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
@@ -25,6 +24,9 @@ import { parseStatus } from "../fetch-status.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { readTextFile } from "../read-text-file.ts";
 import { createTemporaryDirectory, fetchBackup, sendDatabase } from "../whole-database.ts";
+
+/** The first line of an encrypted backup. */
+const AGE_VERSION = "age-encryption.org/v1";
 
 const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
 
@@ -98,6 +100,7 @@ async function unpack(path: string, identity: string | undefined, directory: str
   if (identity === undefined)
     throw new UsageError(`${path} is encrypted. Pass its age key with --identity FILE`);
   const [keys, plain] = [readTextFile(identity), join(directory, "backup.db")];
+  const { decryptAge } = await import("../../services/backup/encryption.ts");
   await pipeline(decryptAge(keys, createReadStream(path)), createGunzip(), createWriteStream(plain)).catch(
     (error: unknown) => {
       throw new TrivetError("command-failed", `Cannot unpack ${path} into ${directory}: ${messageOf(error)}`);

@@ -21,7 +21,7 @@ import { json, object, text, uint } from "../../platform/codec.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { encryptAge } from "./age.ts";
+import { encryptAge } from "./encryption.ts";
 
 /** This object records the last upload, so that the schedule survives a leader change. Its `to` field is a hash of the bucket and the age key. */
 const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;

@@ -10,7 +10,6 @@ import { buffer } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { decryptAge, encryptAge } from "../../../agent/services/backup/age.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
@@ -18,6 +17,7 @@ import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { decryptAge, encryptAge } from "../../../agent/services/backup/encryption.ts";
 
 needPrograms("age", "sqlite3");
 
@@ -58,6 +58,14 @@ t.test("our files and those of age are the same format", async (t) => {
   await t.rejects(decrypt(await encrypt(stranger, whole)), /not encrypted for this key/);
   const mistyped = recipient.replace(/(?<=^.{20})./, (letter) => (letter === "q" ? "p" : "q"));
   await t.rejects(encrypt(mistyped, whole), /not a valid age public key/);
+  const damaged = decryptAge(identity.trimEnd().slice(0, -1), Readable.from([whole]));
+  await t.rejects(buffer(Readable.from(damaged)), /^The age key is invalid/);
+
+  const endless = new Readable({ read: () => void endless.push(Buffer.alloc(65_536)) });
+  let pieces = 0;
+  for await (const _ of encryptAge(recipient, endless)) if (++pieces === 10) break;
+  await until("the source is closed", DEADLINE_MS, async () => endless.destroyed || null);
+  t.pass("encryption streams, and closes its source when the reader stops");
 });
 
 t.test("a failed upload is reported, and leaves nothing behind", async (t) => {
