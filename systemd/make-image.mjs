@@ -45,6 +45,7 @@ const PACKAGES = [
     "dbus",
   ],
   ...["initramfs-tools", "zstd", "kmod", "e2fsprogs", "iproute2", "openssh-server", "nodejs", "dpkg-repack"],
+  "openssl",
   "iputils-arping",
 ];
 const LEFT_OUT = ["man", "locale", "info", "doc"].map((name) => `path-exclude=/usr/share/${name}/*`);

@@ -28,7 +28,7 @@ const FOLDERS = {
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
-  "core/tls": { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
+  "core/tls": { folders: ["platform"], packages: ["node:*"] },
   "core/bus": {
     layers: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["core/tls", "platform"],

@@ -1,26 +1,32 @@
+import { execFile } from "node:child_process";
 import { X509Certificate } from "node:crypto";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import {
   checkServerIdentity,
   type DetailedPeerCertificate,
   rootCertificates,
   type TLSSocket,
 } from "node:tls";
+import { promisify } from "node:util";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import { isClockSynchronized } from "../../platform/clock-sync.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
 
 /*
  * A box without a clock battery starts in 1970, and may be unable to reach a time server. Every certificate is then "not yet valid", so
  * `notBefore` is ignored until the clock is synchronized. Node cannot verify a chain for another date, and it reports only OpenSSL's last
- * error, so a date error can hide a broken chain. This file therefore verifies the chain again (RFC 5280, 6.1). It never takes the current
- * date from the server.
+ * error, so a date error can hide a broken chain. The `openssl` program therefore verifies the chain again, for the first moment at which
+ * all its certificates have started. That moment is never in the past, so an expired certificate is never accepted.
  */
 
 /** A lower bound for the current time, because this code did not exist before then. */
 const EARLIEST_MS = Date.UTC(2026, 0);
 const CHAIN_LENGTH_MAX = 8;
-const SERVER_AUTH = "1.3.6.1.5.5.7.3.1";
-/** Node exposes neither name constraints nor the path length limit, so these patterns find them in a certificate's DER, as hex. */
-const NAME_CONSTRAINTS = "0603551d1e";
-const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
+const OPENSSL_MS = 10_000;
+/** Any server can present a certificate from the future, so only one check at a time may start processes. */
+const CHECKS = new Semaphore(1);
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
 
 /** Parses the certificates in a PEM text. Returns null if there are none or any is corrupt. OpenSSL would silently skip a corrupt one. */
@@ -50,11 +56,15 @@ export async function whyUntrusted(
   if (code !== "CERT_NOT_YET_VALID") return untrusted(code);
   const presented = socket.getPeerCertificate(true);
   if (checkServerIdentity(host, presented) !== undefined) return untrusted("ERR_TLS_CERT_ALTNAME_INVALID");
-  const roots = parseCertificates(authorities ?? rootCertificates.join("\n")) ?? [];
-  if (!leadsToRoot(presented, roots)) return untrusted("no valid chain");
-  return (await isClockSynchronized())
-    ? `the server's certificate is not valid until ${presented.valid_from}`
-    : null;
+  return CHECKS.run(async () => {
+    if (socket.destroyed) return "the server closed the connection";
+    if (await isClockSynchronized())
+      return `the server's certificate is not valid until ${presented.valid_from}`;
+    return verifyAtStart(chainOf(presented), authorities ?? rootCertificates.join("\n"));
+  }).catch(
+    (error: unknown) =>
+      `the server's certificate is not valid yet, and openssl cannot check it (${messageOf(error)}): set this box's clock, or install openssl`,
+  );
 }
 
 function untrusted(code: string): string {
@@ -63,32 +73,33 @@ function untrusted(code: string): string {
     : `the server's certificate is not trusted (${code.toLowerCase().replaceAll("_", " ")}): the CA certificates may be wrong, or ${INTERCEPTED}`;
 }
 
-function leadsToRoot(leaf: DetailedPeerCertificate, roots: readonly X509Certificate[]): boolean {
-  let presented: DetailedPeerCertificate | undefined = leaf;
-  for (let depth = 0; presented !== undefined && depth < CHAIN_LENGTH_MAX; depth++) {
-    const certificate = new X509Certificate(presented.raw);
-    if (!isUsable(certificate)) return false;
-    const isRoot = (root: X509Certificate): boolean =>
-      root.raw.equals(certificate.raw) || (isUsable(root) && hasIssued(root, certificate, depth));
-    if (roots.some(isRoot)) return true;
-    presented = presented.issuerCertificate;
-    if (presented !== undefined && !hasIssued(new X509Certificate(presented.raw), certificate, depth))
-      return false;
+/** Returns the server's certificate, followed by its issuers. Node adds the root if it knows it, and makes a root its own issuer. */
+function chainOf(leaf: DetailedPeerCertificate): readonly X509Certificate[] {
+  const chain = new Set([leaf]);
+  for (const { issuerCertificate } of chain)
+    if (issuerCertificate !== undefined && chain.size < CHAIN_LENGTH_MAX) chain.add(issuerCertificate);
+  return Array.from(chain, ({ raw }) => new X509Certificate(raw));
+}
+
+/** Resolves with null if the chain is valid once it has started, and otherwise with the reason. Rejects if `openssl` gives no verdict. */
+async function verifyAtStart(chain: readonly X509Certificate[], authorities: string): Promise<string | null> {
+  const atMs = Math.max(Date.now(), EARLIEST_MS, ...chain.map(({ validFrom }) => Date.parse(validFrom)));
+  const cwd = await mkdtemp(join(tmpdir(), "trivet-tls-"));
+  try {
+    await writeFile(join(cwd, "roots.pem"), parseCertificates(authorities)?.join("") ?? "");
+    await writeFile(join(cwd, "chain.pem"), chain.join(""));
+    // `-trusted` excludes the system's CAs, and `-auth_level` weak keys and hashes. Of the last file, the first certificate is verified.
+    const args = [
+      ...["verify", "-attime", `${Math.ceil(atMs / 1_000)}`, "-purpose", "sslserver", "-auth_level", "2"],
+      ...["-trusted", "roots.pem", "-untrusted", "chain.pem", "chain.pem"],
+    ];
+    await promisify(execFile)("openssl", args, { cwd, timeout: OPENSSL_MS, killSignal: "SIGKILL" });
+    return null;
+  } catch (error) {
+    const [, verdict] = /^error \d+ at \d+ depth lookup: (.+)$/m.exec(messageOf(error)) ?? [];
+    if (verdict === undefined) throw error;
+    return untrusted(verdict);
+  } finally {
+    await rm(cwd, { recursive: true, force: true });
   }
-  return false;
-}
-
-/** True if the certificate has not expired and may be used by a server. Node's `keyUsage` holds the extended key usage. */
-function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
-  return (
-    Date.parse(validTo) >= Math.max(Date.now(), EARLIEST_MS) && (keyUsage?.includes(SERVER_AUTH) ?? true)
-  );
-}
-
-/** True if `issuer` signed `certificate` and may have `depth` CAs below it. Rejects a CA with name constraints, which we cannot check. */
-function hasIssued(issuer: X509Certificate, certificate: X509Certificate, depth: number): boolean {
-  if (!issuer.ca || !certificate.checkIssued(issuer) || !certificate.verify(issuer.publicKey)) return false;
-  const der = issuer.raw.toString("hex");
-  const limits = [...der.matchAll(PATH_LENGTH)].map(([, limit = ""]) => Number.parseInt(limit, 16));
-  return !der.includes(NAME_CONSTRAINTS) && limits.every((limit) => depth <= limit);
 }

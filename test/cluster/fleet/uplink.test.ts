@@ -282,6 +282,16 @@ t.test(
       return [fault, peer];
     };
     await t.test("a good chain", async (t) => t.strictSame(await faultsOf(t, good), [null, null]));
+    const alsoGood = {
+      "an issuer for this host only": await under([
+        AUTHORITY,
+        "nameConstraints=permitted;IP:127.0.0.0/255.0.0.0",
+      ]),
+      "an issuer that starts later": await under([AUTHORITY], root, 20),
+      "a root that starts later, and is not sent": await make("broker", [SERVER], { ...root, chain: "" }, 5),
+    };
+    for (const [name, issued] of Object.entries(alsoGood))
+      await t.test(name, async (t) => t.strictSame(await faultsOf(t, issued), [null, null]));
 
     const bad: readonly (readonly [string, Issued])[] = [
       ["it signs itself", await make("broker", [SERVER])],
@@ -298,13 +308,17 @@ t.test(
         "a path that is too long",
         await under([AUTHORITY], await make("top", [`${AUTHORITY},pathlen:0`], root)),
       ],
+      ["it starts after its root has expired", await make("broker", [SERVER], root, 60)],
       ["it has expired", await make("broker", [SERVER], root, -60)],
     ];
     for (const [name, issued] of bad)
       await t.test(name, async (t) => t.match(await faultsOf(t, issued), [/certificate/, /certificate/]));
 
-    await chmod(`${directory}/timedatectl`, 0o755);
     t.intercept(process, "env", { value: { PATH: directory } });
+    await t.test("without openssl", async (t) =>
+      t.match(await faultsOf(t, good), [/install openssl/, /install openssl/]),
+    );
+    await chmod(`${directory}/timedatectl`, 0o755);
     await t.test("once the clock is synchronized", async (t) =>
       t.match(await faultsOf(t, good), [/not valid until/, /not valid until/]),
     );
