@@ -22,7 +22,7 @@ import type { CertificatePair } from "../core/tls/sign-certificate.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { ScheduledBackups } from "./backup/scheduled-backups.ts";
+import { ScheduledBackups } from "./backup/scheduled-backups.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { Failover } from "./failover/failover.ts";
@@ -72,7 +72,7 @@ export async function startServices(core: CoreParts): Promise<void> {
     return service;
   };
   const updates = await add("update", installUpdates);
-  const backups: ({ readonly newestMs: number | null } | null)[] = [];
+  const backups: (ScheduledBackups | null)[] = [];
   const backupMs = (): number => Math.max(0, ...backups.map((each) => each?.newestMs ?? 0));
   const fleet = await add("fleet", (context) => followFleet(context, updates, backupMs));
   const api = await add("api", serveApi);
@@ -86,17 +86,11 @@ export async function startServices(core: CoreParts): Promise<void> {
   await add("stream", (context) => new ClusterStream(context));
   // The fleet may set `backup-to` at any time, so poll the setting and start the offsite backups once it appears.
   const awaitingSetting = node.scope.child();
-  awaitingSetting.every(
-    SETTING_POLL_MS,
-    async () => {
-      if (node.settings.backupTo === null) return;
-      const { OffsiteBackups } = await import("./backup/offsite-backups.ts");
-      const { database } = node.membership;
-      backups.push(await add("offsite backups", (context) => new OffsiteBackups({ ...context, database })));
-      void awaitingSetting.close();
-    },
-    "now",
-  );
+  awaitingSetting.every(SETTING_POLL_MS, async () => {
+    if (node.settings.backupTo === null) return;
+    backups.push(await add("offsite backups", uploadBackups));
+    void awaitingSetting.close();
+  });
   node.services.add("time zone", new ClusterTimeZone(node));
 }
 
@@ -249,15 +243,16 @@ async function makeBackups(node: ServiceContext): Promise<ScheduledBackups | nul
   const { settings, membership } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;
-  const { ScheduledBackups } = await import("./backup/scheduled-backups.ts");
+  const { DirectoryTarget } = await import("./backup/directory-target.ts");
   const prefix = `${cluster}-${name}`;
-  return new ScheduledBackups({
-    ...node,
-    database: membership.database,
-    directory,
-    prefix,
-    schedule: settings,
-  });
+  const target = new DirectoryTarget({ ...node, database: membership.database, directory, prefix });
+  return new ScheduledBackups({ ...node, target });
+}
+
+async function uploadBackups(node: ServiceContext): Promise<ScheduledBackups> {
+  const { BucketTarget } = await import("./backup/bucket-target.ts");
+  const target = new BucketTarget({ ...node, database: node.membership.database });
+  return new ScheduledBackups({ ...node, target });
 }
 
 /** The entries of the data directory that grow. */

@@ -3,6 +3,8 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import { parameter } from "../../harness/parameter.ts";
+import { testScope } from "../../harness/test-scope.ts";
 import { getApi } from "../../../agent/cli/api-client.ts";
 import { BrokerClient } from "../../../agent/core/bus/broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
@@ -10,12 +12,10 @@ import { requestUnauthenticated } from "../../../agent/core/bus/unauthenticated-
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { FleetBroker } from "../../../agent/head-office/fleet/fleet-broker.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
-import { putObject } from "../../../agent/services/backup/offsite-backups.ts";
+import { putObject } from "../../../agent/services/backup/bucket-target.ts";
 import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";
 import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";
 import { openUrl } from "../../../agent/services/update/web.ts";
-import { parameter } from "../../harness/parameter.ts";
-import { testScope } from "../../harness/test-scope.ts";
 import {
   type Attack,
   CONNACK,

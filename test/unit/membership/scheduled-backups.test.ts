@@ -1,22 +1,45 @@
 import { readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { MetricsText } from "../../../agent/platform/metrics-text.ts";
-import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
+import { MetricsText } from "../../../agent/platform/metrics-text.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { DirectoryTarget } from "../../../agent/services/backup/directory-target.ts";
+import { ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
 
 const HOUR_S = 3_600;
 const HOUR_MS = 3_600_000;
 
+type TargetOptions = ConstructorParameters<typeof DirectoryTarget>[0];
+
+function schedule(
+  t: Test,
+  clock: ManualClock,
+  given: Pick<TargetOptions, "database" | "directory"> & Partial<TargetOptions>,
+  backupIntervalS = HOUR_S,
+) {
+  const scope = scopeFor(t, clock);
+  const options = {
+    clock,
+    prefix: "n",
+    settings: { backupKeep: 1 },
+    logger: { log: () => undefined },
+    ...given,
+  };
+  const target = new DirectoryTarget(options);
+  const settings = { backupIntervalS };
+  return {
+    scope,
+    backups: new ScheduledBackups({ ...options, scope, random: new SimRandom(1), target, settings }),
+  };
+}
+
 /** A node whose backups contain `content`, or fail if that is null. */
 async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
   const node = { content: "data" as string | null, log: [] as string[] };
-  const scope = scopeFor(t, clock);
-  const backups = new ScheduledBackups({
-    scope,
+  const { backups, scope } = schedule(t, clock, {
     database: {
       async backUp(path) {
         await writeFile(path, node.content ?? "half of it").catch((error: unknown) => {
@@ -26,7 +49,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
         if (node.content === null) throw new Error("the disk is tired");
       },
     },
-    ...{ directory, clock, prefix: "shop-n1", schedule: { backupIntervalS: HOUR_S, backupKeep: keep } },
+    ...{ directory, prefix: "shop-n1", settings: { backupKeep: keep } },
     logger: { log: (_level, message) => node.log.push(message) },
   });
   return { node, backups, scope };
@@ -81,8 +104,8 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
   node.content = null;
   clock.advance(HOUR_MS);
   await asleep(clock);
-  t.match(node.log, [/Backup failed/]);
-  const fault = /latest backup is .*19700101T000000Z\.db\. the disk is tired/;
+  t.match(node.log, [/Cannot write a backup/]);
+  const fault = /the disk is tired \(latest backup: 19700101T000000Z\)/;
   t.match(backups.report, { newestMs: 0, failures: 1, fault });
   t.match(backups.conditions(), [{ code: "backup-failed", text: fault }]);
   t.ok((await readdir(directory)).includes("shop-n1-19700101T000000Z.db"));
@@ -102,12 +125,9 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
 t.test("ScheduledBackups checks the clock hourly, and reports no age if the node has no data", async (t) => {
   const clock = new ManualClock();
   clock.jump(9 * HOUR_MS);
-  const backups = new ScheduledBackups({
-    scope: scopeFor(t, clock),
-    database: { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) },
-    ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
-    ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
-  });
+  const database = { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) };
+  const directory = t.testdir({ "n-19700101T000000Z.db": "" });
+  const { backups } = schedule(t, clock, { database, directory }, 24 * HOUR_S);
   await asleep(clock);
   t.equal(clock.nextTimerMs, HOUR_MS, "the clock may be set to the next day at any time");
   t.equal(backups.report.newestMs, 0);
@@ -120,27 +140,43 @@ t.test("ScheduledBackups checks the clock hourly, and reports no age if the node
 t.test("ScheduledBackups detects a hung disk, and reports no fault if the node has no data", async (t) => {
   const clock = new ManualClock();
   const directory = t.testdir();
-  const start = (backUp: () => Promise<void>) => {
-    const backups = new ScheduledBackups({
-      scope: scopeFor(t, clock),
-      ...{
-        database: { backUp },
-        directory,
-        clock,
-        prefix: "n",
-        schedule: { backupIntervalS: HOUR_S, backupKeep: 1 },
-      },
-      logger: { log: () => undefined },
-    });
-    return backups;
-  };
+  const start = (backUp: () => Promise<void>) =>
+    schedule(t, clock, { database: { backUp }, directory }).backups;
   const hanging = start(() => new Promise(() => undefined));
   t.equal(hanging.report.fault, null);
   clock.advance(2 * HOUR_MS + 1);
-  t.match(hanging.report.fault, /disk is not responding/);
+  t.match(hanging.report.fault, /storage is not responding/);
   const spare = start(() => Promise.reject(new TrivetError("not-serving", "It has no data.")));
   await asleep(clock);
   clock.advance(3 * HOUR_MS);
   await asleep(clock);
   t.strictSame(spare.report, { newestMs: null, failures: 0, fault: null });
+});
+
+t.test("ScheduledBackups backs off until the destination changes, and rests without one", async (t) => {
+  const clock = new ManualClock();
+  const target = {
+    ...({ verb: "upload", sleepMsMax: 10_000, retryMsMax: 4 * HOUR_MS } as const),
+    destination: null as string | null,
+    findNewest: async () => null,
+    backUp: () => Promise.reject(new Error("refused")),
+    metrics: () => undefined,
+  };
+  const backups = new ScheduledBackups({
+    ...{ scope: scopeFor(t, clock), clock, random: new SimRandom(1), logger: { log: () => undefined } },
+    ...{ target, settings: { backupIntervalS: HOUR_S } },
+  });
+  const reportAfter = async (destination: string | null, ms: number) => {
+    target.destination = destination;
+    for (let passedMs = 0; passedMs < ms; passedMs += target.sleepMsMax) {
+      clock.advance(target.sleepMsMax);
+      await new Promise(setImmediate);
+    }
+    return backups.report;
+  };
+  t.match(await reportAfter(null, 3 * HOUR_MS), { failures: 0, fault: null });
+  const { failures } = await reportAfter("one", HOUR_MS);
+  t.ok(failures === 6 || failures === 7, `${failures} attempts in an hour`);
+  t.match(await reportAfter("another", 20_000), { failures: failures + 1, fault: /^refused/ });
+  t.match(await reportAfter(null, 20_000), { failures: failures + 1, fault: null });
 });

@@ -9,26 +9,22 @@ import { createGzip } from "node:zlib";
 import { AwsV4Signer } from "aws4fetch";
 import type { Settings } from "../../core/config/settings.ts";
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Condition } from "../../core/membership/view/conditions.ts";
-import type { Service } from "../../core/membership/view/service.ts";
 import type { ObjectsService } from "../../core/replica/objects-service.ts";
 import type { DatabaseService } from "../../core/replica/sql-service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { responseTo } from "../../platform/async/http-response.ts";
-import { Backoff } from "../../platform/async/retry.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { json, object, text, uint } from "../../platform/codec.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
+import { invariant } from "../../platform/invariant.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { encryptAge } from "./encryption.ts";
+import type { BackupReport, BackupTarget } from "./scheduled-backups.ts";
 
 /** This object records the last upload, so that the schedule survives a leader change. Its `to` field is a hash of the bucket and the age key. */
 const LAST_UPLOAD = { kind: "backup", namespace: "", name: "offsite" } as const;
 const LAST_UPLOAD_BODY = json(object({ atMs: uint, to: text, name: text }));
-const POLL_MS = 10_000;
-/** Retries back off, because each attempt may send the whole database over a metered link. */
-const RETRY_MS = { min: 60_000, max: 4 * 3_600_000 };
 const TIMEOUT = { timeoutMs: 60_000 };
 /** An upload fails if the server neither reads more of it nor completes its response for this long. */
 const STALL_MS = 120_000;
@@ -36,9 +32,9 @@ const STALL_MS = 120_000;
 const CONTINUE_MS = 10_000;
 const RESPONSE_BYTES_MAX = 64 * 1024;
 
-interface OffsiteBackupsOptions extends Context {
+interface BucketTargetOptions extends Omit<Context, "random"> {
   /** These settings are read on each use, because they may change. */
-  readonly settings: Pick<Settings, "backupTo" | "backupRecipient" | "backupIntervalS" | "cluster">;
+  readonly settings: Pick<Settings, "backupTo" | "backupRecipient" | "cluster">;
   readonly database: Pick<DatabaseService, "backUp">;
   readonly objects: Pick<ObjectsService, "get" | "write">;
   readonly scratch: Scratch;
@@ -46,72 +42,60 @@ interface OffsiteBackupsOptions extends Context {
 }
 
 /**
- * On the leader, periodically uploads a compressed and encrypted backup to an S3 bucket. Each backup is a single PUT under a new name, so
+ * On the leader, uploads a compressed and encrypted backup to an S3 bucket. Each backup is a single PUT under a new name, so
  * the credentials need no permission to list, read or delete. A stolen box therefore cannot remove backups. It cannot decrypt them either,
  * because it has only the public key.
  */
-export class OffsiteBackups implements Service {
-  /** The time of the last upload in milliseconds since 1970, or 0. */
-  newestMs = 0;
-  readonly #options: OffsiteBackupsOptions;
-  readonly #backoff: Backoff;
-  /** Set if the last attempt failed. The retry waits until `retryMs`, unless the settings have changed since that attempt. */
-  #failure: { readonly settings: string; readonly reason: string; readonly retryMs: number } | null = null;
+export class BucketTarget implements BackupTarget {
+  readonly verb = "upload";
+  /** The leader and the settings may change at any time. */
+  readonly sleepMsMax = 10_000;
+  /** Retries back off this far, because each attempt may send the whole database over a metered link. */
+  readonly retryMsMax = 4 * 3_600_000;
+  readonly #options: BucketTargetOptions;
 
-  constructor(options: OffsiteBackupsOptions) {
-    const { scope, logger, random } = options;
+  constructor(options: BucketTargetOptions) {
     this.#options = options;
-    this.#backoff = new Backoff(RETRY_MS.min, RETRY_MS.max, random);
-    const onFailed = (reason: unknown) =>
-      logger.log("debug", "Cannot check the last upload yet.", { reason });
-    scope.every(POLL_MS, () => this.#reconcile().catch(onFailed));
   }
 
-  conditions(): readonly Condition[] {
-    return this.#failure
-      ? [{ code: "backup-failed", text: `Cannot upload a backup: ${this.#failure.reason}` }]
-      : [];
+  get destination(): string | null {
+    const { backupTo, backupRecipient } = this.#options.settings;
+    if (backupTo === null || backupRecipient === null) return null;
+    return this.#options.status().raft.role === "leader" ? `${backupTo} ${backupRecipient}` : null;
   }
 
-  metrics(text: MetricsText): void {
+  metrics(text: MetricsText, { newestMs }: BackupReport): void {
     const help = "Unix time of the site's latest upload to `backup-to`, or 0 if there is none.";
-    text.gauge("trivet_backup_last_upload_timestamp_seconds", help, this.newestMs / 1_000);
+    text.gauge("trivet_backup_last_upload_timestamp_seconds", help, (newestMs ?? 0) / 1_000);
   }
 
-  async #reconcile(): Promise<void> {
-    const { settings, objects, status, clock, scope, logger } = this.#options;
-    const { backupTo, backupRecipient, backupIntervalS } = settings;
-    const found = await objects.get(LAST_UPLOAD, { level: "applied", ...TIMEOUT });
+  async findNewest(): Promise<number | null> {
+    const found = await this.#options.objects.get(LAST_UPLOAD, { level: "applied", ...TIMEOUT });
     const last = found.object && LAST_UPLOAD_BODY.tryDecode(found.object.body);
-    this.newestMs = last?.atMs ?? 0;
-    const attempt = `${backupTo} ${backupRecipient}`;
+    return last?.to === this.#hashSettings() ? last.atMs : null;
+  }
+
+  async backUp(): Promise<number> {
+    const { settings, objects, clock, logger } = this.#options;
+    const { backupTo, backupRecipient } = settings;
+    invariant(
+      backupTo !== null && backupRecipient !== null,
+      "only a target with a destination gets a backup",
+    );
+    const [atMs, to] = [clock.wallMs(), this.#hashSettings()];
+    const name = await this.#upload(new URL(backupTo), backupRecipient, atMs);
+    const body = LAST_UPLOAD_BODY.encode({ atMs, to, name });
+    await objects.write([{ kind: "put", key: LAST_UPLOAD, body, revision: null }], TIMEOUT);
+    logger.log("info", "Uploaded a backup.", { name });
+    return atMs;
+  }
+
+  #hashSettings(): string {
+    const { backupTo, backupRecipient } = this.#options.settings;
     // The URL is secret, and any client with the reader role can see the record. New credentials alone need no new upload.
-    const to = createHash("sha256")
-      .update(attempt.replace(/\/\/.*@/, "//"))
+    return createHash("sha256")
+      .update(`${backupTo} ${backupRecipient}`.replace(/\/\/.*@/, "//"))
       .digest("hex");
-    // Use the absolute difference, because a wrong clock may have dated the last upload far in the future.
-    const isRecent = last?.to === to && Math.abs(clock.wallMs() - last.atMs) < 1_000 * backupIntervalS;
-    if (backupTo === null || backupRecipient === null || isRecent || status().raft.role !== "leader") {
-      this.#failure = null;
-      return this.#backoff.reset();
-    }
-    if (this.#failure?.settings === attempt && clock.nowMs() < this.#failure.retryMs) return;
-    try {
-      const atMs = clock.wallMs();
-      const name = await this.#upload(new URL(backupTo), backupRecipient, atMs);
-      const body = LAST_UPLOAD_BODY.encode({ atMs, to, name });
-      await objects.write([{ kind: "put", key: LAST_UPLOAD, body, revision: null }], TIMEOUT);
-      [this.newestMs, this.#failure] = [atMs, null];
-      logger.log("info", "Uploaded a backup.", { name });
-    } catch (error) {
-      if (scope.isClosed || isTrivetError(error, "not-serving", "no-leader")) return;
-      this.#failure = {
-        settings: attempt,
-        reason: messageOf(error),
-        retryMs: clock.nowMs() + this.#backoff.nextMs(),
-      };
-      logger.log("error", "Cannot upload a backup. Will retry.", { reason: error });
-    }
   }
 
   /** Creates, encrypts and uploads one backup. Resolves with the name of the new file. */
