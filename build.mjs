@@ -162,6 +162,11 @@ const BUNDLE = {
 const { metafile } = await build({ ...BUNDLE, entryPoints: ENTRIES });
 // Chunks that the add-ons' program shared with the agent would divide the agent into more files.
 await build({ ...BUNDLE, entryPoints: { addons: "agent/privileged/addons/main.ts" }, splitting: false });
+await build({
+  ...BUNDLE,
+  entryPoints: { hardware: "agent/core/placement/measure/hardware-program.ts" },
+  splitting: false,
+});
 
 const page = await writePage();
 await writeAddons();

@@ -2,6 +2,7 @@ import { execFile } from "node:child_process";
 import { text as readText } from "node:stream/consumers";
 import type { Bus } from "../core/bus/bus.ts";
 import type { Membership } from "../core/membership/lifecycle/membership.ts";
+import { describeHardware, HARDWARE_PARTS } from "../core/placement/measure/hardware.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
 import type { SqlValue } from "../core/store/data/types.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
@@ -17,11 +18,11 @@ const CELL_LENGTH_MAX = 16 * 1024;
 const [POD_LOG_LINES, POD_LOG_BYTES] = [500, 1024 * 1024];
 const [QUERY_MS, DOCTOR_MS, FORWARD_MS] = [10_000, 40_000, 50_000];
 const USAGE =
-  "The commands are: status, doctor, log, pods, log [NAMESPACE/]POD[:CONTAINER] and sql STATEMENT.";
-/** Allows one `doctor` run at a time. Each run is a separate process, and a small box has room for only one. */
-const DOCTOR = new Semaphore(1);
+  "The commands are: status, doctor, hardware, log, pods, log [NAMESPACE/]POD[:CONTAINER] and sql STATEMENT.";
+/** Allows one `doctor` or `hardware` run at a time. Each run is a separate process, and a small box has room for only one. */
+const PROCESSES = new Semaphore(1);
 
-export interface InspectedNode extends Pick<AgentContext, "settings" | "services" | "logLines"> {
+export interface InspectedNode extends Pick<AgentContext, "settings" | "services" | "logLines" | "scope"> {
   readonly bus: Pick<Bus, "peers" | "request">;
   readonly membership: Pick<Membership, "status" | "sql">;
   /** Null unless this box runs a Kubernetes API server. */
@@ -66,7 +67,8 @@ async function run(here: InspectedNode, [command, argument]: readonly string[]):
     if (command === "log") return readPodLog(requireKubernetes(here), argument);
   } else {
     if (command === "status") return formatStatus({ ...membership.status(), ...services.status() });
-    if (command === "doctor") return DOCTOR.run(runDoctor);
+    if (command === "doctor") return PROCESSES.run(runDoctor);
+    if (command === "hardware") return PROCESSES.run(() => listHardware(here));
     if (command === "log") return logLines;
     if (command === "pods") return listPods(requireKubernetes(here));
   }
@@ -128,6 +130,14 @@ function runDoctor(): Promise<readonly string[]> {
         reject(new TrivetError("command-failed", `doctor has failed: ${reason}`));
       },
     ),
+  );
+}
+
+async function listHardware({ scope }: InspectedNode): Promise<readonly string[]> {
+  const found = await describeHardware(HARDWARE_PARTS, scope.signal);
+  return drawTable(
+    ["PART", "FOUND"],
+    HARDWARE_PARTS.map((part, nth) => [part, printable(found[nth] || "-")]),
   );
 }
 

@@ -51,7 +51,7 @@ const FOLDERS = {
   "core/placement": {
     layers: ["measure", "plan", "."],
     folders: ["platform"],
-    packages: ["node:child_process", "node:os", "node:zlib"],
+    packages: ["node:child_process", "node:os", "node:url", "node:util", "node:zlib", "systeminformation/*"],
   },
   "core/membership": {
     layers: [".", "data", "view", "controller", "lifecycle"],
@@ -254,9 +254,7 @@ function folderOf(file) {
 function mayUse(home, file, name) {
   if (name in WRAPPED) return WRAPPED[name] === file;
   const { packages = [] } = FOLDERS[home];
-  return packages.some(
-    (one) => one === "*" || one === name || (one === "node:*" && name.startsWith("node:")),
-  );
+  return packages.some((one) => one === name || (one.endsWith("*") && name.startsWith(one.slice(0, -1))));
 }
 
 function mayImport(home, file, target) {

@@ -18,6 +18,7 @@ import { maybeFollowToken } from "../membership/controller/end-cluster.ts";
 import { DataDirectory } from "../membership/data/data-directory.ts";
 import { Membership } from "../membership/lifecycle/membership.ts";
 import { SyncTimes } from "../placement/measure/disk-latency.ts";
+import { systemHardware } from "../placement/measure/hardware.ts";
 import { Meter, type Neighbours } from "../placement/measure/meter.ts";
 import { ScoreCard } from "../placement/score-note.ts";
 import { DiskWatch } from "../replica/disk-state.ts";
@@ -158,6 +159,7 @@ export async function measureBox(
     dataPath,
     syncTimes,
     files: systemFilesAt(""),
+    hardware: systemHardware(clock),
     directory: () => NodeDirectory.open(join(dataPath, DIRECTORY)),
     freeBytes: () => diskWatch.freeBytes,
     neighbours: neighboursOn(bus),

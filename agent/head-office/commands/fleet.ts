@@ -170,7 +170,8 @@ export const fleetCommand: CommandGroup = {
     },
     {
       name: "ask",
-      summary: "run a read-only command at a site: status, doctor, log, pods, log POD or sql STATEMENT",
+      summary:
+        "run a read-only command at a site: status, doctor, hardware, pods, log [POD] or sql STATEMENT",
       operands: "SITE COMMAND [ARGUMENT]",
       flags: [
         KEY,

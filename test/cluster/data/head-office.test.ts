@@ -282,6 +282,11 @@ t.test("a site and its head office", async (t) => {
       code: 1,
       stderr: /No box named n9 is reachable. These are: n1, n2, n3/,
     });
+    t.match(await ask("hardware", "--node", "n2"), {
+      code: 0,
+      stdout:
+        /^model +\S.*\ncpu +\d+ x .*\nmemory +\d.*\ntemperature .*\nbattery .*\nstorage +\/.* GiB free$/m,
+    });
     t.match(await ask("doctor"), { code: 0, stdout: /^ok +agent +n\d runs version/ });
     t.match(await fleet(["ask", "0007", "status", "--key", "fleet.key", ...as("operator")]), {
       code: 1,

@@ -1,6 +1,7 @@
 import { mkdir, mkdtemp, rm, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
+import type { Hardware } from "../../../agent/core/placement/measure/hardware.ts";
 import { type SystemFiles, systemFilesAt } from "../../../agent/platform/files/system-files.ts";
 
 /** File contents by path, as the kernels of these boards show them, cut down to what the agent reads. `-> PATH` is a symbolic link. */
@@ -17,8 +18,6 @@ const STAT = (cores: number): string =>
 const SELF_STAT = "812 (node) (x) S 1 812 812 0 -1 4194560 9000 0 3 0 700 300 0 0 20 0 11 0 1234 1 2 3";
 
 const PI_THERMAL: Tree = {
-  "sys/class/thermal/thermal_zone0/type": "cpu-thermal",
-  "sys/class/thermal/thermal_zone0/temp": "51608",
   "sys/class/hwmon/hwmon0/name": "cpu_thermal",
   "sys/class/hwmon/hwmon1/name": "rpi_volt",
   "sys/class/hwmon/hwmon1/in0_lcrit_alarm": "0",
@@ -36,7 +35,6 @@ export const PI_4: Tree = {
     "28 1 179:2 / / rw,noatime shared:1 - ext4 /dev/mmcblk0p2 rw",
     "61 28 179:1 / /boot/firmware rw,relatime shared:31 - vfat /dev/mmcblk0p1 rw,errors=remount-ro",
   ].join("\n"),
-  "proc/meminfo": "MemTotal:        3882432 kB\nMemFree:          212345 kB\nMemAvailable:    3301220 kB\n",
   "sys/fs/cgroup/system.slice/trivet.service/memory.max": "max",
   "sys/fs/cgroup/system.slice/trivet.service/memory.current": "91234304",
   "sys/devices/platform/emmc2bus/mmc0/mmc0:aaaa/type": "SD",
@@ -57,33 +55,26 @@ export const CM_4_WORN: Tree = {
   "sys/fs/ext4/mmcblk0p2/errors_count": "3",
 };
 
-/** A hot Raspberry Pi 5 with a dedicated NVMe partition for the data. */
-export const PI_5_HOT: Tree = {
+/** A Raspberry Pi 5 with a dedicated NVMe partition for the data. */
+export const PI_5: Tree = {
   ...PI_THERMAL,
   "proc/device-tree/model": "Raspberry Pi 5 Model B Rev 1.0\0",
   "sys/class/thermal/cooling_device0/type": "pwm-fan",
   "sys/class/thermal/cooling_device0/cur_state": "4",
-  "sys/class/thermal/thermal_zone0/temp": "84300",
   "proc/stat": STAT(4),
   "proc/self/stat": SELF_STAT,
   "proc/self/mountinfo": [
     "28 1 259:2 / / rw,noatime shared:1 - ext4 /dev/nvme0n1p2 rw",
     "40 28 259:3 / /var/lib/trivet\\040data rw,noatime shared:9 - ext4 /dev/nvme0n1p3 ro,errors=remount-ro",
   ].join("\n"),
-  "proc/meminfo": "MemTotal:        8245696 kB\nMemAvailable:    4674080 kB\n",
   "sys/devices/platform/axi/1000110000.pcie/nvme/nvme0/nvme0n1/nvme0n1p3/uevent": "DEVNAME=nvme0n1p3",
   "sys/dev/block/259:3": "-> ../../devices/platform/axi/1000110000.pcie/nvme/nvme0/nvme0n1/nvme0n1p3",
 };
 
 /** An unplugged x86 laptop with a wireless mouse. */
 export const X86_ON_BATTERY: Tree = {
-  "proc/cpuinfo":
-    "processor\t: 0\nmodel name\t: Intel(R) Core(TM) i5-7260U CPU @ 2.20GHz\ncpu MHz\t\t: 800.062",
-  "sys/class/dmi/id/sys_vendor": "Intel Corporation",
-  "sys/class/dmi/id/product_name": "NUC7i5BNH",
   "proc/stat": STAT(2),
   "proc/self/stat": SELF_STAT,
-  "proc/meminfo": "MemTotal: 16245696 kB\nMemAvailable: 9674080 kB\n",
   "proc/self/mountinfo": "28 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw",
   "sys/class/thermal/cooling_device0/type": "Processor",
   "sys/class/thermal/cooling_device0/cur_state": "0",
@@ -100,7 +91,6 @@ export const X86_ON_BATTERY: Tree = {
 /** A container with a limit of 128 MiB. The agent uses 100 MiB, of which 20 are cached files. No board is visible. */
 export const CONTAINER: Tree = {
   "proc/stat": STAT(8),
-  "proc/meminfo": "MemTotal: 65245696 kB\nMemAvailable: 59674080 kB\n",
   "proc/self/cgroup": "0::/",
   "proc/self/mountinfo":
     "1519 1436 0:339 / / rw,relatime master:539 - overlay overlay rw,lowerdir=/var/lib/docker/l/A,upperdir=/u,workdir=/w",
@@ -122,4 +112,15 @@ export async function plant(tree: Tree): Promise<{
     else await writeFile(join(root, path), `${text}\n`);
   }
   return { files: systemFilesAt(root), root, end: () => rm(root, { recursive: true, force: true }) };
+}
+
+export const READINGS = { celsius: 51.6 as number | null, availableBytes: (3 * 1024 ** 3) as number | null };
+
+/** Hardware whose sensors show the current values of `readings`. */
+export function hardwareWith(readings: typeof READINGS): Hardware {
+  return {
+    name: async () => "Raspberry Pi 4 Model B Rev 1.4",
+    availableBytes: async () => readings.availableBytes,
+    celsius: async () => readings.celsius,
+  };
 }

@@ -1,6 +1,5 @@
-import { writeFile } from "node:fs/promises";
-import { join } from "node:path";
 import { t } from "tap";
+import { readBoardName, systemHardware } from "../../../agent/core/placement/measure/hardware.ts";
 import {
   cpuLeftBetween,
   MachineWatch,
@@ -12,28 +11,38 @@ import {
   readMemory,
   readThrottling,
 } from "../../../agent/core/placement/measure/machine-watch.ts";
-import { nameMachine } from "../../../agent/core/placement/measure/meter.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemFilesAt } from "../../../agent/platform/files/system-files.ts";
-import { ManualClock } from "../../harness/manual-clock.ts";
 import { until } from "../../harness/until.ts";
-import { CM_4_WORN, CONTAINER, PI_4, PI_5_HOT, plant, type Tree, X86_ON_BATTERY } from "./boards.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import {
+  CM_4_WORN,
+  CONTAINER,
+  hardwareWith,
+  PI_4,
+  PI_5,
+  plant,
+  READINGS,
+  type Tree,
+  X86_ON_BATTERY,
+} from "./boards.ts";
 
 const MIB = 1024 ** 2;
 
 /** Returns all measurements of a machine with these files. */
-async function measure(tree: Tree, dataPath = "/var/lib/trivet") {
+async function measure(tree: Tree, readings = READINGS, dataPath = "/var/lib/trivet") {
   const { files, end } = await plant(tree);
   try {
     const { fileSystem, lifeLeftPercent } = await readMedium(files, dataPath);
-    const [memoryBytes, isOnBattery] = [await readMemory(files), await readIsOnBattery(files)];
-    const { isThrottled, throttledMs, celsius } = await readThrottling(files);
+    const [memoryBytes, isOnBattery] = [
+      await readMemory(files, readings.availableBytes),
+      await readIsOnBattery(files),
+    ];
+    const { isThrottled, throttledMs } = await readThrottling(files, readings.celsius);
     const cores = (await readCpuTimes(files))?.cores ?? null;
-    const { signal } = new AbortController();
-    const machine = await nameMachine({ files, logger: { log: () => undefined }, signal });
+    const machine = await readBoardName(files);
     return {
       machine,
-      celsius,
       cores,
       fileSystem,
       lifeLeftPercent,
@@ -49,8 +58,8 @@ async function measure(tree: Tree, dataPath = "/var/lib/trivet") {
 
 t.test("a Raspberry Pi 4 with an SD card is healthy, and its card reports no wear", async (t) => {
   t.strictSame(await measure(PI_4), {
-    ...{ machine: "Raspberry Pi 4 Model B Rev 1.4", celsius: 51.608 },
-    ...{ cores: 4, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: 3_301_220 * 1024 },
+    machine: "Raspberry Pi 4 Model B Rev 1.4",
+    ...{ cores: 4, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: READINGS.availableBytes },
     ...{ isOnBattery: null, isThrottled: false, throttledMs: null },
   });
 });
@@ -66,19 +75,17 @@ t.test("an eMMC reports its wear, and ext4 its errors", async (t) => {
 });
 
 t.test("a hot Raspberry Pi 5 is throttled by its firmware, without the kernel knowing", async (t) => {
-  const found = await measure(PI_5_HOT, "/var/lib/trivet data/a");
+  const found = await measure(PI_5, { ...READINGS, celsius: 84.3 }, "/var/lib/trivet data/a");
   t.match(found, { isThrottled: true, fileSystem: "read-only" }, "an error made the file system read-only");
-  t.match(await measure(PI_5_HOT), { fileSystem: "sound" }, "another path is on a healthy file system");
-  const cool = { ...PI_5_HOT, "sys/class/thermal/thermal_zone0/temp": "60000" };
-  t.match(await measure(cool), { isThrottled: false }, "a running fan is not throttling");
-  const weak = { ...cool, "sys/class/hwmon/hwmon1/in0_lcrit_alarm": "1" };
+  t.match(await measure(PI_5), { fileSystem: "sound" }, "another path is on a healthy file system");
+  t.match(await measure(PI_5), { isThrottled: false }, "a running fan is not throttling");
+  const weak = { ...PI_5, "sys/class/hwmon/hwmon1/in0_lcrit_alarm": "1" };
   t.match(await measure(weak), { isThrottled: true }, "a weak power supply lowers the clock, too");
 });
 
 t.test("an x86 on battery is detected, and a wireless mouse's battery is ignored", async (t) => {
   const found = await measure(X86_ON_BATTERY);
   t.match(found, { isOnBattery: true, isThrottled: false, throttledMs: 65_469 });
-  t.equal(found.machine, "Intel Corporation, NUC7i5BNH, Intel(R) Core(TM) i5-7260U CPU @ 2.20GHz");
   t.match(await measure({ ...X86_ON_BATTERY, "sys/class/power_supply/AC/online": "1" }), {
     isOnBattery: false,
   });
@@ -88,7 +95,7 @@ t.test("an x86 on battery is detected, and a wireless mouse's battery is ignored
 
 t.test("a container's memory follows from its limit, and its hardware is unknown", async (t) => {
   t.strictSame(await measure(CONTAINER), {
-    ...{ machine: null, celsius: null },
+    machine: null,
     ...{ cores: 8, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: 48 * MIB },
     ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
   });
@@ -96,11 +103,12 @@ t.test("a container's memory follows from its limit, and its hardware is unknown
 
 t.test("missing or malformed files give unknown values", async (t) => {
   const nothing = {
-    ...{ machine: null, celsius: null },
+    machine: null,
     ...{ cores: null, fileSystem: null, lifeLeftPercent: null, memoryBytes: null },
     ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
   };
-  t.strictSame(await measure({}), nothing);
+  const unknown = { celsius: null, availableBytes: null };
+  t.strictSame(await measure({}, unknown), nothing);
   for (const odd of ["", "garbage", "-1", "NaN NaN", "cpu  x y z\ncpu0 x", "0x 0xff", "\0\0"]) {
     const tree = Object.fromEntries(
       Object.entries({ ...CM_4_WORN, ...X86_ON_BATTERY }).map(([path, text]) => [
@@ -109,7 +117,7 @@ t.test("missing or malformed files give unknown values", async (t) => {
       ]),
     );
     // Any text is a valid machine name.
-    t.strictSame({ ...(await measure(tree)), machine: null }, nothing, JSON.stringify(odd));
+    t.strictSame({ ...(await measure(tree, unknown)), machine: null }, nothing, JSON.stringify(odd));
   }
 });
 
@@ -137,10 +145,11 @@ t.test("without /proc, Node provides the CPU times", async (t) => {
 });
 
 t.test("MachineWatch smooths fluctuations, and reports battery power only when it persists", async (t) => {
-  const { files, root, end } = await plant({ ...PI_4, ...X86_ON_BATTERY });
+  const { files, end } = await plant({ ...PI_4, ...X86_ON_BATTERY });
   t.teardown(end);
   const clock = new ManualClock();
-  const watch = new MachineWatch({ files, dataPath: "/", clock });
+  const readings = { ...READINGS };
+  const watch = new MachineWatch({ files, hardware: hardwareWith(readings), dataPath: "/", clock });
   const sample = async (): Promise<typeof watch.measures> => {
     const sampling = watch.sample();
     // Deferred callbacks run only when time advances.
@@ -154,8 +163,7 @@ t.test("MachineWatch smooths fluctuations, and reports battery power only when i
   };
   t.match(await sample(), { isOnBattery: false, unthrottled: 1, cpuLeft: null, cores: 2 });
   t.match(await sample(), { isOnBattery: true });
-  const hot = join(root, "sys/class/thermal/thermal_zone0/temp");
-  await writeFile(hot, "81000");
+  readings.celsius = 81;
   const { unthrottled } = await sample();
   t.ok(
     unthrottled !== null && unthrottled > 0.7 && unthrottled < 1,
@@ -167,7 +175,8 @@ t.test("MachineWatch smooths fluctuations, and reports battery power only when i
 
 t.test("MachineWatch measures the real machine", async (t) => {
   const files = systemFilesAt("");
-  const watch = new MachineWatch({ files, dataPath: process.cwd(), clock: systemClock });
+  const hardware = systemHardware(systemClock);
+  const watch = new MachineWatch({ files, hardware, dataPath: process.cwd(), clock: systemClock });
   await watch.sample();
   const { cpuSpeed, cores, memoryBytes } = watch.measures;
   t.ok(cpuSpeed !== null && cpuSpeed > 0 && Number.isFinite(cpuSpeed), `${cpuSpeed} MB/s`);

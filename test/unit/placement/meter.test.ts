@@ -1,18 +1,19 @@
 import { type Test, t } from "tap";
-import { SyncTimes } from "../../../agent/core/placement/measure/disk-latency.ts";
-import { Meter, type Neighbours } from "../../../agent/core/placement/measure/meter.ts";
-import { NO_NOTE, ScoreCard } from "../../../agent/core/placement/score-note.ts";
-import type { SystemFiles } from "../../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 import { PI_4 } from "./boards.ts";
+import { SyncTimes } from "../../../agent/core/placement/measure/disk-latency.ts";
+import { Meter, type Neighbours } from "../../../agent/core/placement/measure/meter.ts";
+import { NO_NOTE, ScoreCard } from "../../../agent/core/placement/score-note.ts";
+import type { SystemFiles } from "../../../agent/platform/files/system-files.ts";
+import { hardwareWith, PI_4, READINGS } from "./boards.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 
 const GIB = 1024 ** 3;
 const HOUR_MS = 3_600_000;
 
-/** In-memory system files without symbolic links. That is enough to count reads, and to change the files. */
+/** In-memory system files without symbolic links. That is enough to count reads. */
 function filesOf(tree: Record<string, string>): SystemFiles & { reads: number } {
   return {
     reads: 0,
@@ -30,8 +31,9 @@ function filesOf(tree: Record<string, string>): SystemFiles & { reads: number } 
 function measured(t: Test, echo?: Neighbours["echo"]) {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 2);
-  const tree: Record<string, string> = { ...PI_4 };
-  const files = filesOf(tree);
+  const readings = { ...READINGS };
+  const hardware = hardwareWith(readings);
+  const files = filesOf(PI_4);
   const up = new Set(["b", "c"]);
   let changed = (): void => undefined;
   const neighbours: Neighbours = {
@@ -49,6 +51,7 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
     ...{ files, dataPath: "/data", directory: async () => disk, freeBytes: () => 20 * GIB, neighbours },
     ...{ clock, random: new SimRandom(1), syncTimes: new SyncTimes(clock), logger: { log: () => undefined } },
     scope,
+    hardware,
     hasCrashed: () => false,
   });
   const card = new ScoreCard({
@@ -70,7 +73,7 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
     await pass(clock, 1_000);
     await stopped;
   };
-  return { clock, disk, tree, files, meter, card, lose, find, stop };
+  return { clock, disk, readings, hardware, files, meter, card, lose, find, stop };
 }
 
 t.test("Meter has all its measurements within a minute, and leaves no timer behind", async (t) => {
@@ -116,14 +119,14 @@ t.test("an idle hour takes few reads and writes, and does not change the note", 
 });
 
 t.test("a slow disk and low memory show in the box's note", async (t) => {
-  const { clock, disk, tree, meter, card, stop } = measured(t);
+  const { clock, disk, readings, meter, card, stop } = measured(t);
   meter.start();
   await pass(clock, HOUR_MS);
   const { score } = card.note;
   disk.syncMs = 400;
   await pass(clock, 100_000);
   t.ok((card.note.score ?? 100) < 0.7 * (score ?? 0), `${score} fell to ${card.note.score}`);
-  tree["proc/meminfo"] = "MemAvailable: 30000 kB";
+  readings.availableBytes = 30_000 * 1024;
   await pass(clock, 70_000);
   t.strictSame(card.note.ineligible, ["memory-low"]);
   t.match(card.report, { mayVote: false, obstacles: [{ text: /^Low memory: 29 MiB available/ }] });
@@ -141,4 +144,14 @@ t.test("Meter stops without waiting for a node that does not respond", async (t)
   t.equal(asked, 2);
   await stop();
   t.equal(clock.timers, 0);
+});
+
+t.test("a box that was too busy to detect its model tries again, until it knows it", async (t) => {
+  const { clock, hardware, meter, stop } = measured(t);
+  let attempts = 0;
+  hardware.name = async () => (++attempts === 1 ? Promise.reject(new Error("timed out")) : "a board");
+  meter.start();
+  await pass(clock, 3 * HOUR_MS);
+  t.strictSame([meter.measures.machine, attempts], ["a board", 2]);
+  await stop();
 });

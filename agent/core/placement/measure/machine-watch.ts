@@ -2,6 +2,7 @@ import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
 import { type Clock, nextTurn } from "../../../platform/clock.ts";
 import { findMount, type SystemFiles } from "../../../platform/files/system-files.ts";
+import { type Hardware, readBoardName } from "./hardware.ts";
 import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
@@ -15,6 +16,7 @@ const BATTERY_SAMPLES = 2;
 export interface MachineWatchOptions {
   /** The kernel's /proc and /sys files. */
   readonly files: SystemFiles;
+  readonly hardware: Hardware;
   /** The path of the data directory. It must be absolute and free of symbolic links. */
   readonly dataPath: string;
   readonly clock: Clock;
@@ -45,7 +47,7 @@ export class MachineWatch {
 
   /** Takes one sample, which lasts a few milliseconds, mostly in I/O. Calls must not overlap. */
   async sample(): Promise<void> {
-    const { files, dataPath, clock } = this.#options;
+    const { files, hardware, dataPath, clock } = this.#options;
     if (clock.nowMs() - this.#speedMs >= SPEED_MS) {
       this.#speedMs = clock.nowMs();
       const cpuSpeed = movingAverage(this.#measures.cpuSpeed, await measureCpuSpeed(clock), SPEED_SHARE);
@@ -55,7 +57,7 @@ export class MachineWatch {
     const sample = {
       atMs: clock.nowMs(),
       cpu: (await readCpuTimes(files)) ?? osCpuTimes(),
-      throttling: await readThrottling(files),
+      throttling: await readThrottling(files, await hardware.celsius()),
     };
     this.#last = sample;
     const cpuLeft = before?.cpu && sample.cpu ? cpuLeftBetween(before.cpu, sample.cpu) : null;
@@ -72,7 +74,7 @@ export class MachineWatch {
     this.#measures = {
       ...this.#measures,
       ...(await readMedium(files, dataPath)),
-      memoryBytes: await readMemory(files),
+      memoryBytes: await readMemory(files, await hardware.availableBytes()),
       isOnBattery: isOnBattery === null ? null : this.#batterySamples >= BATTERY_SAMPLES,
     };
   }
@@ -205,19 +207,11 @@ async function readLifeLeft(files: SystemFiles, device: string): Promise<number 
   return left.length === 0 ? null : Math.min(...left);
 }
 
-/**
- * Returns the bytes available without swapping, on the machine or in the agent's cgroup, whichever is less. Without /proc it returns null
- * instead of using Node's figure, because on macOS Node reports almost no free memory even on a healthy machine.
- */
-export async function readMemory(files: SystemFiles): Promise<number | null> {
-  const [ofBox, ofGroup] = [await readMachineMemory(files), await readCgroupMemory(files)];
+/** Returns the bytes available without swapping, on the machine or in the agent's cgroup, whichever is less. */
+export async function readMemory(files: SystemFiles, ofBox: number | null): Promise<number | null> {
+  const ofGroup = await readCgroupMemory(files);
   if (ofBox === null || ofGroup === null) return ofBox ?? ofGroup;
   return Math.min(ofBox, ofGroup);
-}
-
-async function readMachineMemory(files: SystemFiles): Promise<number | null> {
-  const [, kib] = /^MemAvailable:\s+(\d+) kB$/m.exec((await files.read("proc/meminfo")) ?? "") ?? [];
-  return kib === undefined ? null : 1024 * Number(kib);
 }
 
 /** Returns the memory left under a cgroup v2 limit (a container, or MemoryMax= in a systemd unit), or null if there is no limit. */
@@ -237,6 +231,7 @@ const SUPPLIES = "sys/class/power_supply";
 
 /** Returns true if the machine is running on a battery or UPS, or null if it has none or the driver does not report its state. */
 export async function readIsOnBattery(files: SystemFiles): Promise<boolean | null> {
+  // `systeminformation` would miss a UPS, and would take a full battery for an unplugged one unless the mains is named AC or AC0.
   let isOnBattery: boolean | null = null;
   for (const name of await files.list(SUPPLIES)) {
     const path = `${SUPPLIES}/${name}`;
@@ -269,8 +264,7 @@ interface Throttling {
  * Detects undervoltage from `rpi_volt`, and overheating from the temperature. It avoids `get_throttled` in the Raspberry Pi's firmware
  * driver: that file is deprecated, and reading it makes the kernel log a warning with a stack trace.
  */
-export async function readThrottling(files: SystemFiles): Promise<Throttling> {
-  const celsius = await readCelsius(files);
+export async function readThrottling(files: SystemFiles, celsius: number | null): Promise<Throttling> {
   const signs = [await isUndervolted(files), await isCooling(files), await isHotPi(files, celsius)];
   const known = signs.filter((sign) => sign !== null);
   const isThrottled = known.length === 0 ? null : known.includes(true);
@@ -292,14 +286,8 @@ async function isCooling(files: SystemFiles): Promise<boolean | null> {
 }
 
 async function isHotPi(files: SystemFiles, celsius: number | null): Promise<boolean | null> {
-  const model = await files.read("proc/device-tree/model");
+  const model = await readBoardName(files);
   return celsius === null || model?.startsWith("Raspberry Pi") !== true ? null : celsius >= PI_LIMIT;
-}
-
-async function readCelsius(files: SystemFiles): Promise<number | null> {
-  const zone = await findByFile(files, "sys/class/thermal", "type", /^(?:cpu|soc|x86_pkg_temp)/);
-  const thousandths = zone === null ? null : numberIn(await files.read(`${zone}/temp`));
-  return thousandths === null ? null : thousandths / 1_000;
 }
 
 /** Returns the path of the first entry in `directory` whose `file` matches `pattern`, or null. */

@@ -1,8 +1,5 @@
-import { execFile } from "node:child_process";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
-import type { SystemFiles } from "../../../platform/files/system-files.ts";
-import type { Logger } from "../../../platform/logger.ts";
 import { DiskProbe, type SyncTimes } from "./disk-latency.ts";
 import { MachineWatch, type MachineWatchOptions } from "./machine-watch.ts";
 import { type Measures, movingAverage } from "./measures.ts";
@@ -16,6 +13,8 @@ const EARLY_ROUND_MS = 5_000;
 const EARLY_ROUNDS = 6;
 /** After startup, only every Nth round of measurements pings the other nodes. Pings cost traffic, and their times rarely change. */
 const ROUND_TRIP_ROUNDS = 5;
+/** Detecting the model may time out on a busy box. It is then tried again in every Nth round. */
+const NAMING_ROUNDS = 60;
 /** The weight of the newest round trip in the moving average. */
 const ROUND_TRIP_SHARE = 0.3;
 
@@ -106,14 +105,21 @@ export class Meter {
     scope.defer(task.idle);
   }
 
+  async #nameMachine(): Promise<void> {
+    const { hardware, scope, logger } = this.#options;
+    try {
+      this.#machineName = await hardware.name(scope.signal);
+    } catch (reason) {
+      if (!scope.signal.aborted) logger.log("info", "Could not detect the hardware model.", { reason });
+    }
+  }
+
   /** Resolves with the time until the next round. */
   async #measure(): Promise<number> {
     const { scope } = this.#options;
     const { signal } = scope;
-    if (this.#rounds === 0) {
-      this.#naming = nameMachine({ ...this.#options, signal }).then((name) => {
-        this.#machineName = name;
-      });
+    if (this.#machineName === null && this.#rounds % NAMING_ROUNDS === 0) {
+      this.#naming = this.#nameMachine();
       scope.spawn(this.#naming);
     }
     await this.#machine.sample();
@@ -189,48 +195,4 @@ export class LostLinks {
 
 function isAmong(neighbours: readonly Neighbour[], { nodeId, epoch }: Neighbour): boolean {
   return neighbours.some((each) => each.nodeId === nodeId && each.epoch === epoch);
-}
-
-const DEADLINE_MS = 10_000;
-const DMI = "sys/class/dmi/id";
-
-/**
- * A script that detects the hardware model on systems other than Linux. It runs in a child process because `systeminformation` is large and
- * starts other programs. Only a source checkout has that package. Releases omit it, since production boxes run Linux.
- */
-const DETECT_MODEL = `
-  import { cpus } from "node:os";
-  import { system } from "systeminformation/system";
-  const { manufacturer, model, version } = await system();
-  console.log([manufacturer, model, version, cpus()[0]?.model].filter(Boolean).join(", "));
-`;
-
-/** Returns the hardware model, such as `Raspberry Pi 4 Model B Rev 1.4`, or null if it is unknown or detection times out. */
-export async function nameMachine(options: {
-  readonly files: SystemFiles;
-  readonly logger: Logger;
-  readonly signal: AbortSignal;
-}): Promise<string | null> {
-  const { files, logger, signal } = options;
-  if (process.platform === "linux") return readName(files);
-  const program = ["--input-type=module", "--eval", DETECT_MODEL];
-  const limits = { cwd: import.meta.dirname, timeout: DEADLINE_MS, killSignal: "SIGKILL", signal } as const;
-  return new Promise((resolve) => {
-    execFile(process.execPath, program, limits, (error, stdout, stderr) => {
-      if (error !== null && !signal.aborted) {
-        const [reason] = /^\w*Error.*$/m.exec(stderr) ?? ["no response"];
-        logger.log("info", "Could not detect the hardware model.", { reason });
-      }
-      resolve((error === null && stdout.trim()) || null);
-    });
-  });
-}
-
-/** Reads the model from the device tree on ARM boards, and from the BIOS (DMI) elsewhere. */
-async function readName(files: SystemFiles): Promise<string | null> {
-  const board = (await files.read("proc/device-tree/model"))?.replaceAll("\0", "");
-  if (board) return board;
-  const [, processor] = /^model name\s*: (.+)$/m.exec((await files.read("proc/cpuinfo")) ?? "") ?? [];
-  const [vendor, product] = [await files.read(`${DMI}/sys_vendor`), await files.read(`${DMI}/product_name`)];
-  return [vendor, product, processor].filter(Boolean).join(", ") || null;
 }

@@ -1,0 +1,70 @@
+import { execFile } from "node:child_process";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+import { cpuTemperature } from "systeminformation/linux/cpu-temperature";
+import { mem } from "systeminformation/linux/mem";
+import { type Clock, pauseAtMost } from "../../../platform/clock.ts";
+import type { SystemFiles } from "../../../platform/files/system-files.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+
+/*
+ * What `systeminformation` knows about the box. Most of its parts are large, or start programs and wait for them without a deadline, so they
+ * run on demand in a child process. Only the two small parts that the score samples every minute run in the agent.
+ */
+
+const DEADLINE_MS = 10_000;
+const PROGRAM = fileURLToPath(new URL("./hardware.mjs", import.meta.url));
+
+export const HARDWARE_PARTS = ["model", "cpu", "memory", "temperature", "battery", "storage"] as const;
+export type HardwarePart = (typeof HARDWARE_PARTS)[number];
+
+/** Null means unknown. */
+export interface Hardware {
+  /** The model and the CPU, for people. Rejects as `describeHardware` does. */
+  name(signal: AbortSignal): Promise<string | null>;
+  /** The machine's memory that is available without swapping, regardless of cgroup limits. */
+  availableBytes(): Promise<number | null>;
+  /** The CPU temperature. */
+  celsius(): Promise<number | null>;
+}
+
+export function systemHardware(clock: Clock): Hardware {
+  // On other systems, the library starts a program for every sample.
+  const isLinux = process.platform === "linux";
+  let hasSensor = isLinux;
+  return {
+    name: async (signal) =>
+      (await describeHardware(["model", "cpu"], signal)).filter(Boolean).join(", ") || null,
+    availableBytes: async () => (isLinux ? (await mem()).available : null),
+    async celsius() {
+      if (!hasSensor) return null;
+      const done = new AbortController();
+      const found = await Promise.race([cpuTemperature(), pauseAtMost(clock, DEADLINE_MS, done.signal)]);
+      done.abort();
+      const celsius = found?.main ?? null;
+      // If the kernel has no sensor, the library starts `sensors` in a shell. An idle box must not try that every minute.
+      hasSensor = Number.isFinite(celsius);
+      return hasSensor ? celsius : null;
+    },
+  };
+}
+
+/** Resolves with one line for each part, which is empty if nothing is known. Rejects after ten seconds, or when `signal` aborts. */
+export async function describeHardware(
+  parts: readonly HardwarePart[],
+  signal: AbortSignal,
+): Promise<readonly string[]> {
+  const limits = { timeout: DEADLINE_MS, killSignal: "SIGKILL", signal } as const;
+  const { stdout } = await promisify(execFile)(process.execPath, [PROGRAM, ...parts], limits).catch(
+    (error) => {
+      if (!error.killed) throw error;
+      throw new TrivetError("timeout", `The hardware has not responded for ${DEADLINE_MS / 1_000} s.`);
+    },
+  );
+  return stdout.split("\n", parts.length);
+}
+
+/** Reads an ARM board's model from the device tree. Of these boards, the library recognizes only the Raspberry Pi. */
+export async function readBoardName(files: SystemFiles): Promise<string | null> {
+  return (await files.read("proc/device-tree/model"))?.replaceAll("\0", "") || null;
+}
