@@ -31,20 +31,20 @@ export interface Hardware {
 export function systemHardware(clock: Clock): Hardware {
   // On other systems, the library starts a program for every sample.
   const isLinux = process.platform === "linux";
-  let hasSensor = isLinux;
+  let hasSensor: boolean | null = isLinux ? null : false;
   return {
     name: async (signal) =>
       (await describeHardware(["model", "cpu"], signal)).filter(Boolean).join(", ") || null,
     availableBytes: async () => (isLinux ? (await mem()).available : null),
     async celsius() {
-      if (!hasSensor) return null;
+      if (hasSensor === false) return null;
       const done = new AbortController();
       const found = await Promise.race([cpuTemperature(), pauseAtMost(clock, DEADLINE_MS, done.signal)]);
       done.abort();
       const celsius = found?.main ?? null;
       // If the kernel has no sensor, the library starts `sensors` in a shell. An idle box must not try that every minute.
-      hasSensor = Number.isFinite(celsius);
-      return hasSensor ? celsius : null;
+      hasSensor ??= Number.isFinite(celsius);
+      return Number.isFinite(celsius) ? celsius : null;
     },
   };
 }
