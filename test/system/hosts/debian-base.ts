@@ -8,11 +8,12 @@ import { needRoot, pathOf } from "../../harness/programs.ts";
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
 /** Bookworm's Node is too old for the agent, so the tarball brings its own. */
 const MORE_PACKAGES = {
-  trixie: ["nodejs", "dpkg-repack", "iputils-arping"],
+  trixie: ["nodejs", "openssl", "dpkg-repack", "iputils-arping"],
   bookworm: ["xz-utils"],
   // Preinstall the dependencies of trivet-kubernetes, because the hosts cannot reach a mirror.
   "trixie+kubernetes": [
     "nodejs",
+    "openssl",
     "dpkg-repack",
     "containerd",
     "runc",
