@@ -1,48 +1,32 @@
 // Builds dist/: the program, the store's worker thread, the dashboard, SQLite's wasm, the fence, and the licences of what is in
 // them. Fails if something outgrows its budget.
+
 import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
-import { basename, join } from "node:path";
-import { fileURLToPath } from "node:url";
+import { isBuiltin } from "node:module";
+import { basename, join, relative } from "node:path";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { loadAll } from "js-yaml";
 
 const OUT_DIR = "dist";
-/** What every agent loads. */
+/** What every agent loads. Both budgets guard against accidents, such as a large import. They are not goals. */
 const LOADED_BYTES_MAX = 1_100_000;
-/** An agent loads these only if it uses them: multicast DNS, metrics, the stream over HTTP, MQTT for devices, a fleet, updates, etcd, backups, failover, Kubernetes. It never loads the other commands. */
-const ON_DEMAND = [
-  "agent/core/discovery/mdns.ts",
-  "agent/commands.ts",
-  "agent/core/api/routes/agent-metrics.ts",
-  "agent/core/api/routes/stream-handler.ts",
-  "agent/core/api/routes/backup-handler.ts",
-  "agent/core/api/routes/load-handler.ts",
-  "agent/services/fleet/site/fleet-site.ts",
-  "agent/services/fleet/web-socket.ts",
-  "agent/services/inspect.ts",
-  "agent/services/devices/device-broker.ts",
-  "agent/services/backup/bucket-target.ts",
-  "agent/services/update/updater.ts",
-  "agent/services/update/workloads.ts",
-  "agent/services/etcd/start-etcd-server.ts",
-  "agent/services/etcd/concurrency.ts",
-  "agent/services/etcd/gateway.ts",
-  "agent/services/backup/directory-target.ts",
-  "agent/core/store/backup/export-database.ts",
-  "agent/core/store/backup/validate-upload.ts",
-  "agent/services/failover/failover.ts",
-  "agent/services/kubernetes/node/kubernetes-box.ts",
-  "agent/services/kubernetes/node/retire-box.ts",
-];
-/** All of it, packed. */
+/** All of it but the source maps, packed. */
 const PACKED_BYTES_MAX = 1_500_000;
 const ADDONS_DIR = "configs/addons";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
-const ENTRIES = { trivet: "agent/main.ts", "store-worker": "agent/core/store/worker/store-worker.ts" };
+const [MAIN, AGENT] = ["agent/main.ts", "agent/agent.ts"];
+/** The files that import an optional part of the agent on demand. */
+const SERVICE_LOADERS = /(?:services?|discovery)\.ts$/;
+/** Each of these runs in a thread or a process of its own, and is one file. */
+const PROGRAMS = {
+  "store-worker": "agent/core/store/worker/store-worker.ts",
+  hardware: "agent/core/placement/measure/hardware-program.ts",
+  addons: "agent/privileged/addons/main.ts",
+};
 
 // Packages that carry a copy of what Node has.
 const NODE_HAS = {
@@ -53,86 +37,67 @@ const NODE_HAS = {
   events: "node:events",
   process: "node:process",
 };
-// Packages that an agent loads and never uses: most of them serve browsers.
-const NOTHING = "module.exports = {};";
-const STUBS = {
-  "worker-timers": NOTHING,
-  "abort-controller": NOTHING,
-  // Only the topic aliases of MQTT 5 need it, and agents speak 3.1.1.
-  "lru-cache": NOTHING,
-  // Prints what mqtt does when DEBUG says so. The agent has a log of its own.
-  debug: "module.exports = () => () => {};",
-};
-// Files of packages, of which an agent uses little or nothing.
-const REPLACED_FILES = {
-  // Leaves out `mqtt.connect` and its transports: the agent makes its own sockets.
-  "mqtt/build/index.js": 'exports.MqttClient = require("./lib/client").default;',
-  // Only MQTT 5 needs these, and agents connect with 3.1.1.
-  "mqtt/build/lib/(?:topic-alias-send|topic-alias-recv|handlers/auth).js": NOTHING,
-  // Serves brokers that share their subscriptions between processes.
-  "aedes-persistence/broadcastPersistence.js": NOTHING,
-  // Wraps the native build of qlobber, which is not installed.
-  "qlobber/lib/wrap_native.js": NOTHING,
-};
-const OPTIONAL_NATIVE = ["cbor-extract", "bufferutil", "utf-8-validate"];
 
 // Most of the packages are CommonJS, and an ES module has none of these. Every chunk begins with the banner, so it is short.
 const COMMONJS_BANNER =
   'import{createRequire as $require}from"node:module";const require=$require(import.meta.url);';
 const COMMONJS_GLOBALS = { __filename: "import.meta.filename", __dirname: "import.meta.dirname" };
 
+const NOT_INSTALLED = 'throw new Error("not installed");';
+/** These modules replace imports of libraries. */
+const STUBS = {
+  // The agent makes its own sockets, so it needs neither the transports of `mqtt` nor its timers for browsers.
+  mqtt: 'exports.MqttClient = require("./node_modules/mqtt/build/lib/client.js").default;',
+  "worker-timers": "",
+  // With DEBUG set, `mqtt` would print its packets, including passwords.
+  debug: "module.exports = () => () => {};",
+  // Optional native addons, of `ws` and `systeminformation`.
+  bufferutil: NOT_INSTALLED,
+  "utf-8-validate": NOT_INSTALLED,
+  "macos-smc": NOT_INSTALLED,
+  "osx-temperature-sensor": NOT_INSTALLED,
+};
+
 const stubs = {
   name: "stubs",
-  setup(setup) {
+  setup({ onResolve, onLoad }) {
     const filter = new RegExp(`^(?:${Object.keys(STUBS).join("|")})$`);
-    // What the agent itself imports, it does use.
-    setup.onResolve({ filter }, ({ path, importer }) =>
-      importer.includes("node_modules") ? { path, namespace: "stubs" } : undefined,
-    );
-    setup.onLoad({ filter: /.*/, namespace: "stubs" }, ({ path }) => ({ contents: STUBS[path] }));
-    for (const [file, contents] of Object.entries(REPLACED_FILES))
-      setup.onLoad({ filter: new RegExp(`node_modules/${file}$`) }, () => ({ contents }));
-    // By default a TextDecoder drops a leading U+FEFF, which would silently change a long text.
-    setup.onLoad({ filter: /node_modules\/cbor-x\/decode\.js$/ }, async ({ path }) => ({
-      contents: (await readFile(path, "utf8")).replace(
-        "new TextDecoder()",
-        'new TextDecoder("utf-8", { ignoreBOM: true })',
-      ),
-    }));
-    // Packages read nothing but their version there.
-    setup.onLoad({ filter: /node_modules\/(?:mqtt|aedes)\/package\.json$/ }, async ({ path }) => ({
-      contents: await readFile(path, "utf8").then((text) => JSON.stringify(JSON.parse(text), ["version"])),
-      loader: "json",
-    }));
+    onResolve({ filter }, ({ path }) => ({ path, namespace: "stub" }));
+    onLoad({ filter, namespace: "stub" }, ({ path }) => ({ contents: STUBS[path], resolveDir: "." }));
   },
 };
 
-/** Tells esbuild which code of a package has no side effects, so that tree shaking can remove it if its result is not used. */
-const treeShaking = {
-  name: "tree-shaking",
-  setup(setup) {
-    const annotate = (filter, pattern, replacement) =>
-      setup.onLoad({ filter }, async ({ path }) => ({
-        contents: (await readFile(path, "utf8")).replace(pattern, replacement),
-      }));
-    // The calls of `debug`, which is a stub, and their texts.
-    annotate(
-      /node_modules\/mqtt(?:-packet)?\/.*\.js$/,
-      /^ +(?=(?:debug|this\.log|client\.log)\()/gm,
-      "/* @__PURE__ */ ",
-    );
-    // Every top-level variable of js-yaml.
-    annotate(
-      /js-yaml\.mjs$/,
-      /^(var \S+ = )(.*;$|[\s\S]*?^\S.*;$)/gm,
-      "$1/* @__PURE__ */ (() => { return $2 })();",
-    );
-    // js-yaml is one file, and esbuild never divides a file between chunks. An agent only reads YAML, so it gets an instance of its own,
-    // without the writer that other commands need.
-    const yamlReader = { path: fileURLToPath(import.meta.resolve("js-yaml")), suffix: "?reader" };
-    setup.onResolve({ filter: /^js-yaml$/ }, ({ importer }) =>
-      /(?:load-settings|devices)\.ts$/.test(importer) ? yamlReader : undefined,
-    );
+/** By default a TextDecoder drops a leading U+FEFF, so cbor-x would silently change a long text. */
+const keepByteOrderMark = {
+  name: "keep-byte-order-mark",
+  setup({ onLoad, onEnd }) {
+    let isPatched = false;
+    onLoad({ filter: /node_modules.cbor-x.decode\.js$/ }, async ({ path }) => {
+      const parts = (await readFile(path, "utf8")).split("new TextDecoder()");
+      isPatched = parts.length > 1;
+      return { contents: parts.join('new TextDecoder("utf-8", { ignoreBOM: true })') };
+    });
+    onEnd(() => {
+      if (!isPatched) throw new Error("The patch for cbor-x matches nothing. Check how it decodes text now.");
+    });
+  },
+};
+
+/**
+ * esbuild makes one chunk for each combination of dynamic imports that share a file. It does not know that the agent is already loaded when
+ * it imports a service, so it would cut the agent into a hundred chunks. This plugin makes each service depend on the agent.
+ */
+const splitByService = {
+  name: "split-by-service",
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /\.ts$/ }, ({ kind, importer, resolveDir, path }) => {
+      if (kind !== "dynamic-import" || !SERVICE_LOADERS.test(importer)) return;
+      return { path: relative(".", join(resolveDir, path)), namespace: "service" };
+    });
+    onLoad({ filter: /./, namespace: "service" }, ({ path }) => ({
+      contents: `import "./${AGENT}"; export * from ${JSON.stringify(`./${path}`)};`,
+      resolveDir: ".",
+    }));
   },
 };
 
@@ -144,29 +109,23 @@ const BUNDLE = {
   outdir: OUT_DIR,
   outExtension: { ".js": ".mjs" },
   bundle: true,
-  // What both threads have, they have once; and a command loads no more than it needs.
-  splitting: true,
+  sourcemap: true,
+  // A stack trace needs only file names and lines.
+  sourcesContent: false,
   minify: true,
   format: "esm",
   platform: "node",
   target: "node20",
   alias: NODE_HAS,
-  external: OPTIONAL_NATIVE,
-  plugins: [stubs, treeShaking],
+  plugins: [stubs, keepByteOrderMark, splitByService],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },
   legalComments: "none",
   metafile: true,
   logLevel: "warning",
 };
-const { metafile } = await build({ ...BUNDLE, entryPoints: ENTRIES });
-// Chunks that the add-ons' program shared with the agent would divide the agent into more files.
-await build({ ...BUNDLE, entryPoints: { addons: "agent/privileged/addons/main.ts" }, splitting: false });
-await build({
-  ...BUNDLE,
-  entryPoints: { hardware: "agent/core/placement/measure/hardware-program.ts" },
-  splitting: false,
-});
+const { metafile } = await build({ ...BUNDLE, entryPoints: { trivet: MAIN }, splitting: true });
+const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
 
 const page = await writePage();
 await writeAddons();
@@ -175,8 +134,9 @@ await copyFile("agent/services/failover/fence.sh", join(OUT_DIR, "fence.sh"));
 for (const name of ["trivet.mjs", "addons.mjs"]) await chmod(join(OUT_DIR, name), 0o755);
 await writeFile(
   join(OUT_DIR, "LICENSES.txt"),
-  await licenseNotices([...Object.keys(metafile.inputs), ...page]),
+  await licenseNotices([...Object.keys({ ...metafile.inputs, ...programs.metafile.inputs }), ...page]),
 );
+checkImports();
 await checkSize();
 
 /** Writes the Kubernetes objects of all add-ons, by name. */
@@ -247,18 +207,23 @@ async function licenseNotice(directory) {
   return [`${name} ${version} (${license})\n`, ...texts].join("\n");
 }
 
+/** esbuild leaves an optional `require` in the bundle if it cannot find the package. That is how libraries load native addons. */
+function checkImports() {
+  const outputs = Object.values({ ...metafile.outputs, ...programs.metafile.outputs });
+  for (const { path, external } of outputs.flatMap(({ imports }) => imports))
+    if (external && !isBuiltin(path)) throw new Error(`The bundle would load ${path}, which no box has.`);
+}
+
 /** Prints the size of every output, and of all together. */
 async function checkSize() {
-  const loaded = new Set();
-  const load = (path) => {
-    const { entryPoint, imports } = metafile.outputs[path] ?? { imports: [] };
-    if (loaded.has(path) || ON_DEMAND.includes(entryPoint)) return;
-    loaded.add(path);
-    for (const { path, external } of imports) if (!external) load(path);
-  };
-  for (const name of Object.keys(ENTRIES)) load(join(OUT_DIR, `${name}.mjs`));
+  const loaded = new Set(["trivet.mjs", "store-worker.mjs"].map((name) => `${OUT_DIR}/${name}`));
+  for (const path of loaded) {
+    for (const each of metafile.outputs[path]?.imports ?? [])
+      if (each.kind === "import-statement" || metafile.outputs[each.path]?.entryPoint === AGENT)
+        loaded.add(each.path);
+  }
   let [loadedBytes, packedBytes] = [0, 0];
-  for (const file of (await readdir(OUT_DIR)).sort()) {
+  for (const file of (await readdir(OUT_DIR)).filter((name) => !name.endsWith(".map")).sort()) {
     const path = join(OUT_DIR, file);
     const bytes = await readFile(path);
     const packed = gzipSync(bytes);

@@ -174,7 +174,7 @@ const FOLDERS = {
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)";$|\bimport\("([^"\n]+)"\)/gm;
 /** Packages that only one file may import. Everything else uses that file. */
-const WRAPPED = { "cbor-x": "platform/codec.ts" };
+const WRAPPED = { "cbor-x/decode": "platform/codec.ts", "cbor-x/encode": "platform/codec.ts" };
 
 const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const ERRORS = {")[1];
 const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?: /gm), ([, code]) => code));

@@ -43,7 +43,7 @@ export async function runFile(file: TestFile, options: FileOptions): Promise<Fil
   // Files, not pipes: an orphan of the test could keep a pipe open for ever.
   const descriptors = [openSync(`${output}.tap`, "w"), openSync(`${output}.stderr`, "w")];
   const startMs = performance.now();
-  const child = spawn(process.execPath, ["--enable-source-maps", file.path], {
+  const child = spawn(process.execPath, ["--no-addons", "--enable-source-maps", file.path], {
     cwd: projectPath(),
     env: {
       ...file.env,

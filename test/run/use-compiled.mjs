@@ -15,5 +15,10 @@ if (!existsSync(stamp)) runOrExit("", "sh", "-c", "npm run --silent compile && n
 writeFileSync(stamp, "");
 
 const compiled = join(".build", relative(".", process.argv[1]).replace(/\.ts$/, ".js"));
-runOrExit("--import=./.build/test/run/without-tap-hooks.js", process.execPath, "--enable-source-maps", compiled);
+runOrExit(
+  "--import=./.build/test/run/without-tap-hooks.js",
+  process.execPath,
+  "--enable-source-maps",
+  compiled,
+);
 process.exit();

@@ -7,6 +7,7 @@ import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, JSON_FLAG, parseChoice, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
+import { importRows } from "../sql/import-rows.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
@@ -67,8 +68,6 @@ export const importCommand: Command = {
   async run(args) {
     const [path = "", table = ""] = args.operands;
     const client = new SqlClient(await resolveClusterApis(args), IMPORT_TIMEOUT_MS);
-    // Imported lazily, because no other command needs the CSV parser.
-    const { importRows } = await import("../sql/import-rows.ts");
     const rows = await importRows(path, table, client);
     printResult(args, { table, rows }, `${table}: ${rows} rows imported`);
   },

@@ -3,7 +3,7 @@ import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { printLines, UsageError } from "../command.ts";
-import type { ScriptDatabase } from "./local-sqlite.ts";
+import { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
 import { printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
@@ -134,8 +134,6 @@ export class ScriptRunner {
   async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
     const { client, mode, isJson } = this.#shell;
     if (this.#database === null) {
-      // Imported lazily, because most scripts do not need a local SQLite.
-      const { ScriptDatabase } = await import("./local-sqlite.ts");
       this.#database = await ScriptDatabase.create(client.apis);
     }
     for (const [nth, sql] of statements.entries()) {

@@ -3,6 +3,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { formatResult, type SqlMode, type SqlResult } from "../../services/sql-mode.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { printLines } from "../command.ts";
+import { querySnapshot } from "./local-sqlite.ts";
 import type { SqlClient } from "./sql-client.ts";
 import type { SqlRequest } from "./sql-script.ts";
 
@@ -34,8 +35,6 @@ export function printResults(results: readonly SqlResult[], mode: SqlMode): void
 
 /** Prints a result of any size as CSV. The table format cannot be streamed, because it needs the column widths in advance. */
 async function streamCsv(sql: string, apis: readonly ApiAddress[]): Promise<void> {
-  // Imported lazily, because most commands do not need SQLite.
-  const { querySnapshot } = await import("./local-sqlite.ts");
   let titles = 0;
   for await (const result of querySnapshot(sql, apis)) {
     if (!printLines(formatResult(result, "csv").slice(titles))) await once(process.stdout, "drain");

@@ -5,13 +5,14 @@ import { Services } from "../membership/view/service.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
-import type { BackupHandler } from "./routes/backup-handler.ts";
+import { BackupHandler } from "./routes/backup-handler.ts";
 import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
-import type { LoadHandler } from "./routes/load-handler.ts";
+import { LoadHandler } from "./routes/load-handler.ts";
 import { getObject, listObjects, writeObject } from "./routes/object-handler.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 import { findLeader, listNodes, redirectToLeader, rqliteStatus } from "./routes/rqlite-discovery.ts";
 import * as sql from "./routes/sql-handler.ts";
+import { followStream } from "./routes/stream-handler.ts";
 import type { WatchHandler } from "./routes/watch-handler.ts";
 
 const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf-8" } as const;
@@ -38,18 +39,13 @@ export interface RouterOptions extends ClusterRoutesOptions {
 /** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
 export function createRouter(api: RouteContext & RouterOptions, watches: WatchHandler): Router {
   const { services = new Services(), status, score, settings = () => [] } = api;
-  let backups: Promise<BackupHandler> | undefined;
-  let loads: Promise<LoadHandler> | undefined;
-  const download: Handler = async (request) => {
-    backups ??= import("./routes/backup-handler.ts").then(({ BackupHandler }) => new BackupHandler(api));
-    return (await backups).download(request);
-  };
+  const backups = new BackupHandler(api);
+  const loads = new LoadHandler(api);
+  const download: Handler = (request) => backups.download(request);
   const upload =
     (kind: Parameters<LoadHandler["load"]>[1]): Handler =>
-    async (request) => {
-      loads ??= import("./routes/load-handler.ts").then(({ LoadHandler }) => new LoadHandler(api));
-      return (await loads).load(request, kind);
-    };
+    (request) =>
+      loads.load(request, kind);
   const router = new Router();
   const orLeader = (handle: Handler): Handler => {
     return (request) => redirectToLeader(request, status) ?? handle(request);
@@ -92,10 +88,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
     router.route(path, read, objects);
   router.route("/objects/:kind/:namespace/:name", { ...read, PUT: "writer", DELETE: "writer" }, objects);
 
-  router.route("/stream", read, async (request) => {
-    const { followStream } = await import("./routes/stream-handler.ts");
-    return followStream(api, request, watches);
-  });
+  router.route("/stream", read, async (request) => followStream(api, request, watches));
 
   addClusterRoutes(router, api);
   services.forEachRoute(({ path, roles, bodyBytesMax, handle }) =>

@@ -13,6 +13,7 @@ import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "./http/api-response.ts";
 import type { Router } from "./http/router.ts";
 import type { AgentFigures, SqlTimes } from "./routes/agent-metrics.ts";
+import { formatMetrics } from "./routes/agent-metrics.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 
 /** The observer's data sources, which it reads on each request. */
@@ -120,7 +121,6 @@ export class Observer {
   async #metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
     const { status, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
-    const { formatMetrics } = await import("./routes/agent-metrics.ts");
     return formatMetrics({
       requests: [...this.#requests].flatMap(([route, counts]) =>
         [...counts].map(([status, count]): Sample => [{ route, status: String(status) }, count]),

@@ -5,6 +5,7 @@ import { LEASE_GRANT_REQUEST, LEASE_REQUEST } from "../../core/store/data/kv-mes
 import type { Message } from "../../platform/protobuf.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import * as locks from "./concurrency.ts";
 import { type GrpcCall, type GrpcMethod, type MessageStream, TIMEOUT_MS, type UnaryMethod } from "./grpc.ts";
 import { type MaintenanceOptions, maintenanceMethods } from "./maintenance.ts";
 import {
@@ -62,7 +63,6 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     return withHeader(revision, response);
   };
   const api = { kv, withHeader, grantLease };
-  const locks = () => import("./concurrency.ts");
   const readRange = rangeReader(kv, clock);
 
   const unary: Readonly<Record<string, UnaryMethod>> = {
@@ -91,10 +91,10 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     // Keep this exact text: a client that is configured with a password recognizes it, and continues without a token.
     "etcdserverpb.Auth/Authenticate": () =>
       Promise.reject(new TrivetError("bad-parameter", "etcdserver: authentication is not enabled")),
-    "v3lockpb.Lock/Unlock": async (...args) => (await locks()).unlock(api, ...args),
-    "v3electionpb.Election/Proclaim": async (...args) => (await locks()).proclaim(api, ...args),
-    "v3electionpb.Election/Leader": async (...args) => (await locks()).leader(api, ...args),
-    "v3electionpb.Election/Resign": async (...args) => (await locks()).resign(api, ...args),
+    "v3lockpb.Lock/Unlock": async (...args) => locks.unlock(api, ...args),
+    "v3electionpb.Election/Proclaim": async (...args) => locks.proclaim(api, ...args),
+    "v3electionpb.Election/Leader": async (...args) => locks.leader(api, ...args),
+    "v3electionpb.Election/Resign": async (...args) => locks.resign(api, ...args),
     "grpc.health.v1.Health/Check": async () =>
       HEALTH_RESPONSE.encode({
         status: (await checkHealth(kv, "linearizable")) === null ? SERVING : NOT_SERVING,
@@ -113,9 +113,9 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     ["/etcdserverpb.Watch/Watch", { stream: watchMethod({ kv, header, progressMs, clock }) }],
     ["/etcdserverpb.Lease/LeaseKeepAlive", { stream: keepAlive }],
     // Lock and Campaign are unary, but may wait forever. They are served as streams, so that they do not delay other calls or a shutdown.
-    ["/v3lockpb.Lock/Lock", { stream: async (...args) => (await locks()).acquire(api, ...args, "lock") }],
-    ["/v3electionpb.Election/Campaign", { stream: async (...args) => (await locks()).acquire(api, ...args) }],
-    ["/v3electionpb.Election/Observe", { stream: async (...args) => (await locks()).observe(api, ...args) }],
+    ["/v3lockpb.Lock/Lock", { stream: async (...args) => locks.acquire(api, ...args, "lock") }],
+    ["/v3electionpb.Election/Campaign", { stream: async (...args) => locks.acquire(api, ...args) }],
+    ["/v3electionpb.Election/Observe", { stream: async (...args) => locks.observe(api, ...args) }],
   ]);
 }
 

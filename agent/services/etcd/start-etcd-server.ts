@@ -5,6 +5,7 @@ import type { Service } from "../../core/membership/view/service.ts";
 import type { KvService } from "../../core/replica/kv-service.ts";
 import type { Backlog } from "./backlog.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";
+import { createGateway } from "./gateway.ts";
 import type { GrpcMethod } from "./grpc.ts";
 import { GrpcServer } from "./grpc-server.ts";
 import { type EtcdAddresses, openListeners, SILENCE_MS } from "./listeners.ts";
@@ -49,18 +50,13 @@ function createHttp1Acceptor(
   backlog: Backlog,
 ) {
   const origins = new WeakMap<Socket, string>();
-  const load = async () => (await import("./gateway.ts")).createGateway(options, methods, backlog);
-  let gateway: ReturnType<typeof load> | undefined;
+  const gateway = createGateway(options, methods, backlog);
   const server = createServer({ keepAliveTimeout: IDLE_MS }, async (request, response) => {
     const { url = "", socket } = request;
     // Refuse pipelined requests, so that the connection limit also limits requests. Their responses have no socket yet.
     if (response.socket === null) return socket.destroy();
-    if (url.startsWith("/v3")) {
-      gateway ??= load();
-      return gateway
-        .then((serve) => serve(request, response, origins.get(socket) ?? ""))
-        .catch(() => socket.destroy());
-    }
+    if (url.startsWith("/v3"))
+      return gateway(request, response, origins.get(socket) ?? "").catch(() => socket.destroy());
     const [status, body] = await handleProbe(options.kv, url);
     return response
       .writeHead(status, { "content-type": "application/json", connection: "close" })

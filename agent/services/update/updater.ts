@@ -26,7 +26,7 @@ import { addUpdateMetrics, buildUpdateReport, NO_UPDATES, type UpdateReport } fr
 import { parseState, type Turn } from "./site-state.ts";
 import { Staging } from "./staging.ts";
 import { Turns } from "./turn.ts";
-import type { Workloads } from "./workloads.ts";
+import { Workloads } from "./workloads.ts";
 
 export interface UpdaterOptions extends Context {
   readonly nodeId: string;
@@ -258,10 +258,9 @@ export class Updater {
     });
   }
 
-  async #tendWorkloads(): Promise<void> {
+  #tendWorkloads(): void {
     const [box, targets, site] = [this.#options.kubernetes(), this.#plan?.workloads, this.#goal?.site];
     if (!box || !targets || !site || (targets.length === 0 && this.#workloads === null)) return;
-    const { Workloads } = await import("./workloads.ts");
     this.#workloads ??= new Workloads({ ...this.#options, box, peers: () => this.#peers });
     this.#workloads.reconcile(targets, site.apps, this.#fleet);
   }

@@ -10,6 +10,7 @@ import { buffer } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
+import { decryptAge, encryptAge } from "../../../agent/services/backup/encryption.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
@@ -17,7 +18,6 @@ import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { decryptAge, encryptAge } from "../../../agent/services/backup/encryption.ts";
 
 needPrograms("age", "sqlite3");
 

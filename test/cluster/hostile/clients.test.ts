@@ -3,8 +3,6 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { parameter } from "../../harness/parameter.ts";
-import { testScope } from "../../harness/test-scope.ts";
 import { getApi } from "../../../agent/cli/api-client.ts";
 import { BrokerClient } from "../../../agent/core/bus/broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
@@ -16,6 +14,8 @@ import { putObject } from "../../../agent/services/backup/bucket-target.ts";
 import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";
 import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";
 import { openUrl } from "../../../agent/services/update/web.ts";
+import { parameter } from "../../harness/parameter.ts";
+import { testScope } from "../../harness/test-scope.ts";
 import {
   type Attack,
   CONNACK,

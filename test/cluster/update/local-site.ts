@@ -44,21 +44,19 @@ export class LocalSite {
     const key = await newKeyFile(directory);
     const names = Array.from({ length: size }, (_, nth) => `n${nth + 1}`);
     const installers = names.map((name) =>
-      startTrivet(
-        [
-          "installer",
-          "--state",
-          at(name),
-          "--hooks",
-          at("hooks"),
-          "--keys",
-          at("keys"),
-          "--socket",
-          at(`${name}.root`),
-          "--agent-socket",
-          at(`${name}.sock`),
-        ],
-      ),
+      startTrivet([
+        "installer",
+        "--state",
+        at(name),
+        "--hooks",
+        at("hooks"),
+        "--keys",
+        at("keys"),
+        "--socket",
+        at(`${name}.root`),
+        "--agent-socket",
+        at(`${name}.sock`),
+      ]),
     );
     for (const { stderr } of installers) stderr?.resume();
     await until(

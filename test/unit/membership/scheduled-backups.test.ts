@@ -1,13 +1,14 @@
 import { readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { ManualClock } from "../../harness/manual-clock.ts";
-import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
 import { MetricsText } from "../../../agent/platform/metrics-text.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DirectoryTarget } from "../../../agent/services/backup/directory-target.ts";
 import { ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { scopeFor } from "../../harness/test-scope.ts";
+import { until } from "../../harness/until.ts";
+import { SimRandom } from "../../sim/model/sim-random.ts";
 
 const HOUR_S = 3_600;
 const HOUR_MS = 3_600_000;

@@ -13,8 +13,8 @@ import {
 } from "../../../agent/core/placement/measure/machine-watch.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemFilesAt } from "../../../agent/platform/files/system-files.ts";
-import { until } from "../../harness/until.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { until } from "../../harness/until.ts";
 import {
   CM_4_WORN,
   CONTAINER,

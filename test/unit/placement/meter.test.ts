@@ -1,12 +1,11 @@
 import { type Test, t } from "tap";
-import { ManualClock } from "../../harness/manual-clock.ts";
-import { testScope } from "../../harness/test-scope.ts";
-import { SimRandom } from "../../sim/model/sim-random.ts";
-import { PI_4 } from "./boards.ts";
 import { SyncTimes } from "../../../agent/core/placement/measure/disk-latency.ts";
 import { Meter, type Neighbours } from "../../../agent/core/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../../agent/core/placement/score-note.ts";
 import type { SystemFiles } from "../../../agent/platform/files/system-files.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { SimRandom } from "../../sim/model/sim-random.ts";
 import { hardwareWith, PI_4, READINGS } from "./boards.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 

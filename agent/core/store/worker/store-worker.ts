@@ -8,6 +8,8 @@ import { TransactionLostError } from "../apply/command-runner.ts";
 import { dryRun } from "../apply/dry-run.ts";
 import { runQuery } from "../apply/run-statement.ts";
 import { StateMachine } from "../apply/state-machine.ts";
+import { exportDatabase } from "../backup/export-database.ts";
+import { validateUpload } from "../backup/validate-upload.ts";
 import { NO_CHANGES } from "../data/kv.ts";
 import {
   COMMIT_BYTES,
@@ -308,15 +310,14 @@ function classifyFailure(error: unknown, directory: string): FailureCause {
   return isFull ? "full" : "other";
 }
 
-/** Runs a `FileJob`. The code for backups and restores is imported on demand, so the thread that serves the store never loads it. */
 async function doFileJob(wasm: SqliteWasm, job: FileJob): Promise<FileJobResults[FileJob["kind"]]> {
   switch (job.kind) {
     case "check":
       return checkFiles(wasm, job.paths);
     case "export":
-      return (await import("../backup/export-database.ts")).exportDatabase(wasm, job);
+      return exportDatabase(wasm, job);
     case "validate":
-      return (await import("../backup/validate-upload.ts")).validateUpload(wasm, job);
+      return validateUpload(wasm, job);
   }
 }
 
