@@ -7,7 +7,7 @@ import { PageSums, pageSum } from "../../agent/core/store/engine/page-sums.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
-import { loseLastBatches } from "../unit/log/lose-batches.ts";
+import { loseLastBatches } from "./log/lose-batches.ts";
 
 /** Enough rows that the databases have pages to damage, and the log can be damaged in the middle. */
 const WRITES = 30;

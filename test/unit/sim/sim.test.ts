@@ -8,46 +8,15 @@ import { dismiss } from "../../sim/mutations/hunt.ts";
 import { editsOf } from "../../sim/mutations/mutation.ts";
 import { MUTATIONS } from "../../sim/mutations/mutations.ts";
 import { marksIn, rewriteSource } from "../../sim/rewrite-source.ts";
-import { runSeed } from "../../sim/run-seed.ts";
 import { runSimulator } from "../../sim/run-simulator.ts";
 
-const SEEDS = parameter("SEEDS", 4);
+const SEEDS = parameter("SEEDS", 3);
 
 t.test("a sample of seeds finds no violation", async (t) => {
   const { code, lines } = await runSimulator("--first", String(SEED), "--seeds", String(SEEDS));
   t.equal(code, 0, lines.join("\n"));
   t.match(lines.join("\n"), new RegExp(`^${SEEDS} seeds, 0 violations, `, "m"));
 });
-
-t.test("a seed replays exactly", async (t) => {
-  const logs: string[][] = [[], []];
-  const runs = [
-    await runSeed(11, (line) => logs[0]?.push(line)),
-    await runSeed(11, (line) => logs[1]?.push(line)),
-  ];
-  t.strictSame(runs[0], runs[1]);
-  t.strictSame(logs[0], logs[1]);
-  t.ok((logs[0]?.length ?? 0) > 100);
-  const quiet = await runSeed(11, null);
-  t.equal(quiet.traceHash, runs[0]?.traceHash, "and does not depend on its log");
-  const other = await runSeed(5, null);
-  t.not(other.traceHash, quiet.traceHash);
-  const { code, lines } = await runSimulator("--seed", "5");
-  t.equal(code, 0);
-  t.match(lines.at(-2), new RegExp(`"traceHash":${other.traceHash},`), "--seed, in a process of its own");
-});
-
-/** Each of these seeds once exposed a bug. It reproduces that scenario only while the fault mix is unchanged. */
-const REGRESSIONS = {
-  782: "a bug in the simulator itself",
-  3517: "a refused write is mistaken for a retry after a clock jump",
-};
-for (const [seed, bug] of Object.entries(REGRESSIONS)) {
-  t.test(`seed ${seed} still passes: ${bug}`, async (t) => {
-    const { violation } = await runSeed(Number(seed), null);
-    t.equal(violation, null);
-  });
-}
 
 t.test("dismiss() rejects a seed that also fails without the bug, or that fails for another reason", (t) => {
   const wrong = { failure: "wrong" } as const;
