@@ -5,7 +5,7 @@ import { formatHostPort } from "../../core/config/setting-kind.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import type { AgentScore } from "../../core/membership/view/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type StatusResponse } from "../../services/format-status.ts";
+import type { StatusResponse } from "../../services/format-status.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
 import { anonymousApi } from "../api-flags.ts";

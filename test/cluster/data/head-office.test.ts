@@ -297,7 +297,7 @@ t.test("a site and its head office", async (t) => {
       site.agents.flatMap(({ lines }) =>
         lines.filter((line) => line.includes("request from the fleet's operator")),
       ).length,
-      8,
+      9,
     );
     await t.test("a site responds to ten requests a minute", async (t) => {
       await until(

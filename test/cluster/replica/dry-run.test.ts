@@ -5,8 +5,8 @@ import { TOKENS_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests potentially endless writes on the leader of a real trio. The dry run must see the state that the write is applied to. */
 

@@ -3,8 +3,8 @@ import { join } from "node:path";
 import { t } from "tap";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { until } from "../../harness/until.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 /** Clients do not notice a failure of the leader's store as long as another node can serve their request. */
 

@@ -7,8 +7,8 @@ import type { SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { until } from "../../harness/until.ts";
-import { type ServiceNode, ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests writes that a follower forwards to the leader: each is applied once, and only before its deadline. */
 

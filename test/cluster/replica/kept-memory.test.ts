@@ -2,7 +2,7 @@ import { t } from "tap";
 import { ownBytes } from "../../../agent/platform/codec.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { until } from "../../harness/until.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 t.test("ownBytes() copies only views into much larger buffers", (t) => {
   const large = new Uint8Array(1024 * 1024).fill(7);

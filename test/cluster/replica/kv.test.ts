@@ -11,7 +11,7 @@ import {
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 const TIMEOUT = { timeoutMs: 30_000 } as const;
 const ALL = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };

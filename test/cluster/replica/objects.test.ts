@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { ObjectChange, ObjectFilter } from "../../../agent/core/replica/objects-service.ts";
 import type { ObjectKey, ObjectWrite } from "../../../agent/core/store/data/objects.ts";
-import { type ServiceNode, ServiceTrio } from "../../unit/replica/service-trio.ts";
+import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 const trio = await ServiceTrio.start(t);
 const timeoutMs = 10_000;

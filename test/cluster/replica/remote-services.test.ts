@@ -16,8 +16,8 @@ import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests a spare without a replica, together with three nodes that have one. */
 

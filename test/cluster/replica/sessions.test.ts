@@ -4,8 +4,8 @@ import { SESSION_TTL_MS } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { reportTime } from "../../harness/time-goal.ts";
-import { ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { ServiceTrio } from "./service-trio.ts";
 
 const OPTIONS = { transaction: false, timeoutMs: 10_000 } as const;
 const READ = { level: "linearizable", timeoutMs: 10_000 } as const;

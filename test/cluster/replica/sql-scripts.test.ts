@@ -6,9 +6,9 @@ import { SqlScript } from "../../../agent/cli/sql/sql-script.ts";
 import { splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { decodeScript, splitScript } from "../../../agent/core/replica/split-script.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
-import { type ServiceNode, ServiceTrio } from "../../unit/replica/service-trio.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
+import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests statement lists whose order and PRAGMAs matter: migrations and dumps, as tools generate them. Any node accepts them. */
 

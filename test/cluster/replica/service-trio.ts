@@ -17,8 +17,8 @@ import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { MemoryNetwork } from "./memory-network.ts";
-import "../store/keep-sqlite.ts";
+import { MemoryNetwork } from "../../unit/replica/memory-network.ts";
+import "../../unit/store/keep-sqlite.ts";
 
 const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));
 /** A brief CPU spike must not change the leader, because the tests rely on which node leads. */

@@ -6,11 +6,11 @@ import { t } from "tap";
 import { startApiServer } from "../../../agent/core/api/start-api-server.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
+import { noControl } from "../../unit/api/no-control.ts";
+import { noDatabase } from "../../unit/api/no-database.ts";
+import { sampleScore } from "../../unit/api/sample-score.ts";
+import { sampleStatus } from "../../unit/api/sample-status.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
-import { noControl } from "./no-control.ts";
-import { noDatabase } from "./no-database.ts";
-import { sampleScore } from "./sample-score.ts";
-import { sampleStatus } from "./sample-status.ts";
 
 const trio = await ServiceTrio.start(t);
 const { sql, objects } = trio.get(0);

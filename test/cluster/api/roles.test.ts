@@ -12,12 +12,12 @@ import { ClusterStream } from "../../../agent/services/cluster-stream.ts";
 import { FleetService } from "../../../agent/services/fleet/site/fleet-service.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
-import { NO_UPDATES } from "../fleet/sample-release.ts";
+import { start, statusOf, talk } from "../../unit/api/api-fixture.ts";
+import { noDatabase } from "../../unit/api/no-database.ts";
+import { sampleObserver } from "../../unit/api/sample-observer.ts";
+import { sampleStatus } from "../../unit/api/sample-status.ts";
+import { NO_UPDATES } from "../../unit/fleet/sample-release.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
-import { start, statusOf, talk } from "./api-fixture.ts";
-import { noDatabase } from "./no-database.ts";
-import { sampleObserver } from "./sample-observer.ts";
-import { sampleStatus } from "./sample-status.ts";
 
 const DEADLINE_MS = 30_000;
 
