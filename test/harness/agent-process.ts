@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { appendFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
+import { setTimeout as delay } from "node:timers/promises";
 import { IDENTITY_FILE } from "../../agent/core/membership/data/identity.ts";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { operatorToken } from "../../agent/core/security/keys/operator-token.ts";
@@ -14,6 +15,10 @@ import { DEADLINE_MS, until } from "./until.ts";
 
 const REQUEST_MS = DEADLINE_MS / 3;
 const LINES_MAX = 2_000;
+/** A killed process writes no coverage. So with `--coverage`, an agent gets a signal on which it exits at once. */
+const HAS_COVERAGE = "NODE_V8_COVERAGE" in process.env;
+const EXIT_ON_SIGNAL = "--import=data:text/javascript,process.on('SIGUSR2',()=>process.exit(137))";
+const EXIT_MS = 3_000;
 
 export interface QueryResult {
   readonly columns?: readonly string[];
@@ -77,7 +82,7 @@ export class AgentProcess {
     this.url = `http://127.0.0.1:${http}`;
     this.#place = place;
     this.deadlineMs = deadlineMs;
-    this.#node = node;
+    this.#node = HAS_COVERAGE ? [...node, EXIT_ON_SIGNAL] : node;
     this.#program = program;
     this.#args = [
       ...["--name", name, "--data", directory],
@@ -139,6 +144,10 @@ export class AgentProcess {
   }
 
   async kill(): Promise<void> {
+    if (HAS_COVERAGE) {
+      this.signal("SIGUSR2");
+      await Promise.race([this.exited(), delay(EXIT_MS)]);
+    }
     this.signal("SIGKILL");
     await this.exited();
   }

@@ -15,11 +15,12 @@ const USAGE = `Usage: npm test -- [--coverage] [--jobs N] [PATH...]
 
 Runs the tests in these tiers, folders or files of test/, such as "cluster", "system/network" or "unit/store/kv". The default is "unit".`;
 
-const { paths, jobs } = readArguments();
+const { paths, jobs, hasCoverage } = readArguments();
 const all = listTestFiles();
 for (const path of paths)
   if (!all.some((file) => isIn(file, path))) exitWithUsage(`There is no test in "${path}".\n${USAGE}`, TIERS);
 runOrExit("node build.mjs --quiet");
+const coverage = hasCoverage ? new (await import("./coverage.ts")).Coverage() : null;
 
 for (const [name, tier] of Object.entries(TIERS)) {
   const files = all.filter((file) => isIn(file, name) && paths.some((path) => isIn(file, path)));
@@ -29,16 +30,22 @@ for (const [name, tier] of Object.entries(TIERS)) {
     env["TEST_SEED"] ??= String(randomInt(1, 1_000_000_000));
     console.log(`To repeat this run, set TEST_SEED=${env["TEST_SEED"]}.`);
   }
-  const hasPassed = await runFiles(name === "unit" && paths.includes(name) ? mergeFolders(files) : files, {
-    jobs: jobs ?? tier.jobs,
-    timeoutSeconds: tier.timeoutMs / 1_000,
-    env,
-    outputDirectory: projectPath(".build/output"),
-    isVerbose: name !== "unit",
-    print: console.log,
-  });
+  const programs = name === "unit" && paths.includes(name) ? mergeFolders(files) : files;
+  const hasPassed = await runFiles(
+    programs.map((file) => coverage?.enable(file) ?? file),
+    {
+      jobs: jobs ?? tier.jobs,
+      timeoutSeconds: tier.timeoutMs / 1_000,
+      env,
+      outputDirectory: projectPath(".build/output"),
+      isVerbose: name !== "unit",
+      onEnded: (file) => coverage?.collect(file),
+      print: console.log,
+    },
+  );
   if (!hasPassed) process.exitCode = 1;
 }
+if (coverage !== null) console.log(await coverage.report());
 
 function readArguments() {
   try {

@@ -9,6 +9,7 @@ export interface RunOptions extends FileOptions {
   readonly jobs: number;
   /** Whether to print a line for each file that passes. */
   readonly isVerbose: boolean;
+  readonly onEnded?: (file: TestFile) => void;
   readonly print: (text: string) => void;
 }
 
@@ -30,6 +31,7 @@ async function runPool(files: readonly TestFile[], options: RunOptions): Promise
     for (const file of queue) {
       const result = await runFile(file, options);
       results.push(result);
+      options.onEnded?.(file);
       if (hasFailed(result)) options.print(`\n${describeFailed(result)}`);
       else if (options.isVerbose) options.print(`PASS ${file.name} (${result.seconds.toFixed(0)} s)`);
     }

@@ -9,6 +9,7 @@ import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 needPrograms("curl", "sqlite3");
 
@@ -16,7 +17,7 @@ const ROOT = projectPath();
 /** The default API address, which the documents use. */
 const USUAL = "127.0.0.1:4001";
 /** A command that never ends fails with its script in the error, instead of timing out the whole file. */
-const PAGE_MS = 180_000;
+const PAGE_MS = 2 * DEADLINE_MS;
 /** `sh` blocks are run. `sh boxes` needs root or other boxes, and `sh npm` is slow, so only their commands and flags are checked. */
 const BLOCK = /^```(sh(?: \w+)?)\n(.*?)^```$/gms;
 

@@ -20,6 +20,7 @@ import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.t
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 export const CLUSTER = "test";
 export const quietLogger: Logger = { log: () => undefined };
@@ -135,10 +136,10 @@ export function urlOf(bus: Bus): string {
   return bus.brokerUrl;
 }
 
-/** Resolves with the first peer event that `wanted` accepts; rejects after ten seconds. */
+/** Resolves with the first peer event that `wanted` accepts; rejects at the deadline. */
 export function nextPeerEvent(bus: Bus, wanted: (event: PeerEvent) => boolean): Promise<PeerEvent> {
   return new Promise((resolve, reject) => {
-    const deadline = setTimeout(() => reject(new Error("no such peer event within 10 s")), 10_000);
+    const deadline = setTimeout(() => reject(new Error("Timed out: no such peer event")), DEADLINE_MS);
     const stop = bus.onPeer((event) => {
       if (!wanted(event)) return;
       stop();
@@ -148,11 +149,11 @@ export function nextPeerEvent(bus: Bus, wanted: (event: PeerEvent) => boolean): 
   });
 }
 
-/** Polls until `condition` holds, for changes that have no event. Rejects after ten seconds. */
+/** Polls until `condition` holds, for changes that have no event. Rejects at the deadline. */
 export async function eventually(what: string, condition: () => boolean): Promise<void> {
-  const deadlineMs = performance.now() + 10_000;
+  const deadlineMs = performance.now() + DEADLINE_MS;
   while (!condition()) {
-    if (performance.now() > deadlineMs) throw new Error(`not within 10 s: ${what}`);
+    if (performance.now() > deadlineMs) throw new Error(`Timed out: ${what}`);
     await delay(2);
   }
 }
