@@ -140,7 +140,4 @@ t.test("a cluster with a key", async (t) => {
       before.map(([term]) => term),
     );
   });
-
-  if (!t.passing())
-    for (const { name, lines } of cluster.agents) t.comment(name, lines.slice(-40).join("\n"));
 });

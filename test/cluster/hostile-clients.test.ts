@@ -120,6 +120,4 @@ t.test("an agent whose broker is attacked", async (t) => {
   }
   const now = await leader.status();
   t.strictSame([now.raft.term, now.raft.role], [raft.term, "leader"], "the same leader in the same term");
-  if (!t.passing())
-    for (const { name, lines } of cluster.agents) t.comment(name, lines.slice(-20).join("\n"));
 });

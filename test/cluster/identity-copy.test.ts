@@ -31,7 +31,8 @@ t.test("an agent with a copy of a node's key does not cut that node off", async 
   const copy = await copyOf(cluster, node, "copy");
   t.teardown(() => (copy.isRunning ? copy.kill() : null));
   copy.start();
-  const duplicateWarning = /Another agent has this node's identity key: \S+ at mqtt:\S+\. Stop the duplicate/;
+  const duplicateWarning =
+    /Another agent has this node's identity key: \S+ at mqtts:\S+\. Stop the duplicate/;
   for (const agent of [node, copy]) {
     const { cluster } = await agent.untilStatus(
       "it reports a duplicate identity",
@@ -51,49 +52,41 @@ t.test("an agent with a copy of a node's key does not cut that node off", async 
   t.equal((await node.execute(["INSERT INTO t VALUES (2)"])).status, 200);
   const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
   t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
-  if (!t.passing()) for (const { name, lines } of [node, copy, leader]) t.comment(name, lines.join("\n"));
 });
 
-t.test(
-  "an old clone of a whole disk does not evict the original box",
-  {
-    timeout: 180_000,
-  },
-  async (t) => {
-    const cluster = await TestCluster.start(3);
-    t.teardown(() => cluster.end());
-    const node = await cluster.untilLed();
-    await node.execute(["CREATE TABLE t (x)"]);
-    await node.kill();
-    const directory = join(cluster.directory, "copy");
-    // The lock is a socket.
-    await cp(node.directory, directory, { recursive: true, filter: (path) => !path.endsWith("/lock") });
-    node.start();
-    const leader = await cluster.untilLed();
-    for (let x = 0; x < 20; x++) await leader.execute([["INSERT INTO t VALUES (?)", x]]);
-    const membersBefore = (await leader.status()).members.map(({ memberId }) => memberId);
+t.test("an old clone of a whole disk does not evict the original box", async (t) => {
+  const cluster = await TestCluster.start(3);
+  t.teardown(() => cluster.end());
+  const node = await cluster.untilLed();
+  await node.execute(["CREATE TABLE t (x)"]);
+  await node.kill();
+  const directory = join(cluster.directory, "copy");
+  // The lock is a socket.
+  await cp(node.directory, directory, { recursive: true, filter: (path) => !path.endsWith("/lock") });
+  node.start();
+  const leader = await cluster.untilLed();
+  for (let x = 0; x < 20; x++) await leader.execute([["INSERT INTO t VALUES (?)", x]]);
+  const membersBefore = (await leader.status()).members.map(({ memberId }) => memberId);
 
-    const [http = 0, mqtt = 0] = await freePorts(2);
-    const peers = await Promise.all(
-      cluster.agents.map(async (agent) => (await agent.status()).node.broker ?? ""),
+  const [http = 0, mqtt = 0] = await freePorts(2);
+  const peers = await Promise.all(
+    cluster.agents.map(async (agent) => (await agent.status()).node.broker ?? ""),
+  );
+  const args = peers.flatMap((peer) => ["--peer", peer]);
+  const copy = new AgentProcess({ name: "copy", directory, http, mqtt, args });
+  t.teardown(() => (copy.isRunning ? copy.kill() : null));
+  copy.start();
+  for (const agent of [node, copy])
+    await agent.untilStatus(
+      "it reports a duplicate identity",
+      ({ node: { conditions } }) => conditions.length > 0,
     );
-    const args = peers.flatMap((peer) => ["--peer", peer]);
-    const copy = new AgentProcess({ name: "copy", directory, http, mqtt, args });
-    t.teardown(() => (copy.isRunning ? copy.kill() : null));
-    copy.start();
-    for (const agent of [node, copy])
-      await agent.untilStatus(
-        "it reports a duplicate identity",
-        ({ node: { conditions } }) => conditions.length > 0,
-      );
-    const endMs = performance.now() + 10_000;
-    while (performance.now() < endMs)
-      t.equal((await node.execute(["INSERT INTO t VALUES (0)"])).status, 200, "a write through it succeeds");
-    const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
-    t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
-    if (!t.passing()) for (const { name, lines } of [node, copy, leader]) t.comment(name, lines.join("\n"));
-  },
-);
+  const endMs = performance.now() + 10_000;
+  while (performance.now() < endMs)
+    t.equal((await node.execute(["INSERT INTO t VALUES (0)"])).status, 200, "a write through it succeeds");
+  const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
+  t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
+});
 
 t.test("new nodes do not wait for two nodes that share the lowest ID", async (t) => {
   const agents = await plugIn(t, 4);

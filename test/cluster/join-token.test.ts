@@ -28,7 +28,6 @@ async function boxesOf(t: Test): Promise<Boxes> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const agents: AgentProcess[] = [];
   t.teardown(async () => {
-    if (!t.passing()) for (const { name, lines } of agents) t.comment(name, lines.slice(-30).join("\n"));
     await Promise.all(agents.map((agent) => (agent.isRunning ? agent.kill() : null)));
     await rm(directory, { recursive: true });
   });
@@ -37,6 +36,7 @@ async function boxesOf(t: Test): Promise<Boxes> {
     const place = { name, directory: join(directory, name), http, mqtt: hasBroker ? mqtt : null };
     const agent = new AgentProcess({
       ...place,
+      key: null,
       args,
       ...(program && { program }),
     });

@@ -121,6 +121,4 @@ t.test("an attacker with all the data of a removed node", async (t) => {
     t.equal((await first.status()).members.length, 2);
     t.match(await first.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });
   });
-
-  if (!t.passing()) for (const { name, lines } of agents) t.comment(name, lines.slice(-40).join("\n"));
 });

@@ -18,8 +18,6 @@ t.test("the cluster key is rotated under load", async (t) => {
   const key = await newKeyFile(keys);
   const cluster = await TestCluster.start(3, ["--cluster", "rotating", "--key", key]);
   t.teardown(async () => {
-    if (!t.passing())
-      for (const { name, lines } of cluster.agents) t.comment(name, lines.slice(-40).join("\n"));
     await cluster.end();
     await rm(keys, { recursive: true });
   });

@@ -1,6 +1,7 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
+import { operate, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { areSettled } from "./are-settled.ts";
@@ -46,7 +47,9 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
     return answer.status === 200 ? true : null;
   });
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
-  third.start();
+  // The removal replaces the cluster key.
+  await untilOneKey([first, second], 2);
+  third.start("--token", await operate(first, "token", "create"));
   const back = await untilMembers(second, agents);
   t.not(back.members.find(({ name }) => name === "n3")?.memberId, before, "it came back as a new member");
 
@@ -55,7 +58,8 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
   t.equal(await first.exited(), 0);
   t.match(await second.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
   await untilMembers(second, [second, third]);
-  first.start();
+  await untilOneKey([second, third], 3);
+  first.start("--token", await operate(second, "token", "create"));
   await untilMembers(second, agents);
   await first.untilStatus("it has its replica", ({ raft }) => raft.leader !== null && raft.appliedIndex > 0);
   t.strictSame((await first.query("SELECT x FROM t ORDER BY x", "linearizable")).results?.[0]?.values, [

@@ -18,9 +18,6 @@ t.test("a removed node cannot rejoin with its old credentials", async (t) => {
   const key = await newKeyFile(t.testdir());
   const args = ["--cluster", CLUSTER, "--key", key, "--log-level", "debug"];
   const agents = await plugIn(t, 3, { args });
-  t.teardown(() => {
-    if (!t.passing()) for (const { name, lines } of agents) t.comment(name, lines.slice(-60).join("\n"));
-  });
   const [first, second, third] = agents;
   if (!first || !second || !third) throw new Error("three agents");
   for (const agent of agents) agent.start();

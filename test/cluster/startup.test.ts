@@ -71,6 +71,8 @@ t.test("a cluster's data is not started under another cluster's name", async (t)
   await agent.stop();
   const ports = ["--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"];
   const token = formatJoinToken({ cluster: "store", key: newTokenKey(), members: [], brokers: [] });
+  // A node that has keys ignores a token for another cluster.
+  for (const name of ["keys.json", "keys.json.copy"]) await rm(join(agent.directory, name));
   for (const other of [
     ["--cluster", "store"],
     ["--token", token],
@@ -87,6 +89,12 @@ t.test("one agent and its data directory", async (t) => {
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;
   if (agent === undefined) throw new Error("one agent");
+  // The agent's own writes must not come after the record that is cut.
+  await until(
+    "the key is stored",
+    DEADLINE_MS,
+    async () => agent.lines.find((line) => line.includes("stored the current key")) ?? null,
+  );
   await agent.execute(["CREATE TABLE kept (id INTEGER NOT NULL)"]);
   for (let id = 1; id <= 20; id++) await agent.execute([["INSERT INTO kept VALUES (?)", id]]);
 

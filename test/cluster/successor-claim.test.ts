@@ -3,8 +3,10 @@ import { t } from "tap";
 import { newSuccessorId } from "../../agent/core/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
+import { KEY } from "../harness/bundle.ts";
 import { plugIn } from "../harness/plug-in.ts";
-import { identityOf, openTestBus } from "../unit/bus/bus-fixture.ts";
+import { openTestBus } from "../unit/bus/bus-fixture.ts";
+import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
 
 /** An agent reconciles twice a second. */
 const SEVERAL_TICKS_MS = 3_000;
@@ -15,12 +17,12 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
   agent.start();
   const { cluster, node } = await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
   await agent.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]);
-  const { nodeId, identity } = identityOf("0");
+  const claimant = nodeWithCertificate(KEY, { cluster: cluster.name });
+  const { nodeId } = claimant;
   const bus = await openTestBus({
     ...{
       cluster: cluster.name,
-      nodeId,
-      identity,
+      ...claimant,
       epoch: 1,
       keepEpoch: async () => undefined,
       listen: null,

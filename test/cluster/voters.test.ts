@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { DEFAULT_PLACEMENT_POLICY } from "../../agent/core/placement/plan/plan-types.ts";
-import { type AgentProcess } from "../harness/agent-process.ts";
+import type { AgentProcess } from "../harness/agent-process.ts";
 import { BUNDLE } from "../harness/bundle.ts";
 import { newKeyFile, operate } from "../harness/key-cluster.ts";
 import { type PlugInOptions, plugIn } from "../harness/plug-in.ts";

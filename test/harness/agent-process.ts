@@ -111,9 +111,10 @@ export class AgentProcess {
     return pid;
   }
 
-  start(): void {
+  /** `extraArgs` apply to this run only. */
+  start(...extraArgs: readonly string[]): void {
     const [program = "", ...args] = [...this.#place.enter, ...this.#node, ...this.#program, ...this.#args];
-    const child = spawn(program, args, {
+    const child = spawn(program, [...args, ...extraArgs], {
       stdio: ["ignore", "ignore", "pipe"],
     });
     this.#child = child;

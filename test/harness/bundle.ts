@@ -15,8 +15,9 @@ export const BUNDLE = join(directory, "dist/trivet.mjs");
 cpSync(projectPath("dist"), join(directory, "dist"), { recursive: true });
 
 /** The cluster key of all agents of this test file, unless the test gives them another. */
+export const KEY = randomBytes(32);
 export const KEY_FILE = join(directory, "cluster.key");
-writeFileSync(KEY_FILE, randomBytes(32).toString("hex"), { mode: 0o600 });
+writeFileSync(KEY_FILE, KEY.toString("hex"), { mode: 0o600 });
 
 /** Builds one package of a release from `dist/`, with its script in `systemd/`. Returns its path, which exists until this process exits. */
 export function makePackage(kind: "deb" | "tarball", ...flags: readonly string[]): string {

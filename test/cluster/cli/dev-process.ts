@@ -1,7 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
-import { type Test } from "tap";
+import type { Test } from "tap";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 

@@ -12,7 +12,7 @@ import { parseKeyLine } from "../../../agent/services/fleet/signature.ts";
 import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { type AgentProcess } from "../../harness/agent-process.ts";
+import type { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";

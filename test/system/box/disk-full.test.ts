@@ -25,8 +25,6 @@ async function start(
   let cluster: TestCluster | null = null;
   t.teardown(async () => {
     // The agents' logs explain a failure better than the failed assertion does.
-    if (!t.passing())
-      for (const { name, lines } of cluster?.agents ?? []) t.comment(name, ...lines.slice(-25));
     await cluster?.end();
     for (const volume of volumes) await volume.end();
   });

@@ -24,8 +24,6 @@ t.test(
     const volumes = [await Volume.create(VOLUME_MIB), await Volume.create(VOLUME_MIB)];
     let cluster: TestCluster | null = null;
     t.teardown(async () => {
-      if (!t.passing())
-        for (const { name, lines } of cluster?.agents ?? []) t.comment(name, ...lines.slice(-25));
       await cluster?.end();
       for (const volume of volumes) await volume.end();
     });

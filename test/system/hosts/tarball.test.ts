@@ -6,7 +6,7 @@ import { promisify } from "node:util";
 import { t } from "tap";
 import { makePackage } from "../../harness/bundle.ts";
 import { until } from "../../harness/until.ts";
-import { type DebianHost } from "./debian-hosts.ts";
+import type { DebianHost } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**

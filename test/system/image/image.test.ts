@@ -3,7 +3,7 @@ import { readdir } from "node:fs/promises";
 import { resolve } from "node:path";
 import { type Test, t } from "tap";
 import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { type AgentProcess } from "../../harness/agent-process.ts";
+import type { AgentProcess } from "../../harness/agent-process.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { until } from "../../harness/until.ts";

@@ -5,7 +5,7 @@ import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
 import { untilServed } from "../../cluster/network/until-served.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { MQTT_PORT, startVirtualCluster, type VirtualCluster } from "./virtual-cluster.ts";
-import { type PortFault } from "./virtual-network.ts";
+import type { PortFault } from "./virtual-network.ts";
 
 const SIZE = 3;
 const SITES = 2;

@@ -6,7 +6,7 @@ import { t } from "tap";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
 import { MQTT_PORT, startVirtualCluster } from "./virtual-cluster.ts";
-import { type VirtualHost } from "./virtual-network.ts";
+import type { VirtualHost } from "./virtual-network.ts";
 
 const WAIT_MS = 400_000;
 /** Long enough for two pings. */
