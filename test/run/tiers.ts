@@ -22,7 +22,7 @@ export const TIERS: Readonly<Record<string, Tier>> = {
   unit: { about: "needs only Node", jobs: CORES + 1, timeoutMs: 5 * DEADLINE_MS },
   cluster: {
     about: "real agents, and programs such as Mosquitto",
-    jobs: CORES + 1,
+    jobs: 2 * CORES,
     timeoutMs: 10 * DEADLINE_MS,
   },
   system: {
