@@ -21,7 +21,7 @@ import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
 const ATTACKER = join(import.meta.dirname, "hostile-child.js");
 const CLUSTER = "attacked";
 /** An attack lasts at least this long, and until each node has acknowledged `WRITES` writes. */
-const ATTACK_MS = parameter("ATTACK_MS", 3_000);
+const ATTACK_MS = parameter("ATTACK_MS", 1_500);
 const ECHO_MS_MAX = 10_000;
 const WRITES = 10;
 /**

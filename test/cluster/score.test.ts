@@ -4,10 +4,12 @@ import { parseScoreNote } from "../../agent/core/placement/score-note.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
+import { KEY } from "../harness/bundle.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
-import { identityOf, openTestBus } from "../unit/bus/bus-fixture.ts";
+import { openTestBus } from "../unit/bus/bus-fixture.ts";
+import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
 
 /** Resolves with the output of `trivet score` for the agent's box once it satisfies `isMet`. */
 function untilScored(agent: AgentProcess, isMet: (score: AgentScore) => boolean): Promise<AgentScore> {
@@ -41,7 +43,7 @@ t.test("three agents measure their boxes and announce their scores", async (t) =
     const bus = await openTestBus({
       ...{
         cluster: "trivet",
-        ...identityOf("f"),
+        ...nodeWithCertificate(KEY, { cluster: "trivet" }),
         epoch: 1,
         keepEpoch: async () => undefined,
         listen: null,

@@ -29,7 +29,7 @@ const PATHS = [
   UPLOAD,
 ];
 
-t.test("a site without a cluster key, and with default settings", async (t) => {
+t.test("a site with default settings", async (t) => {
   const desk = t.testdir({ password: PASSWORD });
   const [port = 0] = await freePorts(1);
   const { certificate, key } = await selfSigned(desk);

@@ -9,7 +9,7 @@ import { IDENTITY_FILE } from "../../agent/core/membership/data/identity.ts";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { operatorToken } from "../../agent/core/security/keys/operator-token.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
-import { BUNDLE, KEY_FILE } from "./bundle.ts";
+import { BUNDLE, KEY_FILE, programEnv } from "./bundle.ts";
 import { logPath } from "./logs.ts";
 import { DEADLINE_MS, until } from "./until.ts";
 
@@ -115,6 +115,7 @@ export class AgentProcess {
   start(...extraArgs: readonly string[]): void {
     const [program = "", ...args] = [...this.#place.enter, ...this.#node, ...this.#program, ...this.#args];
     const child = spawn(program, [...args, ...extraArgs], {
+      env: programEnv(),
       stdio: ["ignore", "ignore", "pipe"],
     });
     this.#child = child;

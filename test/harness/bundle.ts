@@ -14,6 +14,13 @@ chmodSync(directory, 0o755);
 export const BUNDLE = join(directory, "dist/trivet.mjs");
 cpSync(projectPath("dist"), join(directory, "dist"), { recursive: true });
 
+/** The environment for the program. It lacks the developer's own settings and CAs, which also slow down each start. */
+export function programEnv(): NodeJS.ProcessEnv {
+  return Object.fromEntries(
+    Object.entries(process.env).filter(([name]) => !/^(?:TRIVET_|NODE_EXTRA_CA_CERTS)/.test(name)),
+  );
+}
+
 /** The cluster key of all agents of this test file, unless the test gives them another. */
 export const KEY = randomBytes(32);
 export const KEY_FILE = join(directory, "cluster.key");

@@ -1,7 +1,7 @@
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { once } from "node:events";
 import { text } from "node:stream/consumers";
-import { BUNDLE } from "./bundle.ts";
+import { BUNDLE, programEnv } from "./bundle.ts";
 import { DEADLINE_MS } from "./until.ts";
 
 export interface StartOptions {
@@ -18,15 +18,14 @@ export interface Outcome {
   readonly stderr: string;
 }
 
-/** Starts `trivet` as a child process, without this process's `TRIVET_*` variables. It is killed after `timeoutMs`, if that is given. */
+/** Starts `trivet` as a child process. It is killed after `timeoutMs`, if that is given. */
 export function startTrivet(
   args: readonly string[],
   options: StartOptions = {},
 ): ChildProcessWithoutNullStreams {
   const { bundle = BUNDLE, timeoutMs: timeout, env, uid, cwd } = options;
-  const own = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TRIVET_")));
   return spawn(process.execPath, [bundle, ...args], {
-    env: { ...own, ...env },
+    env: { ...programEnv(), ...env },
     uid,
     cwd,
     timeout,

@@ -11,7 +11,7 @@ export const DEADLINE_MS = parameter("DEADLINE_MS", 90_000);
 export const POLL_MS = 15;
 /** A long wait polls less often, as a share of the time waited: each poll costs CPU that other tests need. */
 const POLL_SHARE = 0.02;
-const POLL_MS_MAX = 250;
+const POLL_MS_MAX = 750;
 
 /**
  * Polls `poll` until it returns a value other than null, or the deadline passes. Use it for changes that another process does not
@@ -20,10 +20,13 @@ const POLL_MS_MAX = 250;
 export async function until<T>(what: string, deadlineMs: number, poll: () => Promise<T | null>): Promise<T> {
   const startMs = performance.now();
   for (;;) {
+    const pollStartMs = performance.now();
     const found = await poll();
     if (found !== null) return found;
     const waitedMs = performance.now() - startMs;
     if (waitedMs > deadlineMs) throw new Error(`Timed out after ${deadlineMs} ms: ${what}`);
-    await delay(Math.min(POLL_MS_MAX, Math.max(POLL_MS, POLL_SHARE * waitedMs)));
+    // A poll that starts a process would otherwise keep a core busy.
+    const pollMs = performance.now() - pollStartMs;
+    await delay(Math.min(POLL_MS_MAX, Math.max(POLL_MS, POLL_SHARE * waitedMs, pollMs)));
   }
 }

@@ -4,6 +4,7 @@
  */
 export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>>>> = {
   "cluster/certificates": { LIFE_S: 60, LIVES: 10 },
+  "cluster/data/head-office": { OUTAGES: 1 },
   "cluster/data/mqtt-failover": { KILLS: 24 },
   "cluster/data/mqtt-protocol": { RUNS: 20_000 },
   "cluster/etcd/fuzz": {
@@ -29,9 +30,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/hostile/clients": { MUTATIONS: 1_000 },
   "cluster/http-fuzz": { RUNS: 50_000 },
   "cluster/life": { KILLS: 50, KILLS_OF_ALL: 20 },
-  "cluster/network/install-kill": { ROUNDS: 5 },
   "cluster/network/join": { KILLS: 10 },
-  "cluster/network/member-changes": { ROUNDS: 5 },
   "cluster/network/mqtt-proxy": { ROUNDS: 5 },
   "cluster/old-cpu": { EMULATED: 1 },
   "cluster/startup": { CUT_STRIDE: 1 },

@@ -7,6 +7,7 @@ import type { Test } from "tap";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
+import type { Outcome } from "../../harness/run-trivet.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
@@ -65,14 +66,15 @@ async function run(t: Test, cluster: TestCluster, page: string, blocks: readonly
   t.comment(stdout);
 }
 
+const helps = new Map<string, Outcome>();
+
 /** Checks that the command and its flags exist. */
 async function checkWords(t: Test, page: string, line: string): Promise<void> {
   const [command = "", ...words] = line.trim().split(/\s+/);
-  const { code, stdout } = await runTrivet([
-    "help",
-    command,
-    ...words.slice(0, 1).filter((word) => /^[a-z]+$/.test(word)),
-  ]);
+  const args = ["help", command, ...words.slice(0, 1).filter((word) => /^[a-z]+$/.test(word))];
+  const help = helps.get(args.join()) ?? (await runTrivet(args));
+  helps.set(args.join(), help);
+  const { code, stdout } = help;
   t.equal(code, 0, `${page}: trivet ${command}`);
   // These flags belong to kubectl.
   if (command === "kubectl") return;

@@ -4,7 +4,7 @@ import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "../kept-rows.ts";
 
-const KILLS = parameter("KILLS", 6);
+const KILLS = parameter("KILLS", 3);
 const KILLS_OF_ALL = parameter("KILLS_OF_ALL", 2);
 
 /** A leader killed in the middle of writes loses nothing that was acknowledged. */

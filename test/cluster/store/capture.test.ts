@@ -7,7 +7,7 @@ import { transfer } from "../../unit/store/copy-snapshot.ts";
 import { entry, type StoreNode } from "../../unit/store/store-node.ts";
 import { capturing, type Message, messagesOf, streamEntry } from "../../unit/store/stream-node.ts";
 
-const SEEDS = parameter("SEEDS", 6);
+const SEEDS = parameter("SEEDS", 2);
 const COMMANDS = 200;
 const CREATE_W =
   "CREATE TABLE IF NOT EXISTS w (a, b, u UNIQUE ON CONFLICT REPLACE, PRIMARY KEY (a, b)) WITHOUT ROWID";

@@ -10,7 +10,7 @@ import { MUTATIONS } from "../../sim/mutations/mutations.ts";
 import { marksIn, rewriteSource } from "../../sim/rewrite-source.ts";
 import { runSimulator } from "../../sim/run-simulator.ts";
 
-const SEEDS = parameter("SEEDS", 3);
+const SEEDS = parameter("SEEDS", 2);
 
 t.test("a sample of seeds finds no violation", async (t) => {
   const { code, lines } = await runSimulator("--first", String(SEED), "--seeds", String(SEEDS));

@@ -3,12 +3,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import { areSettled } from "../../cluster/are-settled.ts";
 import { requestHere } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { areSettled } from "../are-settled.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
 const CHILD = fileURLToPath(new URL("./member-child.js", import.meta.url));

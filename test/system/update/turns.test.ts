@@ -3,11 +3,11 @@ import { appendFile, readdir, readFile, rm, stat, writeFile } from "node:fs/prom
 import { join } from "node:path";
 import { t } from "tap";
 import { installerAt } from "../../../agent/services/update/installer-client.ts";
+import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { LocalSite, WAIT_MS } from "../../cluster/update/local-site.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
-import { HeadOffice } from "./head-office.ts";
-import { LocalSite, WAIT_MS } from "./local-site.ts";
 
 const PHASES = ["check", "install", "verify", "cleanup"];
 

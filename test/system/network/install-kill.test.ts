@@ -9,7 +9,7 @@ import { parameter } from "../../harness/parameter.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const ROUNDS = parameter("ROUNDS", 1);
+const ROUNDS = parameter("ROUNDS", 5);
 const RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 24 * 1024;
 const COPY = "SELECT count(*), coalesce(max(id), 0) FROM kept";

@@ -1,15 +1,15 @@
 import { t } from "tap";
 import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import { areSettled } from "../../cluster/are-settled.ts";
+import { checkKept } from "../../cluster/network/check-kept.ts";
+import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
-import { areSettled } from "../are-settled.ts";
-import { checkKept } from "./check-kept.ts";
 import { memberIdOf, OrderedCluster } from "./ordered-cluster.ts";
-import { RecordedClients } from "./recorded-clients.ts";
 
 /** Three voters and a learner. */
 const SIZE = 4;
-const ROUNDS = parameter("ROUNDS", 1);
+const ROUNDS = parameter("ROUNDS", 5);
 const WRITES = 5;
 /** Small enough that new members need a snapshot. */
 const RETAIN_BYTES = 64 * 1024;
