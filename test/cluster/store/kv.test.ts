@@ -85,7 +85,7 @@ t.test("the store returns the same responses and changes as the model", async (t
   node.store.onApplied((changes) => reported.push(...(changes?.kv ?? [])));
   const outcomes = new Set<string>();
   let model = EMPTY_KV;
-  for (let step = 1; step <= parameter("STEPS", 1_000); step++) {
+  for (let step = 1; step <= parameter("STEPS", 2_000); step++) {
     const input: KvInput = random.isTrue(0.03)
       ? { method: "lease-expire", request: new Uint8Array(0) }
       : requests.draw();
