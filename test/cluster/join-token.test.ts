@@ -83,6 +83,8 @@ t.test("new nodes join with a token", async (t) => {
       t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "its old data is quarantined");
       t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
       await admitted.exited();
+      // The leader removes the node a moment later, which also deletes all join tokens.
+      await untilOneKey([first], 2);
 
       // A service manager restarts it. It is then alone, with a key that is no longer valid.
       const again = await open("n0", ["--cluster", "shop"]);
@@ -92,6 +94,7 @@ t.test("new nodes join with a token", async (t) => {
       const back = await open("n0", ["--token-file", tokenFile]);
       await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
       t.match(await back.administer("/cluster/leave"), { status: 200, left: true });
+      await untilOneKey([first], 3);
     },
   );
 
