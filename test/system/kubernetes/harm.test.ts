@@ -309,10 +309,9 @@ t.test("no workload takes its box down", async (t) => {
     await eventually("all tags", async () => fetched(two).length === 12 && fetched(three).length === 12);
     reportTime(t, 120_000, performance.now() - startMs, "all tags are on all boxes");
     t.equal(fetched(two)[0], "shared:21");
-    // On busy boxes, the bus sends some chunks by two routes, and this box may relay those of the third.
     const copies = ((await received()) - bytesBefore) / 135e6;
     t.ok(
-      copies < 6,
+      copies < 2,
       `the shared layer was not sent for each tag: ${copies.toFixed(1)} times its size has arrived`,
     );
     await one.kubectl("wait --for=condition=Ready pod/waiting --timeout=120s");
