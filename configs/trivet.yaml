@@ -20,7 +20,7 @@
 #time-zone:
 
 # File with the cluster key, which encrypts traffic between nodes. Used on first start and when the
-# file changes. Without a key, the agent is limited to loopback (systemd default: the trivet-key
+# file changes. Without a key, the agent runs alone on loopback (systemd default: the trivet-key
 # credential). The value must be a file path. (TRIVET_KEY)
 #key:
 

@@ -61,10 +61,10 @@ export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEn
   // A node without keys has not joined a cluster yet, so its token determines the cluster.
   const invited = hasKeys(first.data) ? undefined : token?.cluster;
   const cluster = invited ?? (await storedClusterName(first.data)) ?? token?.cluster;
-  const isEncrypted = first.key !== null || token !== null || hasKeys(first.data);
+  const isGivenKey = first.key !== null || token !== null || hasKeys(first.data);
   const known = {
     ...(cluster && { cluster }),
-    isNetworked: machine.runtimeDirectory !== undefined && isEncrypted,
+    isNetworked: machine.runtimeDirectory !== undefined && isGivenKey,
   };
   const { settings: own } = load(known);
   // Use the token's brokers only if the token is for this cluster. It may be left over from another cluster.

@@ -84,7 +84,7 @@ function read(path: string): readonly Buffer[] {
   } catch (error) {
     throw new TrivetError(
       "no-keys",
-      `Cannot read the local agent's keys: ${messageOf(error)}.\nRun this as root or the agent's user, and pass the agent's data directory with --data DIR.\nAlso check that the agent has a cluster key.`,
+      `Cannot read the local agent's keys: ${messageOf(error)}.\nRun this as root or the agent's user, and pass the agent's data directory with --data DIR.\nAn agent that was never given a cluster key stores none: start it with --key FILE.`,
       { cause: error },
     );
   }

@@ -150,8 +150,7 @@ function snapshotLines(snapshot: AgentStatus["raft"]["snapshot"]): string[] {
 }
 
 function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
-  // The agent runs without a cluster key.
-  if (!keys) return [];
+  if (keys.isProvisional) return ["key      provisional"];
   const names = keys.lacking.map((id) => members.find(({ nodeId }) => nodeId === id)?.name || id.slice(0, 8));
   const lacking = names.length > 0 ? `; not yet confirmed by ${printable(names.join(", "))}` : "";
   return [`key      number ${keys.inUse}${keys.isChanging ? ", rotation in progress" : ""}${lacking}`];

@@ -21,7 +21,6 @@ import type { NodeCertificate } from "../core/tls/node-certificate.ts";
 import type { CertificatePair } from "../core/tls/sign-certificate.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
-import { invariant } from "../platform/invariant.ts";
 import { ScheduledBackups } from "./backup/scheduled-backups.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
@@ -176,7 +175,7 @@ async function serveEtcd(node: ServiceContext): Promise<Service | null> {
   const socketPath = settings.etcdSocket ?? (isDatastore ? ETCD_SOCKET : null);
   if (listen === null && socketPath === null) return null;
   const { startEtcdServer } = await import("./etcd/start-etcd-server.ts");
-  const tls = certificate && {
+  const tls = {
     node: certificate,
     certificate: apiCertificate({ ...settings, httpsCert: null, httpsKey: null }, certificate),
   };
@@ -200,7 +199,7 @@ async function serveDevices(node: ServiceContext, fleet: FleetService): Promise<
   return DeviceBroker.start({
     ...node,
     listen: settings.deviceMqtt,
-    certificate: certificate || settings.httpsCert ? apiCertificate(settings, certificate) : null,
+    certificate: apiCertificate(settings, certificate),
     sentTopics: () => fleet.sentTopics,
   });
 }
@@ -298,14 +297,13 @@ async function sizesIn(dataPath: string): Promise<Readonly<Record<string, number
  */
 function apiCertificate(
   { httpsCert, httpsKey, name, siteAddress }: Settings,
-  node: NodeCertificate | null,
+  node: NodeCertificate,
 ): () => Promise<CertificatePair> {
   if (httpsCert !== null && httpsKey !== null)
     return async () => ({
       cert: await readFile(httpsCert, "latin1"),
       key: await readFile(httpsKey, "latin1"),
     });
-  invariant(node !== null, "the settings reject https without a certificate");
   // Use a separate key, because browsers do not support the node's Ed25519 key.
   const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
   const key = privateKey.export({ type: "pkcs8", format: "pem" }).toString();

@@ -82,7 +82,10 @@ function measureEncryption(bytes: number, count: number): number {
 const clusterKey = systemRandom.bytes(32);
 const ring = ringOf(clusterKey);
 const pairs = {
-  tcp: await openPair({ nodeId: nodeIdOf("a"), ring }, { nodeId: nodeIdOf("b"), ring }),
+  tcp: await openPair(
+    { nodeId: nodeIdOf("a"), ring, certificate: null },
+    { nodeId: nodeIdOf("b"), ring, certificate: null },
+  ),
   tls: await openPair(nodeWithCertificate(clusterKey), nodeWithCertificate(clusterKey)),
 };
 for (const { what, bytes, count } of SIZES) {

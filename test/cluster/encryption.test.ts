@@ -3,6 +3,7 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { inboxTopic, presenceFilter } from "../../agent/core/bus/topics.ts";
+import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
@@ -85,40 +86,26 @@ t.test("a cluster with a key", async (t) => {
     t.equal(cluster.termsWithSeveralLeaders().size, 0);
   });
 
-  await t.test("rejects nodes with a different key or no key", async (t) => {
+  await t.test("rejects a node with a different key", async (t) => {
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
     const urls = statuses.flatMap(({ node }) => ["--peer", node.broker ?? ""]);
-    const ports = await freePorts(4);
-    const strangers = [["--key", otherKey], []].map((args, nth) => {
-      const name = `stranger-${nth + 1}`;
-      const [http = 0, mqtt = 0] = ports.slice(2 * nth);
-      const directory = join(cluster.directory, name);
-      return new AgentProcess({
-        key: null,
-        ...{ name, directory, http, mqtt },
-        args: ["--cluster", CLUSTER, ...urls, ...args],
-      });
+    const [http = 0, mqtt = 0] = await freePorts(2);
+    const stranger = new AgentProcess({
+      ...{ name: "stranger", directory: join(cluster.directory, "stranger"), http, mqtt },
+      args: ["--cluster", CLUSTER, "--key", otherKey, ...urls],
     });
-    t.teardown(() => Promise.all(strangers.map((agent) => (agent.isRunning ? agent.kill() : null))));
-    for (const stranger of strangers) stranger.start();
-    await leader.untilStatus("it knows of both", ({ cluster: { problems } }) =>
-      [/encrypted with another cluster key/, /not encrypted with a cluster key/].every((why) =>
-        why.test(problems.join()),
-      ),
-    );
-    for (const stranger of strangers) {
-      const { cluster: own, members } = await stranger.untilStatus(
-        "it is alone",
-        ({ cluster: { problems } }) => /with (?:another|a) cluster key/.test(problems.join()),
-      );
-      t.not(own.id, statuses[0]?.cluster.id);
-      t.ok(members.length <= 1);
-      t.ok(stranger.lines.some((line) => line.includes("--key")));
-    }
+    t.teardown(() => stranger.kill());
+    stranger.start();
+    const hasMismatch = ({ cluster }: AgentStatus) => cluster.problems.join().includes("another cluster key");
+    await leader.untilStatus("it knows of the stranger", hasMismatch);
+    const { cluster: own, members } = await stranger.untilStatus("it is alone", hasMismatch);
+    t.not(own.id, statuses[0]?.cluster.id);
+    t.ok(members.length <= 1);
+    t.ok(stranger.lines.some((line) => line.includes("--key")));
     t.equal((await leader.status()).members.length, 3);
-    await Promise.all(strangers.map((agent) => agent.stop()));
+    await stranger.stop();
     await leader.untilStatus(
-      "they are gone",
+      "the stranger is gone",
       ({ cluster: { problems } }) => !problems.join().includes("cluster key"),
     );
   });

@@ -6,7 +6,7 @@ import { type Test, t } from "tap";
 import { AgentProcess, type AgentProcessOptions } from "../harness/agent-process.ts";
 import { BUNDLE } from "../harness/bundle.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
+import { newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { SiteBroker } from "../harness/site-broker.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
@@ -189,10 +189,40 @@ t.test("a node joins, and comes back, over a broker of the site", async (t) => {
   await second.kill();
   await operate(first, "key", "rotate");
   await first.untilStatus("it has another key", (status) => {
-    const { inUse, isChanging, lacking } = keysOf(status);
+    const { inUse, isChanging, lacking } = status.cluster.keys;
     return inUse > before && !isChanging && lacking.length === 1;
   });
   second.start();
   await isIn(second);
   await untilOneKey([first, second], before + 1);
+});
+
+t.test("an agent without a key runs alone until it is given one, and keeps its data", async (t) => {
+  const { directory, open } = await boxesOf(t);
+  const first = await open("n1", ["--cluster", "shop"]);
+  const { cluster, node } = await isIn(first);
+  t.match(cluster, { keys: { isProvisional: true }, problems: [/only a provisional key/] });
+  t.match(node.broker, /^mqtts:\/\/127\.0\.0\.1:/);
+  await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (7)"]);
+  await t.rejects(operate(first, "token", "create"), /only a provisional key/);
+  await t.rejects(operate(first, "key", "rotate"), /only a provisional key/);
+  await first.kill();
+  const peer = ["--peer", `${node.broker}`];
+  for (const flags of [peer, ["--mqtt", "192.0.2.1:8883"]]) {
+    const refused = await runTrivet(["agent", "--data", first.directory, ...flags]);
+    t.match(refused, { code: 78, stderr: /cluster key.*--key/ }, flags.join(" "));
+  }
+
+  const key = ["--key", await newKeyFile(directory)];
+  first.start(...key);
+  t.match((await isIn(first)).cluster, { id: cluster.id, keys: { isProvisional: false } });
+  const second = await open("n2", ["--cluster", "shop", ...key, ...peer]);
+  await isIn(second);
+  t.strictSame((await second.query("SELECT x FROM t", "linearizable")).results?.[0]?.values, [[7]]);
+
+  const third = await open("n3", ["--cluster", "shop"]);
+  await isIn(third);
+  await third.stop();
+  third.start("--token", await operate(first, "token", "create"));
+  await third.untilStatus("a join token replaces the key too", (status) => status.cluster.id === cluster.id);
 });

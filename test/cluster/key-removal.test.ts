@@ -10,7 +10,7 @@ import { KEYS_FILE, parseStoredKeys } from "../../agent/core/security/keys/clust
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { keysOf, newKeyFile, untilOneKey } from "../harness/key-cluster.ts";
+import { newKeyFile, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { presenceOf, rawClient } from "../unit/bus/bus-fixture.ts";
@@ -116,7 +116,7 @@ t.test("an attacker with all the data of a removed node", async (t) => {
       return requests.length > 1 ? true : null;
     });
     const status = await thief.status();
-    t.equal(keysOf(status).inUse, before);
+    t.equal(status.cluster.keys.inUse, before);
     t.equal(status.raft.leader, null);
     t.equal((await first.status()).members.length, 2);
     t.match(await first.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });

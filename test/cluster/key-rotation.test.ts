@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
 import type { AgentProcess } from "../harness/agent-process.ts";
-import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
+import { newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
@@ -52,7 +52,7 @@ t.test("the cluster key is rotated under load", async (t) => {
       await operate(first, "key", "rotate");
       const before = inUse;
       await first.untilStatus("the others have another key", (status) => {
-        const { inUse: number, isChanging } = keysOf(status);
+        const { inUse: number, isChanging } = status.cluster.keys;
         return number > before && !isChanging;
       });
       inUse += 1;
@@ -67,7 +67,9 @@ t.test("the cluster key is rotated under load", async (t) => {
     await operate(first, "key", "rotate");
     inUse += 1;
     await until("the others have another key", DEADLINE_MS, async () => {
-      const keys = await Promise.all([first, second].map(async (agent) => keysOf(await agent.status())));
+      const keys = await Promise.all(
+        [first, second].map(async (agent) => (await agent.status()).cluster.keys),
+      );
       return keys.every((each) => each.inUse === inUse && !each.isChanging) ? true : null;
     });
     third.signal("SIGCONT");

@@ -6,7 +6,7 @@ import { announcedLeaders } from "../../agent/core/membership/leader-requests.ts
 import { KEYS_FILE, parseStoredKeys } from "../../agent/core/security/keys/cluster-keys.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
-import { keysOf, newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
+import { newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { eventually, openBus } from "../unit/bus/bus-fixture.ts";
@@ -54,7 +54,7 @@ t.test("a removed node cannot rejoin with its old credentials", async (t) => {
     third.lines.some((line) => line.includes("none has sent it")) ? true : null,
   );
   const status = await third.status();
-  t.equal(keysOf(status).inUse, before);
+  t.equal(status.cluster.keys.inUse, before);
   t.equal(status.raft.leader, null);
   t.match(
     status.cluster.problems.join(),

@@ -13,7 +13,7 @@ import { BUNDLE, KEY_FILE, programEnv } from "./bundle.ts";
 import { logPath } from "./logs.ts";
 import { DEADLINE_MS, until } from "./until.ts";
 
-const REQUEST_MS = DEADLINE_MS / 3;
+const REQUEST_MS = Math.ceil(DEADLINE_MS / 3);
 const LINES_MAX = 2_000;
 /** A killed process writes no coverage. So with `--coverage`, an agent gets a signal on which it exits at once. */
 const HAS_COVERAGE = "NODE_V8_COVERAGE" in process.env;

@@ -1,7 +1,6 @@
 import { randomBytes } from "node:crypto";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { DEADLINE_MS, until } from "./until.ts";
@@ -20,16 +19,11 @@ export async function operate(agent: AgentProcess, ...args: readonly string[]): 
   return answer.stdout.trim();
 }
 
-export function keysOf({ cluster }: AgentStatus): NonNullable<AgentStatus["cluster"]["keys"]> {
-  if (cluster.keys === null) throw new Error("the agent has no cluster key");
-  return cluster.keys;
-}
-
 /** Waits until all `agents` use the same key, numbered at least `number`, and no node lacks it. Resolves with the key's number. */
 export function untilOneKey(agents: readonly AgentProcess[], number: number): Promise<number> {
   return until(`key ${number} everywhere`, DEADLINE_MS, async () => {
     const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
-    const keys = statuses.map((status) => status && keysOf(status));
+    const keys = statuses.map((status) => status?.cluster.keys);
     const inUse = keys[0]?.inUse ?? 0;
     const isSettled = keys.every((each) => {
       return each?.inUse === inUse && !each.isChanging && each.lacking.length === 0;

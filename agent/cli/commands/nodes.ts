@@ -61,7 +61,7 @@ export const leaveCommand: Command = {
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
     const response = await callAgent(apis, "/cluster/leave");
     const text =
-      "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node. If the cluster has a key, the node needs a join token.";
+      "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node, and needs a join token.";
     printResult(args, response, withWarning(text, response));
   },
 };
@@ -78,7 +78,7 @@ export const removeCommand: Command = {
   flags: [
     {
       name: "force",
-      doc: "remove a node that is still running, such as a stolen box (needs a cluster with a key)",
+      doc: "remove a node that is still running, such as a stolen box",
     },
     JSON_FLAG,
     DATA_FLAG,
@@ -91,7 +91,7 @@ export const removeCommand: Command = {
       apisForAdmin(args, await resolveClusterApis(args)),
       `/cluster/remove?node=${encodeURIComponent(node)}${args.has("force") ? "&force" : ""}`,
     );
-    const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node. If the cluster has a key, the node needs a join token.\n${IF_STOLEN}`;
+    const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node, and needs a join token.\n${IF_STOLEN}`;
     printResult(args, response, withWarning(text, response));
   },
 };

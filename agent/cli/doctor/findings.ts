@@ -1,10 +1,11 @@
 import type { LinkStatus } from "../../core/bus/open-broker-client.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import type { AgentScore } from "../../core/membership/view/agent-status.ts";
-import { describeHealth, NO_CLUSTER_KEY } from "../../core/membership/view/health.ts";
+import { describeHealth } from "../../core/membership/view/health.ts";
 import { type Measures, NOTHING_MEASURED } from "../../core/placement/measure/measures.ts";
 import { describeBytes } from "../../core/placement/score.ts";
 import { voteObstacles } from "../../core/placement/score-note.ts";
+import { NO_CLUSTER_KEY } from "../../core/security/keys/key-manager.ts";
 import type { StatusResponse } from "../../services/format-status.ts";
 
 /** Pure functions that turn the measurements of `trivet doctor` into findings. */

@@ -8,10 +8,6 @@ export function newBusCounters() {
     received: 0,
     /** Packets that are neither a valid envelope nor a valid presence message. */
     droppedMalformed: 0,
-    /** Packets from a sender that has no cluster key, while this node has one. */
-    droppedSenderKeyless: 0,
-    /** Packets from a sender that has a cluster key, while this node has none. */
-    droppedReceiverKeyless: 0,
     /** Packets that use another cluster key, or are corrupt or forged. */
     droppedWrongKey: 0,
     /** Packets encrypted for another process, such as an earlier run of this node's agent. */

@@ -4,18 +4,17 @@ import type { Context } from "../../platform/async/context.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
-import { TlsClient } from "../tls/tls-client.ts";
+import type { TlsClient } from "../tls/tls-client.ts";
 import { EmbeddedBroker } from "./broker/embedded-broker.ts";
 import { type BusCounters, newBusCounters } from "./bus-counters.ts";
 import { type BusLimits, DEFAULT_BUS_LIMITS } from "./bus-limits.ts";
 import { type DatagramHandler, Datagrams, type SendOptions } from "./datagrams/datagrams.ts";
 import { PathHealth } from "./datagrams/paths.ts";
 import { ClusterCipher, type DecryptFailure, type TlsPeer } from "./encryption/cluster-cipher.ts";
-import { KEYLESS_RING, type KeyRing } from "./encryption/keys.ts";
+import type { KeyRing } from "./encryption/keys.ts";
 import { Announcer } from "./mesh/announcer.ts";
 import { BrokerMesh } from "./mesh/broker-mesh.ts";
 import { type DuplicateIdentity, Epoch } from "./mesh/epoch.ts";
-import type { KeyMismatch } from "./mesh/heard-presence.ts";
 import { type Peer, type PeerEvent, PeerTable } from "./mesh/peer-table.ts";
 import { PresenceProbes } from "./mesh/presence-probes.ts";
 import type { BrokerLogin, LinkStatus } from "./open-broker-client.ts";
@@ -32,28 +31,15 @@ import {
 
 /** The number of possible `requester` IDs. Each process picks one at random to mark its requests. */
 const REQUESTERS = 2 ** 32;
+const WRONG_KEY_ADVICE =
+  "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).";
 const ADVICE_INTERVAL_MS = 60_000;
 
 const FAILURE_COUNTERS = {
-  "sender-keyless": "droppedSenderKeyless",
-  "receiver-keyless": "droppedReceiverKeyless",
   "wrong-key": "droppedWrongKey",
   misdirected: "droppedMisdirected",
   malformed: "droppedMalformed",
 } as const satisfies Readonly<Record<DecryptFailure, keyof BusCounters>>;
-
-/** The advice that is logged for each kind of decryption failure; null if the operator need not act. */
-const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
-  "sender-keyless":
-    "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
-  "receiver-keyless":
-    "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
-  "wrong-key":
-    "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
-  // Misdirected packets are normal after a restart, until the peers have received the new process's presence.
-  misdirected: null,
-  malformed: null,
-};
 
 /** When the scope closes, the bus announces that this node is down, and closes its links and broker. Requests reject with `bus-closed`. */
 export interface BusOptions extends Context {
@@ -78,10 +64,9 @@ export interface BusOptions extends Context {
   readonly limits?: Partial<BusLimits>;
   /** The Ed25519 key from which `nodeId` is derived. */
   readonly identity: KeyObject;
-  /** The cluster keys. Without them, the bus uses `KEYLESS_RING` and must stay on one machine. */
-  readonly ring?: KeyRing | undefined;
+  readonly ring: KeyRing;
   /** Connects to brokers that use TLS. */
-  readonly tls?: TlsClient;
+  readonly tls: TlsClient;
 }
 
 /**
@@ -110,8 +95,8 @@ export class Bus {
   readonly #listeners = new Set<(event: PeerEvent) => void>();
   /** The number of the cluster key with which this node's presence was last encrypted. */
   #announcedKey: number;
-  /** The time at which advice was last logged, for each kind of failure. */
-  readonly #advisedMs = new Map<DecryptFailure, number>();
+  /** The time at which `WRONG_KEY_ADVICE` was last logged. */
+  #advisedMs = Number.NEGATIVE_INFINITY;
   #onUnauthenticatedRequest: ((request: Buffer) => void) | null = null;
 
   /** Starts the broker and the links. Rejects with `port-in-use` or `listen-failed`. */
@@ -130,7 +115,7 @@ export class Bus {
   }
 
   private constructor(options: BusOptions, limits: BusLimits, broker: EmbeddedBroker | null) {
-    const { scope, clock, random, ring = KEYLESS_RING } = options;
+    const { scope, clock, random } = options;
     this.#options = options;
     this.#broker = broker;
     this.#epoch = new Epoch({
@@ -139,7 +124,7 @@ export class Bus {
       isMember: () => this.#announcer.isMember,
       onTaken: () => this.#mesh.renewLinks(),
     });
-    this.#cipher = new ClusterCipher({ ...options, ring, peersMax: limits.sendersMax });
+    this.#cipher = new ClusterCipher({ ...options, peersMax: limits.sendersMax });
     this.#announcedKey = this.#cipher.inUse;
     this.#peers = new PeerTable(limits, (event) => this.#emitEvent(event));
     this.#health = new PathHealth(limits);
@@ -157,7 +142,6 @@ export class Bus {
     this.#mesh = new BrokerMesh({
       ...shared,
       members: options.members ?? (() => []),
-      tls: options.tls ?? new TlsClient({ certificate: null, siteAuthorities: null }),
       broker,
       announcer: this.#announcer,
       onClaims: () => this.#probes.begin(),
@@ -274,16 +258,14 @@ export class Bus {
     return this.#mesh.status();
   }
 
-  /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key or none. */
-  keyMismatches(): readonly KeyMismatch[] {
-    return this.#mesh.heard.mismatches.filter(({ nodeId }) => this.peers().get(nodeId)?.up !== true);
+  /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key. */
+  keyMismatches(): readonly string[] {
+    return this.nodesWithOtherKey().filter((nodeId) => this.peers().get(nodeId)?.up !== true);
   }
 
   /** Returns the nodes whose presence none of this node's keys can decrypt. They use a newer or older key, or the presence is forged. */
   nodesWithOtherKey(): readonly string[] {
-    return this.#mesh.heard.mismatches.flatMap(({ nodeId, fault }) =>
-      fault === "wrong-key" ? [nodeId] : [],
-    );
+    return this.#mesh.heard.mismatches;
   }
 
   /** Returns a node's verified public identity key, or null until the node's presence has arrived. */
@@ -294,7 +276,7 @@ export class Bus {
   /** Replaces the valid cluster keys, and marks revoked nodes as down at once. `members` are the node IDs of the cluster. */
   setRing(ring: KeyRing, members: readonly string[]): void {
     this.#cipher.setRing(ring);
-    this.#options.tls?.certificate?.useRing(ring);
+    this.#options.tls.certificate?.useRing(ring);
     this.#mesh.keysChanged(members, ring.revoked);
     this.#republish();
   }
@@ -324,11 +306,10 @@ export class Bus {
   #decryptFailed(fault: DecryptFailure, from?: string): void {
     const { clock, logger } = this.#options;
     this.#counters[FAILURE_COUNTERS[fault]] += 1;
-    const advice = ADVICE[fault];
-    const advisedMs = this.#advisedMs.get(fault) ?? Number.NEGATIVE_INFINITY;
-    if (advice === null || clock.nowMs() - advisedMs < ADVICE_INTERVAL_MS) return;
-    this.#advisedMs.set(fault, clock.nowMs());
-    logger.log("warn", advice, from === undefined ? {} : { from });
+    // The other failures need no action. Misdirected packets are normal after a restart, until the peers have the new presence.
+    if (fault !== "wrong-key" || clock.nowMs() - this.#advisedMs < ADVICE_INTERVAL_MS) return;
+    this.#advisedMs = clock.nowMs();
+    logger.log("warn", WRONG_KEY_ADVICE, from === undefined ? {} : { from });
   }
 
   /** Republishes this node's presence, because the retained copy may be encrypted with a key that peers no longer have. */

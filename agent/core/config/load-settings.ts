@@ -1,6 +1,6 @@
 import { FAILSAFE_SCHEMA, loadAll, YAMLException } from "js-yaml";
 import { ConfigError, type ConfigProblem, didYouMean } from "./config-error.ts";
-import { hostOfUrl, isLoopbackHost } from "./setting-kind.ts";
+import { isLoopbackHost } from "./setting-kind.ts";
 import { type Machine, SETTINGS, type Setting, type Settings, variableOf } from "./settings.ts";
 
 export interface SettingsInput {
@@ -107,8 +107,6 @@ function findConflicts(
   }
 
   // The local network is not trusted, so traffic that is neither encrypted nor authenticated must stay on this machine.
-  const needsKey =
-    "only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. Create one with `trivet key` and pass it with --key, or use a join token";
   const needsLoopback =
     "the address must be loopback (127.0.0.1, [::1], localhost). For network access, use --https";
   if (!isLoopbackHost(settings.http.host)) report("http", quote(settings.http.host), needsLoopback);
@@ -118,18 +116,16 @@ function findConflicts(
     report("backupTo", "no backup-recipient", "backups leave the site only if they are encrypted");
   if (settings.key !== null || settings.token !== null || settings.tokenFile !== null || hasKeys)
     return problems;
-  for (const key of ["mqtt", "etcd", "deviceMqtt"] as const) {
+
+  // The agent will use a provisional key, which no other node or client knows.
+  const getKey = "Create one with `trivet key` and pass it with --key, or use a join token";
+  const needsKey = `only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. ${getKey}`;
+  for (const key of ["mqtt", "https", "etcd", "deviceMqtt"] as const) {
     const host = settings[key]?.host;
     if (host && !isLoopbackHost(host)) report(key, quote(host), needsKey);
   }
-  if (settings.https !== null && settings.httpsCert === null)
-    report(
-      "https",
-      quote(settings.https.host),
-      "https requires either a cluster key or both https-cert and https-key",
-    );
-  for (const { url } of settings.peers)
-    if (!isLoopbackHost(hostOfUrl(url))) report("peers", quote(url), needsKey);
+  const [peer] = settings.peers;
+  if (peer) report("peers", quote(peer.url), `nodes can meet only if they share a cluster key. ${getKey}`);
   return problems;
 }
 

@@ -118,7 +118,7 @@ export const SETTINGS = {
     name: "key",
     kind: optionalFile,
     defaultOf: ({ keyCredential }) => keyCredential ?? null,
-    doc: "file with the cluster key, which encrypts traffic between nodes. Used on first start and when the file changes. Without a key, the agent is limited to loopback (systemd default: the trivet-key credential)",
+    doc: "file with the cluster key, which encrypts traffic between nodes. Used on first start and when the file changes. Without a key, the agent runs alone on loopback (systemd default: the trivet-key credential)",
   },
   token: {
     name: "token",

@@ -34,8 +34,7 @@ export interface OwnData {
   readonly storage: NodeStorage;
   readonly syncTimes: SyncTimes;
   readonly directory: NodeDirectory;
-  /** Null if the cluster runs without encryption. */
-  readonly keys: ClusterKeys | null;
+  readonly keys: ClusterKeys;
 }
 
 /** Opens this node's identity, its databases and the cluster's keys. With a join token, it may wait for another node to send the keys. */
@@ -54,7 +53,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
   // Skip the token if this node has keys and its cluster has other members. The node first asks them for newer keys (`fetchMissedKeys`).
-  if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
+  if (!hasToken || (!known.isProvisional && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
     ...agent,
@@ -69,12 +68,11 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   return { ...own, keys };
 }
 
-/** Limits the size of `nodeNames`, because without a cluster key anyone can announce names. */
+/** Limits the size of `nodeNames`, which never forgets a node. */
 const NODE_NAMES_MAX = 1_000;
 
 export interface Network {
-  /** Null without a cluster key. */
-  readonly certificate: NodeCertificate | null;
+  readonly certificate: NodeCertificate;
   readonly bus: Bus;
   readonly discovery: Discovery;
 }
@@ -85,9 +83,13 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
   const { cluster, mqtt: listen, peers } = settings;
   const { nodeId, privateKey: identity } = data.identity;
   const lifeMs = 1_000 * settings.certificateLifeS;
-  const certificate =
-    keys &&
-    new NodeCertificate({ privateKey: identity, cluster, ring: keys.ring, scope: scope.child(), lifeMs });
+  const certificate = new NodeCertificate({
+    privateKey: identity,
+    cluster,
+    ring: keys.ring,
+    scope: scope.child(),
+    lifeMs,
+  });
   const bus = await Bus.open({
     cluster,
     nodeId,
@@ -97,8 +99,8 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
     seeds: peers.map(({ url }) => url),
     logins: new Map(peers.flatMap(({ url, login }) => (login === null ? [] : [[url, login]]))),
     identity,
-    ring: keys?.ring,
-    members: () => keys?.trusted ?? [],
+    ring: keys.ring,
+    members: () => keys.trusted,
     certificate: settings.mqttTls === "on" ? certificate : null,
     tls: new TlsClient({ certificate, siteAuthorities }),
     limits: {

@@ -33,7 +33,7 @@ export interface DeviceBrokerOptions
     Pick<ClientOptions, "sentTopics"> {
   readonly listen: ListenAddress;
   readonly settings: Pick<Settings, "httpTokens" | "httpOrigins">;
-  readonly certificate: (() => Promise<CertificatePair>) | null;
+  readonly certificate: () => Promise<CertificatePair>;
   readonly stream: StreamService;
   readonly access: AccessTokens;
 }

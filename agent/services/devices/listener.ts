@@ -27,8 +27,7 @@ type Charge = ConnectionOptions["charge"];
 
 interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly listen: ListenAddress;
-  /** Null if this agent has no certificate, and so no TLS. */
-  readonly certificate: (() => Promise<CertificatePair>) | null;
+  readonly certificate: () => Promise<CertificatePair>;
   /** The origins of the web pages that may connect. */
   readonly origins: readonly string[];
   /** Called with the MQTT byte stream of each new connection. See `ConnectionOptions` for `charge`. */
@@ -40,8 +39,7 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
   const { listen, certificate, scope, clock } = options;
   const limiter = new ClientLimiter(LIMITS, clock);
   const sockets = new Set<Socket>();
-  const tls =
-    certificate && (await createTlsAcceptor(options, certificate, (socket) => route(socket, false)));
+  const tls = await createTlsAcceptor(options, certificate, (socket) => route(socket, false));
 
   const route = (socket: Socket, mayStartTls: boolean): void => {
     const address = socket.remoteAddress ?? "";
@@ -56,7 +54,7 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
       socket.pause().unshift(first);
       if (first[0] === MQTT_BYTE) accept(socket);
       else if (first[0] !== TLS_BYTE) upgrade(socket, options, charge, accept);
-      else if (!tls || !mayStartTls) socket.destroy();
+      else if (!mayStartTls) socket.destroy();
       else {
         timer.cancel();
         tls(socket);

@@ -5,7 +5,6 @@ import { isLoopbackHost } from "../../core/config/setting-kind.ts";
 import type { NodeCertificate } from "../../core/tls/node-certificate.ts";
 import type { CertificatePair } from "../../core/tls/sign-certificate.ts";
 import type { Context } from "../../platform/async/context.ts";
-import { invariant } from "../../platform/invariant.ts";
 import {
   formatUrl,
   type ListenAddress,
@@ -32,8 +31,7 @@ export interface EtcdTls {
 export interface EtcdAddresses {
   readonly listen: ListenAddress | null;
   readonly socketPath: string | null;
-  /** Null if there is no cluster key. */
-  readonly tls: EtcdTls | null;
+  readonly tls: EtcdTls;
 }
 
 interface ListenersOptions extends Context, EtcdAddresses {
@@ -61,7 +59,6 @@ export async function openListeners(options: ListenersOptions): Promise<string |
     formatUrl(scheme, listen.host, await listenOn(add(accept), listen, "--etcd"));
   if (isLoopbackHost(listen.host))
     return open("http", (socket) => sniff(socket, socketOrigin("http", socket), options));
-  invariant(tls !== null, "the settings allow only loopback without a cluster key");
   return open("https", createTlsAcceptor(tls, options));
 }
 

@@ -18,6 +18,7 @@ import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import type { Machine } from "./machine.ts";
 import { WATERMARK_BYTES } from "./sim-disk-space.ts";
@@ -228,7 +229,7 @@ export class SimProcess {
       feedLimits: env.mix.objects.limits,
       diskWatch,
       placement: policy && { self: () => this.#self(), policy },
-      keys: null,
+      keys: PROVISIONAL_KEYS,
       onEnded: () => undefined,
       bus: this.#transport,
       random: env.random,

@@ -15,6 +15,7 @@ import { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import { diskFaults } from "../faults/disk-faults.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
@@ -189,7 +190,17 @@ export class SiteBox {
 /** The part of the bus that `Membership` uses without encryption. */
 class SiteBus
   extends SimTransport
-  implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "keyMismatches">
+  implements
+    Pick<
+      Bus,
+      | "duplicate"
+      | "announce"
+      | "awayMs"
+      | "links"
+      | "keyMismatches"
+      | "nodesWithOtherKey"
+      | "onUnauthenticatedRequest"
+    >
 {
   announced: PresenceBody | null = null;
 
@@ -204,6 +215,14 @@ class SiteBus
 
   links(): readonly [] {
     return [];
+  }
+
+  nodesWithOtherKey(): readonly [] {
+    return [];
+  }
+
+  onUnauthenticatedRequest(): () => void {
+    return () => undefined;
   }
 
   keyMismatches(): readonly [] {
@@ -263,7 +282,7 @@ class SiteProcess implements MemberStorage {
       node: { version: "1", name: `n${number}`, broker: null },
       services: new Services(),
       ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },
-      ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: null },
+      ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: PROVISIONAL_KEYS },
       // `Membership` uses nothing else of these two here.
       data: this.#directory as unknown as DataDirectory,
       bus: this.#bus as unknown as Bus,

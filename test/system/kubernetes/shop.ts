@@ -1,7 +1,7 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { closeSync, existsSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
+import { closeSync, existsSync, lstatSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
 import { cp, mkdtemp, rm } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
@@ -87,7 +87,8 @@ export class Shop {
     await this.network.remove();
     for (const { directory } of this.boxes) {
       const [from, to] = [join(directory, "log"), logPath(relative(tmpdir(), directory))];
-      if (existsSync(from)) await cp(from, to, { recursive: true });
+      if (existsSync(from))
+        await cp(from, to, { recursive: true, filter: (path) => !lstatSync(path).isSocket() });
     }
     await rm(this.directory, { recursive: true });
   }

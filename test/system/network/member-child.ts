@@ -24,6 +24,7 @@ import { diskSpaceAt } from "../../../agent/platform/files/disk-space.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { isTrivetError, messageOf } from "../../../agent/platform/trivet-error.ts";
+import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { noControl } from "../../unit/api/no-control.ts";
 import { noDatabase } from "../../unit/api/no-database.ts";
@@ -135,7 +136,7 @@ function status(): AgentStatus {
     names: new Map(),
     links: bus.links(),
     keyMismatches: bus.keyMismatches(),
-    keys: null,
+    keys: { inUse: 1, isProvisional: false, isChanging: false, lacking: [] },
   });
 }
 
@@ -151,7 +152,7 @@ function takePart(clusterId: string, recovered: typeof opened.recovered, isFound
     ...{ clusterId, memberId: data.memberId, log: opened.log, store: opened.store, recovered, isFounder },
     epoch: data.epoch,
     placement: null,
-    keys: null,
+    keys: PROVISIONAL_KEYS,
     onEnded: () => undefined,
     ...{ logRetainBytes: settings.logRetainBytes, diskWatch, bus, clock, random, logger, onFailed: fail },
   });

@@ -50,7 +50,7 @@ const SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGALRM"] as const;
 /**
  * Hosts on one bridge, each in its own network namespace, so that real packets cross real interfaces. Needs root, `ip` and `nft`.
  *
- * Agents without a key accept only loopback addresses, so by default the hosts get 127.77.0.1, 127.77.0.2 and so on. `route_localnet` lets
+ * Plain HTTP and etcd need loopback addresses, so by default the hosts get 127.77.0.1, 127.77.0.2 and so on. `route_localnet` lets
  * such packets cross their interfaces, and `lo` keeps only 127.0.0.1.
  *
  * nft rules inside the namespaces drop packets on arrival, so a drop closes no socket. Everything is removed with the namespaces: by

@@ -5,4 +5,10 @@ function none(): never {
 }
 
 /** A stub for tests that do not change the membership. */
-export const noControl: ClusterControl = { leave: none, lead: none, remove: none, recover: none, keys: null };
+export const noControl: ClusterControl = {
+  leave: none,
+  lead: none,
+  remove: none,
+  recover: none,
+  keys: { rotate: none, createToken: none, tokens: { list: none, revoke: none } },
+};

@@ -24,7 +24,7 @@ export function sampleStatus(): AgentStatus {
       votersReachable: 3,
       failuresTolerated: 1,
       placement: [],
-      keys: null,
+      keys: { inUse: 1, isProvisional: false, isChanging: false, lacking: [] },
     },
     raft: {
       role: "leader",

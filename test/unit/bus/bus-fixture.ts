@@ -11,10 +11,12 @@ import {
   ClusterCipher,
   type ClusterCipherOptions,
 } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { KEYLESS_RING, ringOf } from "../../../agent/core/bus/encryption/keys.ts";
+import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { ENVELOPE, type Fragment } from "../../../agent/core/bus/envelope.ts";
 import type { PeerEvent } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { PresenceBody, PresenceMessage } from "../../../agent/core/bus/presence.ts";
+import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
+import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
@@ -23,6 +25,8 @@ import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 
 export const CLUSTER = "test";
+const LIFE_MS = 3_600_000;
+const RING = ringOf(Buffer.alloc(32, "test"));
 export const quietLogger: Logger = { log: () => undefined };
 
 /** A recognizable node ID that begins with this hexadecimal digit. */
@@ -46,10 +50,10 @@ export function identityOf(digit: string): Pick<BusOptions, "identity" | "nodeId
   throw new Error(`no node id begins with ${digit}`);
 }
 
-/** The encryption of a new process of the node `digit`, by default without a cluster key. */
+/** The encryption of a new process of the node `digit`. */
 export function cipherOf(digit: string, options: Partial<ClusterCipherOptions> = {}): ClusterCipher {
   const { identity } = identityOf(digit);
-  return new ClusterCipher({ identity, ring: KEYLESS_RING, cluster: CLUSTER, peersMax: 4, ...options });
+  return new ClusterCipher({ identity, ring: RING, cluster: CLUSTER, peersMax: 4, ...options });
 }
 
 /** The presence of a node that is up. */
@@ -97,14 +101,24 @@ export function encodePlain(
 
 export type TestBus = Bus & { close(): Promise<void> };
 
+export type TestBusOptions = Omit<BusOptions, "scope" | "ring" | "tls"> &
+  Partial<BusOptions> & {
+    /** Like the `mqtt-tls` setting. True by default. */
+    readonly hasTls?: boolean;
+  };
+
 /** Opens a bus in a scope of its own, which `close` ends. */
-export async function openTestBus(options: Omit<BusOptions, "scope">): Promise<TestBus> {
+export async function openTestBus(options: TestBusOptions): Promise<TestBus> {
+  const { identity: privateKey, cluster, ring = RING, hasTls = true } = options;
   const scope = testScope(options.clock);
-  return Object.assign(await Bus.open({ ...options, scope }), { close: () => scope.close() });
+  const certificate = new NodeCertificate({ privateKey, cluster, ring, scope, lifeMs: LIFE_MS });
+  const tls = new TlsClient({ certificate, siteAuthorities: null });
+  const bus = await Bus.open({ ring, tls, certificate: hasTls ? certificate : null, ...options, scope });
+  return Object.assign(bus, { close: () => scope.close() });
 }
 
 /** A bus on loopback that has announced itself. */
-export async function openBus(digit: string, options: Partial<BusOptions> = {}): Promise<TestBus> {
+export async function openBus(digit: string, options: Partial<TestBusOptions> = {}): Promise<TestBus> {
   const bus = await openTestBus({
     cluster: CLUSTER,
     ...identityOf(digit),
@@ -121,13 +135,13 @@ export async function openBus(digit: string, options: Partial<BusOptions> = {}):
   return bus;
 }
 
-/** Like `openBus`, but for a node with a cluster key. */
+/** Like `openBus`, but with the given cluster key and without TLS, so that anyone can use the broker. */
 export function openBusWithKey(
   digit: string,
   clusterKey: Uint8Array,
-  options: Partial<BusOptions> = {},
+  options: Partial<TestBusOptions> = {},
 ): Promise<TestBus> {
-  return openBus(digit, { ring: ringOf(clusterKey), ...options });
+  return openBus(digit, { ring: ringOf(clusterKey), hasTls: false, ...options });
 }
 
 /** The broker's URL of a bus that has one. */
@@ -162,7 +176,7 @@ export async function eventually(what: string, condition: () => boolean): Promis
 export async function meshed(...buses: readonly Bus[]): Promise<void> {
   for (const bus of buses) {
     await eventually("all linked to all", () => {
-      const linked = bus.links().filter((link) => link.up && link.nodeId !== null).length;
+      const linked = bus.links().filter((link) => link.up).length;
       const up = [...bus.peers().values()].filter((peer) => peer.up).length;
       return linked >= buses.length - 1 && up >= buses.length - 1;
     });
@@ -176,10 +190,26 @@ export interface RawClient {
   readonly ended: Promise<void>;
 }
 
-/** A plain MQTT client, for messages that a Bus would never send. */
+/** Connects with the certificate of the node `digit`. */
+function connectAs(digit: string, address: { host: string; port: number }): Socket {
+  const scope = testScope();
+  const certificate = new NodeCertificate({
+    privateKey: identityOf(digit).identity,
+    cluster: CLUSTER,
+    ring: RING,
+    scope,
+    lifeMs: LIFE_MS,
+  });
+  return new TlsClient({ certificate, siteAuthorities: null })
+    .connect(address)
+    .once("close", () => void scope.close());
+}
+
+/** An MQTT client, for messages that a Bus would never send. Over TLS, it acts as the node with whose ID its client ID begins. */
 export async function rawClient(url: string, options: IClientOptions = {}): Promise<RawClient> {
-  const { hostname, port } = new URL(url);
-  const socket = connect({ host: hostname, port: Number(port), noDelay: true });
+  const { protocol, hostname, port } = new URL(url);
+  const address = { host: hostname, port: Number(port), noDelay: true };
+  const socket = protocol === "mqtts:" ? connectAs(options.clientId?.[0] ?? "", address) : connect(address);
   const client = new MqttClient(() => socket, {
     protocolVersion: 4,
     clean: true,
@@ -235,7 +265,7 @@ export class Cable {
   get url(): string {
     const address = this.#server.address();
     if (address === null || typeof address === "string") throw new Error("the cable is not plugged in");
-    return `mqtt://127.0.0.1:${address.port}`;
+    return `${new URL(this.#target).protocol}//127.0.0.1:${address.port}`;
   }
 
   /** Stops forwarding in this direction. All connections stay open. */

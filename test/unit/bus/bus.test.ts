@@ -393,7 +393,7 @@ t.test("routes and brokers", async (t) => {
     const address = probe.address();
     const port = typeof address === "object" && address !== null ? address.port : 0;
     await new Promise((resolve) => probe.close(resolve));
-    const cable = await Cable.to(`mqtt://127.0.0.1:${port}`);
+    const cable = await Cable.to(`mqtts://127.0.0.1:${port}`);
     const a = await openBus("a", { listen: { host: "127.0.0.1", port }, seeds: [cable.url] });
     t.teardown(async () => {
       cable.cut();
@@ -422,7 +422,7 @@ t.test(
     const [a, b, foreign] = await Promise.all([
       openBus("a"),
       openBus("b"),
-      openBus("c", { cluster: "other" }),
+      openBus("c", { cluster: "other", hasTls: false }),
     ]);
     const cable = await Cable.to(urlOf(a));
     t.teardown(async () => {

@@ -20,8 +20,8 @@ import {
   encodePlain,
   encrypted,
   eventually,
+  cipherOf as fixtureCipherOf,
   identityOf,
-  cipherOf as keylessCipherOf,
   meshed,
   openBus,
   openBusWithKey,
@@ -180,12 +180,11 @@ t.test("ClusterCipher", async (t) => {
     t.equal(typeof opened === "string" ? opened : opened.from, C);
   });
 
-  await t.test("distinguishes a node without a cluster key, and accepts nothing unencrypted", async (t) => {
-    const keyless = keylessCipherOf("c");
-    t.equal(textOf(b.decryptPresence(C, keyless.encryptPresence(said(C)))), "fault: sender-keyless");
-    t.equal(textOf(keyless.decryptPresence(A, a.encryptPresence(said(A)))), "fault: receiver-keyless");
-    t.equal(textOf(keyless.decryptDatagram(encrypted(a, B, "x"))), "fault: misdirected");
-    for (const cipher of [b, keyless]) {
+  await t.test("accepts nothing unencrypted, and nothing with another key", async (t) => {
+    const stranger = fixtureCipherOf("c");
+    t.equal(textOf(b.decryptPresence(C, stranger.encryptPresence(said(C)))), "fault: wrong-key");
+    t.equal(textOf(stranger.decryptDatagram(encrypted(a, B, "x"))), "fault: misdirected");
+    for (const cipher of [b, stranger]) {
       t.equal(
         textOf(cipher.decryptDatagram(encodePlain(1, 1, "x", Buffer.alloc(0), null))),
         "fault: malformed",
@@ -392,21 +391,23 @@ t.test("nodes with one cluster key", async (t) => {
     replayer.client.end(true);
   });
 
-  await t.test("ignore nodes with a different key or none, and log it", async (t) => {
+  await t.test("ignore nodes with a different key, and log it", async (t) => {
     const stranger = await openBusWithKey("d", OTHER_KEY, { seeds: [urlOf(a)] });
-    const open = await openBus("e", { seeds: [urlOf(a)] });
-    t.teardown(() => Promise.all([stranger.close(), open.close()]));
-    const faults = (bus: Bus) => bus.keyMismatches().map(({ nodeId, fault }) => `${nodeId[0]} ${fault}`);
-    await eventually("a knows of both", () => faults(a).length === 2);
-    await eventually("they know of a and b", () => faults(stranger).length >= 2 && faults(open).length >= 2);
-    t.strictSame(faults(a).sort(), ["d wrong-key", "e sender-keyless"]);
-    t.ok(faults(open).includes("a receiver-keyless"));
-    t.ok(faults(stranger).includes("a wrong-key"));
-    for (const bus of [stranger, open]) t.equal(bus.peers().size, 0);
+    const another = await openBus("e", { seeds: [urlOf(a)] });
+    t.teardown(() => Promise.all([stranger.close(), another.close()]));
+    const strangersOf = (bus: Bus) => bus.keyMismatches().map((nodeId) => nodeId[0]);
+    await eventually("a knows of both", () => strangersOf(a).length === 2);
+    await eventually(
+      "they know of a and b",
+      () => strangersOf(stranger).length >= 2 && strangersOf(another).length >= 2,
+    );
+    t.strictSame(strangersOf(a).sort(), ["d", "e"]);
+    t.ok(strangersOf(another).includes("a"));
+    t.ok(strangersOf(stranger).includes("a"));
+    for (const bus of [stranger, another]) t.equal(bus.peers().size, 0);
     t.strictSame([...a.peers().keys()], [B]);
-    t.equal(new Set(lines.filter((line) => line.includes("--key"))).size, 2);
-    t.equal(lines.filter((line) => line.includes("--key")).length, 2, "each is logged once");
-    await Promise.all([stranger.close(), open.close()]);
+    t.equal(lines.filter((line) => line.includes("--key")).length, 1, "the advice is logged once");
+    await Promise.all([stranger.close(), another.close()]);
     await eventually("they have gone", () => a.keyMismatches().length === 0);
   });
 

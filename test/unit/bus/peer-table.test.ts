@@ -9,7 +9,6 @@ import { HeardPresence } from "../../../agent/core/bus/mesh/heard-presence.ts";
 import { OWN_BROKER, type PeerEvent, PeerTable } from "../../../agent/core/bus/mesh/peer-table.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { Backoff } from "../../../agent/platform/async/retry.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
@@ -439,7 +438,6 @@ t.test("HeardPresence lists each broker's key mismatches, however many another i
     ...testContext(testScope(new ManualClock())),
     nodeId: A,
     members: () => [idOf(MEMBER)],
-    tls: new TlsClient({ certificate: null, siteAuthorities: null }),
     limits: DEFAULT_BUS_LIMITS,
     counters: newBusCounters(),
     peers: new PeerTable(DEFAULT_BUS_LIMITS, ignore),
@@ -456,9 +454,9 @@ t.test("HeardPresence lists each broker's key mismatches, however many another i
   for (let nth = 0; nth < 1_000; nth++) hear("hostile", nth);
   t.equal(heard.mismatches.length, 32);
   hear("honest", 5_000);
-  t.equal(heard.mismatches.at(-1)?.nodeId, idOf(5_000));
+  t.equal(heard.mismatches.at(-1), idOf(5_000));
   hear("hostile", MEMBER);
-  t.equal(heard.mismatches.at(-1)?.nodeId, idOf(MEMBER), "a member is never crowded out");
+  t.equal(heard.mismatches.at(-1), idOf(MEMBER), "a member is never crowded out");
   heard.forgetBroker("hostile");
-  t.strictSame(heard.mismatches, [{ nodeId: idOf(5_000), fault: "wrong-key" }]);
+  t.strictSame(heard.mismatches, [idOf(5_000)]);
 });

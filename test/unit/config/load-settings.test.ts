@@ -134,7 +134,7 @@ t.test("loadSettings() reads the same values from flags, variables and the file"
     bootstrapExpect: 3,
     logLevel: "debug",
   };
-  const texts = { http: "[::1]:0", mqtt: "off", "bootstrap-expect": "3", "log-level": "debug" };
+  const texts = { key: "k", http: "[::1]:0", mqtt: "off", "bootstrap-expect": "3", "log-level": "debug" };
   const peers = ["mqtt://a:b%2Cc%40@127.0.0.1:1884/", "mqtt://localhost", "mqtt://127.0.0.1:1884"];
   t.match(load({ flags: { ...texts, peer: peers } }), settings);
   const env = Object.entries({ ...texts, peer: peers.join(", ") }).map(([name, text]) => [
@@ -143,6 +143,7 @@ t.test("loadSettings() reads the same values from flags, variables and the file"
   ]);
   t.match(load({ env: Object.fromEntries(env) }), settings);
   const yaml = `
+    key: k
     http: "[::1]:0"
     mqtt: off
     bootstrap-expect: 3
@@ -389,15 +390,16 @@ t.test("loadSettings() allows only loopback addresses without a key", async (t) 
     "LOCALHOST:1",
   ]) {
     t.same(
-      problemsOf(() => load({ flags: { mqtt: address, http: address, peer: [`mqtt://${address}`] } })),
+      problemsOf(() => load({ flags: { mqtt: address, http: address } })),
       [],
     );
+    t.equal(problemsOf(() => load({ flags: { peer: [`mqtt://${address}`] } })).length, 1, "but no peer");
   }
 });
 
 t.test("loadSettings() accepts brokers with TLS and logins, and shows no password", async (t) => {
   const peer = ["mqtts://localhost", "MQTTS://box:p%40ss@127.0.0.1/", "mqtt://box:@127.0.0.1:1884"];
-  t.same(load({ flags: { peer } }).peers, [
+  t.same(load({ flags: { peer, key: "k" } }).peers, [
     { url: "mqtts://localhost:8883", login: null },
     { url: "mqtts://127.0.0.1:8883", login: { user: "box", password: "p@ss" } },
     { url: "mqtt://127.0.0.1:1884", login: { user: "box", password: "" } },
@@ -442,7 +444,7 @@ t.test("loadSettings() allows the API on the network with a certificate", async 
   const https = "0.0.0.0:4443";
   const pair = { "https-cert": "/etc/cert.pem", "https-key": "/etc/key.pem" };
   t.match(load({ flags: { https, key: "/etc/trivet.key" } }), { https: { host: "0.0.0.0", port: 4443 } });
-  t.match(load({ flags: { https, ...pair } }), { httpsCert: "/etc/cert.pem" });
+  t.match(load({ flags: { https, key: "k", ...pair } }), { httpsCert: "/etc/cert.pem" });
   t.same(
     problemsOf(() => load({ flags: { https } })),
     ['--https: "0.0.0.0"'],

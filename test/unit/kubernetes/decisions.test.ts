@@ -7,6 +7,7 @@ import { connect, createServer } from "node:tls";
 import { t } from "tap";
 import { servedNetworks } from "../../../agent/core/discovery/served-networks.ts";
 import { newSuccessorId } from "../../../agent/core/membership/cluster-merge.ts";
+import { provisionalKey } from "../../../agent/core/security/keys/cluster-keys.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { describePrograms } from "../../../agent/privileged/kubernetes-host/programs.ts";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
@@ -147,10 +148,7 @@ t.test("KnownSecrets settles on a new key only when the old one is gone, and rem
   keys.ring.keys = [next];
   t.equal(secrets.settled(), deriveSecret(next.secret));
   t.equal(secrets.find(new KubernetesAuthority(deriveSecret(old.secret)).id), deriveSecret(old.secret));
-  t.ok(
-    secrets.all.includes(new KnownSecrets(privateKey, null).settled() ?? ""),
-    "and what it had without a key",
-  );
+  t.ok(secrets.all.includes(deriveSecret(provisionalKey(privateKey))), "and its provisional key");
 });
 
 t.test(

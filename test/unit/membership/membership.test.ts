@@ -12,6 +12,7 @@ import { NodeStorage } from "../../../agent/core/startup/node-storage.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { until } from "../../harness/until.ts";
 import { sampleScore } from "../api/sample-score.ts";
@@ -61,7 +62,7 @@ for (const { expect, state, listenersMin } of [
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
       diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: { report: sampleScore(), note: NO_NOTE },
-      ...{ data, storage, bus, keys: null, clock, random, logger, onFailed },
+      ...{ data, storage, bus, keys: PROVISIONAL_KEYS, clock, random, logger, onFailed },
       brokers: () => [],
       onLeft: () => t.fail("it was not asked to leave"),
     });

@@ -32,7 +32,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
     expect: 3,
     size: 0,
     conditions: [],
-    keys: null,
+    keys: { inUse: 1, isProvisional: false, isChanging: false, lacking: [] },
     replica: {
       ...{
         memberId: a,
@@ -274,25 +274,18 @@ t.test("findConditions() reports a wrong clock, which does not stop a node from 
 });
 
 t.test("buildStatus() names nodes that are unreachable because their cluster key differs", async (t) => {
-  const keyMismatches = ["1", "2", "3", "4", "5"].map((digit) => {
-    return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
-  });
+  const keyMismatches = ["1", "2", "3", "4"].map((digit) => digit.repeat(32));
   const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches }).cluster;
   t.match(health, /^HA: yes/);
-  t.match(problems, [
-    /11111111, 22222222, 33333333 and 1 more: .* another cluster key/,
-    /55555555: .* not encrypted/,
-  ]);
+  t.match(problems, [/11111111, 22222222, 33333333 and 1 more: .* another cluster key/]);
 });
 
 t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
   const { replica, ...rest } = input([]);
   if (replica === null) throw new Error("a replica");
-  const keyMismatches = [{ nodeId: B, fault: "wrong-key" }] as const;
-  const keys = { inUse: 1, isChanging: false, lacking: [] };
+  const keyMismatches = [B];
   const outcast = buildStatus({
     ...rest,
-    keys,
     keyMismatches,
     replica: { ...replica, leader: null, peers: null },
   });
@@ -306,20 +299,22 @@ t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
     "the cluster is healthy, so there is nothing to recover",
   );
   const alone = { ...replica, voters: [a] };
-  const apart = describeHealth(buildStatus({ ...rest, keys, keyMismatches, replica: alone }).cluster);
+  const apart = describeHealth(buildStatus({ ...rest, keyMismatches, replica: alone }).cluster);
   t.match(
     apart,
     /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
   );
   const lost = { ...replica, leader: null, peers: null };
-  const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
-  const stranded = describeHealth(
-    buildStatus({ ...rest, keys, keyMismatches: strangers, replica: lost }).cluster,
-  );
+  const strangers = ["9".repeat(32)];
+  const stranded = describeHealth(buildStatus({ ...rest, keyMismatches: strangers, replica: lost }).cluster);
   t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
-  const keyless = describeHealth(buildStatus({ ...rest, replica: alone }).cluster);
-  t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
-  t.strictSame(buildStatus({ ...rest, keys, replica: alone }).cluster.problems, []);
+  const keys = { ...rest.keys, isProvisional: true };
+  const provisional = describeHealth(buildStatus({ ...rest, keys, replica: alone }).cluster);
+  t.match(
+    provisional,
+    /^HA: no, 1 of 1 voter.* This node has only a provisional key.*\/etc\/credstore\/trivet-key/,
+  );
+  t.strictSame(buildStatus({ ...rest, replica: alone }).cluster.problems, []);
 });
 
 t.test("buildStatus() reports a stuck database, and another cluster with the same name", async (t) => {

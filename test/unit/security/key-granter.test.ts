@@ -25,7 +25,7 @@ t.test("a cluster node gets the keys, whatever others request in the same second
     nodes: new Map([requester, member].map(({ nodeId, identity }) => [nodeId, publicKeyOf(identity)])),
     ...{ reports: [], newSecret: () => SECRET },
   });
-  if (keys === null || first === null) throw new Error("there is no key");
+  if (first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
   const bus = await openBusWithKey("b", SECRET);
   grantKeys({

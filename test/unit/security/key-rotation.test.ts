@@ -38,7 +38,6 @@ async function openNode(digit: string, fileKey: Uint8Array | null = SECRET): Pro
 
 async function openKeys(directory: MemoryDirectory, identity: KeyObject, fileKey: Uint8Array | null) {
   const keys = await ClusterKeys.open({ directory, identity, fileKey });
-  if (keys === null) throw new Error("there is no key");
   return keys;
 }
 
@@ -291,7 +290,7 @@ t.test("ClusterKeys at startup", async (t) => {
       t.strictSame((await start(SECRET)).ring.keys[0]?.secret, SECRET);
       await damageBoth();
       const options = { directory: a.directory, identity: a.keys.identity, fileKey: null, hasToken: true };
-      t.equal(await ClusterKeys.open(options), null, "the token fetches new keys");
+      t.ok((await ClusterKeys.open(options)).isProvisional, "the token fetches new keys");
     },
   );
 });
@@ -299,7 +298,7 @@ t.test("ClusterKeys at startup", async (t) => {
 t.test("ClusterKeys forgetHost() lasts across a restart", async (t) => {
   const { directory, identity, keys: before } = await openNode("a");
   const grant = { ring: before.ring, version: { clusterId: CLUSTER_ID, revision: 10 } };
-  const keys = await ClusterKeys.begin(directory, identity, grant, [], null);
+  const keys = await ClusterKeys.begin(directory, identity, grant, [], before);
   t.equal((await openKeys(directory, identity, null)).host, CLUSTER_ID);
   await keys.forgetHost();
   t.equal((await openKeys(directory, identity, null)).host, null);

@@ -181,7 +181,7 @@ t.test("a site broker that claims to be a node's own does not displace any link"
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const b = await openBus("b", two);
   // This broker tells every client that it belongs to the given node.
-  const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId });
+  const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId, hasTls: false });
   const brokers = [await posing(one), await posing(two)] as const;
   const a = await openBus("a", { ...one, seeds: [...brokers.map(urlOf), urlOf(b)] });
   t.teardown(() => Promise.all([a, b, ...brokers].map((bus) => bus.close())));
@@ -244,11 +244,9 @@ t.test("nodes with different cluster keys report which nodes they cannot hear", 
   const member = nodeWithCertificate(KEY);
   const a = await openBus("a", member);
   const other = await openBus("b", { ...nodeWithCertificate(Buffer.alloc(32, 8)), seeds: [urlOf(a)] });
-  const keyless = await openBus("c", { seeds: [urlOf(a)] });
-  t.teardown(() => Promise.all([a.close(), other.close(), keyless.close()]));
-  await eventually("both know", () => [other, keyless].every((bus) => bus.keyMismatches().length > 0));
-  t.same(other.keyMismatches(), [{ nodeId: member.nodeId, fault: "wrong-key" }]);
-  t.same(keyless.keyMismatches(), [{ nodeId: member.nodeId, fault: "receiver-keyless" }]);
+  t.teardown(() => Promise.all([a.close(), other.close()]));
+  await eventually("the stranger knows", () => other.keyMismatches().length > 0);
+  t.same(other.keyMismatches(), [member.nodeId]);
 });
 
 t.test("a node sends nothing to a server that is neither in the cluster nor trusted", async (t) => {

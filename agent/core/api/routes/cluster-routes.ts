@@ -20,8 +20,7 @@ export interface ClusterControl {
   remove(node: string, how: { readonly isForced: boolean }): Promise<Departure>;
   /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
-  /** Null if the cluster has no cluster key. */
-  readonly keys: KeyControl | null;
+  readonly keys: KeyControl;
 }
 
 /** The administrative operations on the cluster key and on join tokens. */
@@ -47,7 +46,7 @@ export interface ClusterRoutesOptions {
 
 export function addClusterRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
   addMembershipRoutes(router, api);
-  addKeyRoutes(router, api.control);
+  addKeyRoutes(router, api.control.keys);
   if (api.access !== undefined) addAccessRoutes(router, api.access);
 }
 
@@ -80,12 +79,11 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
 }
 
 /** Keys and tokens grant access to the cluster, so they require the admin role. */
-function addKeyRoutes(router: Router, control: ClusterControl): void {
+function addKeyRoutes(router: Router, keys: KeyControl): void {
   router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
-    json({ replacing: await requireKeys(control).rotate() }),
+    json({ replacing: await keys.rotate() }),
   );
   router.route("/cluster/tokens", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
-    const keys = requireKeys(control);
     if (incoming.method !== "POST") {
       const tokens = await keys.tokens.list();
       return json({
@@ -97,7 +95,7 @@ function addKeyRoutes(router: Router, control: ClusterControl): void {
     return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
   });
   router.route("/cluster/tokens/:id", { DELETE: "admin" }, async ({ target }) =>
-    json({ revoked: await requireKeys(control).tokens.revoke(target.segments.at(-1) ?? "") }),
+    json({ revoked: await keys.tokens.revoke(target.segments.at(-1) ?? "") }),
   );
 }
 
@@ -120,12 +118,4 @@ function addAccessRoutes(router: Router, access: AccessTokens): void {
     await access.revoke(name);
     return json({ revoked: name });
   });
-}
-
-function requireKeys({ keys }: ClusterControl): KeyControl {
-  if (keys !== null) return keys;
-  throw new TrivetError(
-    "no-cluster-key",
-    "This cluster has no cluster key, so key rotation and join tokens are unavailable. Start its nodes with --key FILE.",
-  );
 }

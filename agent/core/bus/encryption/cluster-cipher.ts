@@ -17,7 +17,6 @@ import {
   decrypt,
   deriveKey,
   Encryptor,
-  KEYLESS_RING,
   type KeyRing,
   keyIdOf,
   newAgreementKey,
@@ -26,19 +25,11 @@ import {
 /**
  * The reason why a packet could not be decrypted:
  *
- * - `sender-keyless`: the sender has no cluster key (it uses `KEYLESS_RING`), and this node has one;
- * - `receiver-keyless`: the sender has a cluster key, and this node has none;
  * - `wrong-key`: the packet uses another cluster key, or is corrupt or forged;
  * - `misdirected`: the packet is for a channel that this process does not have, such as a channel to this node's previous process;
  * - `malformed`: the bytes are not a packet.
  */
-export const DECRYPT_FAILURES = [
-  "sender-keyless",
-  "receiver-keyless",
-  "wrong-key",
-  "misdirected",
-  "malformed",
-] as const;
+export const DECRYPT_FAILURES = ["wrong-key", "misdirected", "malformed"] as const;
 export type DecryptFailure = (typeof DECRYPT_FAILURES)[number];
 
 export interface DecryptedDatagram {
@@ -68,7 +59,6 @@ const PROOF_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES;
 const DATAGRAM_HEADER_BYTES = 1 + CHANNEL_ID_BYTES;
 const PROCESS_AT = 1 + SHORT_ID_BYTES;
 const PRESENCE_HEADER_BYTES = PROCESS_AT + PROCESS_BYTES;
-const KEYLESS_IDS = KEYLESS_RING.keys.map(shortIdOf);
 
 interface RingKey extends ClusterKey {
   /** Identifies the key in presence headers. */
@@ -189,8 +179,7 @@ export class ClusterCipher {
     if (packet[0] !== ENCRYPTED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
     const keyId = packet.subarray(1, PROCESS_AT);
     const ringKey = this.#ring.find(({ shortId }) => shortId.equals(keyId));
-    if (ringKey === undefined) return classifyMismatch(this.#inUse.shortId, keyId);
-    if (this.#revoked.has(nodeId)) return "wrong-key";
+    if (ringKey === undefined || this.#revoked.has(nodeId)) return "wrong-key";
     const process = packet.subarray(PROCESS_AT, PRESENCE_HEADER_BYTES);
     const peer = this.#peers.get(nodeId);
     const known = peer?.process.equals(process) ? peer.channels.get(ringKey.number) : undefined;
@@ -313,12 +302,6 @@ export class ClusterCipher {
 
 function shortIdOf({ secret }: ClusterKey): Buffer {
   return keyIdOf(secret).subarray(0, SHORT_ID_BYTES);
-}
-
-/** Returns the reason for a key mismatch: one side has no cluster key, or the two have different ones. The arguments are short key IDs. */
-function classifyMismatch(own: Buffer, other: Buffer): DecryptFailure {
-  if (KEYLESS_IDS.some((id) => id.equals(other))) return "sender-keyless";
-  return KEYLESS_IDS.some((id) => id.equals(own)) ? "receiver-keyless" : "wrong-key";
 }
 
 /** Turns an ID into a map key, with one character for each byte. */

@@ -36,12 +36,6 @@ export function ringOf(secret: Uint8Array): KeyRing {
   return { keys: [{ number: 1, secret }], inUse: 1, revoked: [] };
 }
 
-/**
- * The key ring of an agent that has no cluster key. It exists so that all agents can use the same protocol. Its key is publicly known and
- * protects nothing, so the settings confine such an agent to loopback. A node with a cluster key never accepts this key.
- */
-export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
-
 /** Returns a 16-byte ID that identifies a key without revealing anything about it. */
 export function keyIdOf(secret: Uint8Array): Buffer {
   return derive(secret, [], ["key id"], ID_BYTES);

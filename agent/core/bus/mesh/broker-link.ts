@@ -20,7 +20,7 @@ import {
   parseBrokerUrl,
   toLinkFault,
 } from "../open-broker-client.ts";
-import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
+import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
 
 export interface BrokerLinkOwner {
   /** Returns this node's presence message for the given connection. */
@@ -34,8 +34,6 @@ export interface BrokerLinkOwner {
   linkUp(link: BrokerLink): void;
   /** Called when a connection ends or an attempt to connect fails. `wasUp` is false for a failed attempt and after `renew`. */
   linkDown(link: BrokerLink, wasUp: boolean): void;
-  /** Called when the link learns which node runs the broker. */
-  linkOwner(link: BrokerLink): void;
   /** `isLive` is true if the message was just published, and false if the broker had retained it [MQTT-3.3.1-8]. */
   linkPresence(link: BrokerLink, topic: string, payload: Buffer, isLive: boolean): void;
   linkDatagram(payload: Buffer): void;
@@ -110,7 +108,7 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * The ID of the node that runs this broker; null if no agent runs it. The ID is kept while the link is down. With TLS, it is taken only
+   * The ID of the node that runs this broker; null for a site broker or without TLS. It is kept while the link is down, and taken only
    * from the broker's certificate. Otherwise a broker could claim another node's ID, and this node would drop its real link to that node.
    */
   get nodeId(): string | null {
@@ -251,9 +249,7 @@ export class BrokerLink implements Route {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
     this.#stateTimeout.set(this.#limits.connectTimeoutMs, () => this.#giveUp(client));
-    this.#subscribe(client, { [BROKER_ID_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () =>
-      client.publish(this.#inbox, ECHO),
-    );
+    this.#subscribe(client, { [this.#inbox]: { qos: 0 } }, () => client.publish(this.#inbox, ECHO));
   }
 
   #becomeUp(client: BrokerClient): void {
@@ -312,16 +308,11 @@ export class BrokerLink implements Route {
 
   #receive(client: BrokerClient, topic: string, payload: Buffer, isLive: boolean): void {
     if (this.#client !== client || this.#state === "closed" || this.#state === "parked") return;
-    const { owner, tls } = this.#options;
+    const { owner } = this.#options;
     this.#pings = 0;
     if (topic === this.#inbox) {
       if (!payload.equals(ECHO)) owner.linkDatagram(payload);
       else if (this.#state === "connecting") this.#becomeUp(client);
-    } else if (topic === BROKER_ID_TOPIC) {
-      if (tls.certificate !== null) return;
-      const text = payload.toString("latin1");
-      this.#nodeId = isNodeId(text) ? text : null;
-      owner.linkOwner(this);
     } else {
       owner.linkPresence(this, topic, payload, isLive);
     }

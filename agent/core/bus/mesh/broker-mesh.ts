@@ -1,5 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
+import type { TlsClient } from "../../tls/tls-client.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
 import { OWN_BROKER_PATH, type PathHealth, type Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
@@ -18,6 +19,7 @@ const HOUSEKEEPING_MS = 5_000;
 const CLIENT_SECRET_BYTES = 32;
 
 interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "brokerOwner" | "onOwnPresence"> {
+  readonly tls: TlsClient;
   readonly cluster: string;
   readonly epoch: Epoch;
   readonly seeds: readonly string[];
@@ -196,13 +198,13 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   linkUp(link: BrokerLink): void {
     this.#options.logger.log("info", "Connected to a broker.", { url: link.url });
-    this.linkOwner(link);
+    this.#parkIfRedundant(link);
     this.#options.onClaims();
   }
 
-  linkOwner(link: BrokerLink): void {
+  #parkIfRedundant(link: BrokerLink): void {
     const { nodeId, limits, broker } = this.#options;
-    // Park a redundant link. Parking triggers no last will, so republish to replace any presence that the link left on the broker.
+    // Parking triggers no last will, so republish to replace any presence that the link left on the broker.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
     if (link.nodeId === nodeId || broker?.hasClientAt(link.localEndpoint) === true) {
       link.park("this is the node's own broker", limits.redundantRetryMs);

@@ -1,7 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import { dropOldest } from "../../../platform/lru-cache.ts";
-import type { TlsClient } from "../../tls/tls-client.ts";
 import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type ClusterCipher, type DecryptFailure, SIGNED_WILL } from "../encryption/cluster-cipher.ts";
@@ -13,7 +12,6 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly nodeId: string;
   /** Returns the known node IDs of the cluster, whose presence takes priority. */
   readonly members: () => readonly string[];
-  readonly tls: TlsClient;
   readonly limits: BusLimits;
   readonly counters: BusCounters;
   readonly peers: PeerTable;
@@ -29,14 +27,9 @@ export interface HeardPresenceOptions extends Pick<Context, "scope" | "clock"> {
   readonly onOwnPresence: (message: PresenceMessage | null, isLive: boolean) => void;
 }
 
-/** A node that uses this cluster's name, but not the same cluster key. One side may have no key at all. Anyone can forge a mismatch. */
-export interface KeyMismatch {
-  readonly nodeId: string;
-  readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
-}
-
 /** A presence that could not be decrypted. Brokers do not send it again, so it is kept and retried when the cluster keys change. */
-interface Undecrypted extends KeyMismatch {
+interface Undecrypted {
+  readonly nodeId: string;
   readonly broker: string;
   /** Null if the broker of the node `nodeId` refused the connection, so that no presence was received. */
   readonly payload: Buffer | null;
@@ -88,9 +81,8 @@ export class HeardPresence {
 
   /** Records that a node's broker refused the connection. With TLS, a key mismatch shows up this way, before any presence is received. */
   refusedBy(broker: string, nodeId: string): void {
-    const fault = this.#options.tls.certificate !== null ? "wrong-key" : "receiver-keyless";
-    this.#options.onDecryptFailed(fault, nodeId);
-    this.#keep({ broker, nodeId, fault, payload: null });
+    this.#options.onDecryptFailed("wrong-key", nodeId);
+    this.#keep({ broker, nodeId, payload: null });
   }
 
   forgetBroker(broker: string): void {
@@ -100,16 +92,14 @@ export class HeardPresence {
     this.#options.peers.forgetBroker(broker, this.#options.clock.nowMs());
   }
 
-  /** The nodes with a key mismatch, each listed once. This includes nodes that are up in the peer table. */
-  get mismatches(): readonly KeyMismatch[] {
-    const faults = new Map([...this.#undecrypted.values()].map(({ nodeId, fault }) => [nodeId, fault]));
-    return [...faults].map(([nodeId, fault]) => ({ nodeId, fault }));
+  /** The IDs of the nodes that seem to use another cluster key, which anyone can forge. Some may be up in the peer table. */
+  get mismatches(): readonly string[] {
+    return [...new Set([...this.#undecrypted.values()].map(({ nodeId }) => nodeId))];
   }
 
   /** The brokers on which a node with another cluster key was found. */
   get brokersWithOtherKey(): ReadonlySet<string> {
-    const found = [...this.#undecrypted.values()].filter(({ fault }) => fault === "wrong-key");
-    return new Set(found.map(({ broker }) => broker));
+    return new Set([...this.#undecrypted.values()].map(({ broker }) => broker));
   }
 
   #isMember(nodeId: string): boolean {
@@ -155,17 +145,16 @@ export class HeardPresence {
     // Do not report a failure for a last will. Advice about keys would be useless, because the will's node is gone.
     if (payload[0] === SIGNED_WILL) return null;
     onDecryptFailed(result, subject);
-    if (result !== "malformed" && result !== "misdirected" && subject !== nodeId)
-      this.#keep({ broker, nodeId: subject, fault: result, payload });
+    if (result === "wrong-key" && subject !== nodeId) this.#keep({ broker, nodeId: subject, payload });
     return null;
   }
 
-  #keep({ broker, nodeId, fault, payload }: Undecrypted): void {
+  #keep({ broker, nodeId, payload }: Undecrypted): void {
     const kept = [...this.#undecrypted.values()].filter((each) => each.broker === broker);
     if (kept.length >= UNDECRYPTED_MAX && !this.#isMember(nodeId)) return;
     // Copy the bytes, because a view would keep the whole receive buffer alive.
     const copy = payload && Buffer.from(payload);
-    this.#undecrypted.set(`${nodeId} ${broker}`, { broker, nodeId, fault, payload: copy });
+    this.#undecrypted.set(`${nodeId} ${broker}`, { broker, nodeId, payload: copy });
   }
 }
 

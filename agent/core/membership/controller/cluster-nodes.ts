@@ -83,7 +83,7 @@ export class ClusterNodes {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);
   }
 
-  /** Makes all nodes ignore messages from `nodeId`. Resolves with false if there is no cluster key. Rejects like `ObjectsService`. */
+  /** Makes all nodes ignore messages from `nodeId`. Resolves with false if there is no key record yet. Rejects like `ObjectsService`. */
   async silence(nodeId: string): Promise<boolean> {
     // Retry on a conflict, since the leader also writes the key record when it replaces the cluster key.
     return retryConflict(async () => {

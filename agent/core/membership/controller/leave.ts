@@ -104,10 +104,9 @@ const PREFIX_MIN = 4;
 
 /**
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
- * node returns, it joins as a new node, and needs the new cluster key if the cluster has one.
+ * node returns, it joins as a new node, and needs the new cluster key.
  *
- * A node that is still running, such as a compromised one, can only be removed by force. That requires a cluster key, and works without the
- * node's cooperation.
+ * A node that is still running, such as a compromised one, can only be removed by force. That works without the node's cooperation.
  *
  * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
  */

@@ -35,8 +35,7 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
   readonly version: () => string;
   /** Null with manual placement. */
   readonly planner: ClusterPlanner | null;
-  /** Null without a cluster key. */
-  readonly keys: KeyRotation | null;
+  readonly keys: KeyRotation;
   readonly bus: Pick<Transport, "handle"> & ClusterEndOptions["bus"];
 }
 
@@ -77,7 +76,7 @@ function handleRequests({ replica, store, planner, keys, bus, clusterId, scope }
       },
       changeMembers: (members) => replica.members.change(members, JOIN_TIMEOUT_MS),
       admit: async (nodeId) => {
-        await keys?.requireUncompromisedKey();
+        await keys.requireUncompromisedKey();
         await requirePlanner(planner).admit(nodeId);
       },
     }),
@@ -107,7 +106,7 @@ async function takeNextStep(options: ControllerOptions): Promise<void> {
 }
 
 async function updateKeys({ replica, planner, keys, objectsVersion }: ControllerOptions): Promise<void> {
-  if (keys === null || !replica.hasIntactReplica) return;
+  if (!replica.hasIntactReplica) return;
   const nodeIds = (await planner?.members()) ?? allMembers(replica.raft.configuration).map(nodeIdOf);
   await keys.step(nodeIds, objectsVersion());
 }

@@ -63,8 +63,7 @@ export interface MemberOptions extends Omit<ReplicaOptions, "transport" | "disk"
   readonly etcdQuotaBytes?: () => number;
   /** Null with manual placement. */
   readonly placement: Pick<ClusterPlannerOptions, "self" | "policy"> | null;
-  /** Null without a cluster key. */
-  readonly keys: ClusterKeys | null;
+  readonly keys: ClusterKeys;
   /** Called when the cluster dissolves to join another; see `maybeEndCluster`. */
   readonly onEnded: () => void;
 }
@@ -83,7 +82,7 @@ export class Member {
   #peerEvents = 0;
 
   constructor(options: MemberOptions) {
-    const { bus, clusterId, memberId, store, placement, keys, clock, diskWatch } = options;
+    const { bus, clusterId, memberId, store, placement, clock, diskWatch } = options;
     this.#options = options;
     const disk = (): DiskState => diskWatch.state;
     const entryRefusal = (): string | null => (disk() === "critical" ? DISK_FULL : null);
@@ -141,13 +140,12 @@ export class Member {
     this.planner =
       placement && new ClusterPlanner({ ...view, ...placement, nodes: new ClusterNodes(objects) });
     this.#writes = new ClientWrites(replica.raft, isAutomaticWrite);
-    const rotation = keys && new KeyRotation({ ...view, keys, objects });
     controlMembership({
       ...view,
       version: () => this.version,
       planner: this.planner,
       writes: this.#writes,
-      keys: rotation,
+      keys: new KeyRotation({ ...view, objects }),
     });
     this.#handleEvents();
   }

@@ -69,8 +69,7 @@ export class Membership {
   readonly #waiters: Waiters;
   /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
   readonly #otherClustersMs = new Map<string, number | null>();
-  /** Null without a cluster key. */
-  readonly keys: KeyManager | null;
+  readonly keys: KeyManager;
   /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
   names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<Departure> | null = null;
@@ -96,17 +95,14 @@ export class Membership {
       this.#announce();
     });
     this.#recovery = new Recovery({ ...options, lifecycle: this.#lifecycle });
-    const { keys, clusterName: cluster, data } = options;
-    this.keys =
-      keys &&
-      new KeyManager({
-        ...options,
-        keys,
-        cluster,
-        objects: this.objects,
-        clusterId: () => data.clusterId,
-        onChange: () => this.#announce(),
-      });
+    const { clusterName: cluster, data } = options;
+    this.keys = new KeyManager({
+      ...options,
+      cluster,
+      objects: this.objects,
+      clusterId: () => data.clusterId,
+      onChange: () => this.#announce(),
+    });
   }
 
   /** Resumes, founds or joins a cluster. Resolves once the node is a member. Rejects with `stopping` if the scope closes first. */
@@ -145,7 +141,7 @@ export class Membership {
       decision: this.#present?.planner?.decision ?? [],
       links: bus.links(),
       keyMismatches: bus.keyMismatches(),
-      keys: this.keys?.status ?? null,
+      keys: this.keys.status,
     });
   }
 
@@ -227,7 +223,7 @@ export class Membership {
     const isPresent = (): boolean => this.#present === member;
     const release = () => untilReleased({ ...requester, planner, isPresent, clock });
     const quarantineData = async (): Promise<void> => {
-      await keys?.forgetHost();
+      await keys.forgetHost();
       const quarantine = await data.beginIncarnation(random, { leavesCluster: true });
       const message = "This node has left its cluster. Stopping the agent.";
       logger.log("info", message, { cluster: clusterId, quarantine });
@@ -256,7 +252,7 @@ export class Membership {
   /** Moves this node to the cluster that issued its join token, and quarantines the node's old data. */
   async #followHost(): Promise<void> {
     const { data, keys, random, logger } = this.#options;
-    const host = keys?.host ?? null;
+    const { host } = keys;
     if (host === null || !isOtherThan(data.clusterId, host)) return;
     const left = data.clusterId;
     const quarantine = await data.beginIncarnation(random, { leavesCluster: true, follows: host });
@@ -314,7 +310,7 @@ export class Membership {
     const own = this.#ownState();
     if (!hasWork(JSON.stringify([this.#present?.version, own])) && this.#hasLeader) return;
     this.#announce(own);
-    this.keys?.tick(this.#hasLeader);
+    this.keys.tick(this.#hasLeader);
     warnOfOtherClusters(this.#options, bus.peers(), data.clusterId, this.#otherClustersMs);
     this.#recordMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.
@@ -352,7 +348,7 @@ export class Membership {
       placement: scoreCard.note,
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
-      keys: keys?.report ?? null,
+      keys: keys.report,
       founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
       conditions: this.#conditions(),

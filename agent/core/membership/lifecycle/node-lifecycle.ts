@@ -280,7 +280,7 @@ export class NodeLifecycle {
     const { data, keys, expect, clock, bus } = this.#options;
     // Stop waiting for the old cluster once all its other nodes are reachable and none of them has its data any more.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
-    const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
+    const hasHost = (data.follows !== null && !isGone) || keys.host !== null;
     return { expect, awaitsCluster: hasHost && clock.nowMs() < this.#waitEndMs };
   }
 

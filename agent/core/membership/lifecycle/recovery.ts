@@ -145,8 +145,8 @@ export class Recovery {
     // A member with another key cannot be asked, but may have newer data. Ignore non-members, since anyone can send undecryptable messages.
     const { member } = lifecycle;
     const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
-    const mismatch = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
-    if (mismatch !== undefined) throw keyMismatch(mismatch.nodeId);
+    const mismatch = bus.keyMismatches().find((nodeId) => members.includes(nodeId));
+    if (mismatch !== undefined) throw keyMismatch(mismatch);
     const body = REQUEST.encode({ clusterId, term: own.term, index: own.index });
     await Promise.all(peersIn(bus.peers(), clusterId).map((peer) => this.#assertNoBetter(peer, body)));
   }

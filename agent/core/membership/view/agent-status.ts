@@ -36,8 +36,7 @@ export interface AgentStatus {
     readonly failuresTolerated: number;
     /** Sentences that explain the current placement and any pending change. Empty unless this node leads and placement is automatic. */
     readonly placement: readonly string[];
-    /** Null without a cluster key. */
-    readonly keys: KeyStatus | null;
+    readonly keys: KeyStatus;
   };
   readonly raft: {
     readonly role: RaftRole;

@@ -1,4 +1,3 @@
-import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
@@ -78,21 +77,12 @@ function more(failures: number): string {
 /** The most node IDs to list in one message. More would not help an operator, and anyone can forge node IDs. */
 const NAMES_MAX = 3;
 
-const KEY_MISMATCH = {
-  "sender-keyless": "the traffic is not encrypted with a cluster key",
-  "receiver-keyless": "the traffic is encrypted with a cluster key, and this node has none",
-  "wrong-key": "the traffic is encrypted with another cluster key",
-} as const satisfies Readonly<Record<KeyMismatch["fault"], string>>;
-
-export const NO_CLUSTER_KEY =
-  "This node has no cluster key, so it cannot join other boxes. Put the key (see `trivet key`) in /etc/credstore/trivet-key and restart the service, or use --key FILE.";
-
 const GET_TOKEN =
   "To get a join token, run `trivet token create` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
 
 /** Returns advice for a node that may have been removed from its cluster, or null if no other node uses a different cluster key. */
-export function describeRemoved(nodes: readonly KeyMismatch[]): readonly string[] | null {
-  if (!nodes.some(({ fault }) => fault === "wrong-key")) return null;
+export function describeRemoved(keyMismatches: readonly string[]): readonly string[] | null {
+  if (keyMismatches.length === 0) return null;
   return [
     "The other nodes use another cluster key. This node should receive that key within a minute. If not, this node was removed and needs a join token.",
     GET_TOKEN,
@@ -111,15 +101,11 @@ export const HOW_TO_MOVE = [
   GET_TOKEN,
 ];
 
-/** Returns one sentence for each kind of key mismatch. Each sentence names the nodes whose messages are ignored for that reason. */
-export function describeKeyMismatches(nodes: readonly KeyMismatch[]): readonly string[] {
-  const faults = [...new Set(nodes.map(({ fault }) => fault))];
-  return faults.map((fault) => {
-    const ids = nodes.filter((node) => node.fault === fault).map(({ nodeId }) => nodeId.slice(0, 8));
-    const rest = ids.length > NAMES_MAX ? ` and ${ids.length - NAMES_MAX} more` : "";
-    const senders = `${ids.slice(0, NAMES_MAX).join(", ")}${rest}`;
-    return `Ignoring messages from ${senders}: ${KEY_MISMATCH[fault]}.`;
-  });
+/** Names the nodes whose messages are ignored because they use another cluster key. */
+export function describeKeyMismatches(nodeIds: readonly string[]): string {
+  const named = nodeIds.slice(0, NAMES_MAX).map((nodeId) => nodeId.slice(0, 8));
+  const rest = nodeIds.length > NAMES_MAX ? ` and ${nodeIds.length - NAMES_MAX} more` : "";
+  return `Ignoring messages from ${named.join(", ")}${rest}: the traffic is encrypted with another cluster key.`;
 }
 
 /**

@@ -1,9 +1,9 @@
-import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
+import { NO_CLUSTER_KEY } from "../../security/keys/key-manager.ts";
 import { isOfAnotherCluster } from "../cluster-merge.ts";
 import { chooseFounder, parseNewcomer } from "../founders.ts";
 import { allMembers } from "../member-sets.ts";
@@ -24,7 +24,6 @@ import {
   type Health,
   HOW_TO_JOIN,
   HOW_TO_MOVE,
-  NO_CLUSTER_KEY,
 } from "./health.ts";
 import { hostOf } from "./node-summaries.ts";
 import { announcedMembers, isMember, lastAnnouncedMembers, replicaHolders, routeReads } from "./presence.ts";
@@ -54,9 +53,8 @@ export interface StatusInput {
   readonly decision: readonly string[];
   readonly links: readonly LinkStatus[];
   /** See `Bus.keyMismatches`. */
-  readonly keyMismatches: readonly KeyMismatch[];
-  /** Null without a cluster key. */
-  readonly keys: KeyStatus | null;
+  readonly keyMismatches: readonly string[];
+  readonly keys: KeyStatus;
 }
 
 /** Assembles the agent's status. This is a pure function. */
@@ -142,16 +140,16 @@ function withConditions(input: StatusInput, health: Health, members: readonly Me
   for (const { nodeId, presence } of strangers) {
     problems.push(`${presence?.name || nodeId.slice(0, 8)} is in another cluster with the same name.`);
   }
-  problems.push(...describeKeyMismatches(input.keyMismatches));
-  const hasOthers = strangers.length > 0 || input.keyMismatches.some(({ fault }) => fault === "wrong-key");
-  if (members.length === 1 && hasOthers && input.keys !== null) problems.push(...HOW_TO_JOIN);
+  if (input.keyMismatches.length > 0) problems.push(describeKeyMismatches(input.keyMismatches));
+  const hasOthers = strangers.length > 0 || input.keyMismatches.length > 0;
+  if (members.length === 1 && hasOthers) problems.push(...HOW_TO_JOIN);
   // If a member uses another key, the cluster may be healthy and may have removed this node. Do not advise a recovery in that case.
-  const mayBeRemoved = input.keyMismatches.some(({ nodeId }) =>
+  const mayBeRemoved = input.keyMismatches.some((nodeId) =>
     members.some((member) => member.nodeId === nodeId),
   );
   const isStranded = members.length > 1 && health.failuresTolerated < 0 && !mayBeRemoved;
-  if (isStranded && hasOthers && input.keys !== null) problems.push(...HOW_TO_MOVE);
-  if (members.length <= 1 && input.keys === null && input.peers.size === 0) problems.push(NO_CLUSTER_KEY);
+  if (isStranded && hasOthers) problems.push(...HOW_TO_MOVE);
+  if (input.keys.isProvisional) problems.push(NO_CLUSTER_KEY);
   return { ...health, problems: [...new Set(problems)] };
 }
 
@@ -192,7 +190,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const reachable = voters.filter((voter) => voter.reachable);
     const unreachable = voters.filter((voter) => !voter.reachable);
     // Anyone can publish undecryptable messages, so count a key mismatch only if it comes from an unreachable voter.
-    const mismatches = input.keyMismatches.filter(({ nodeId }) =>
+    const mismatches = input.keyMismatches.filter((nodeId) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
     const conditions = reachable.map(({ nodeId }) => conditionsAt(input, nodeId));

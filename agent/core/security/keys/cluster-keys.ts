@@ -11,10 +11,16 @@ import {
 } from "../../../platform/codec.ts";
 import { checksummedJson, readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import { type Directory, systemErrorCode } from "../../../platform/files/directory.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
+import { derive, nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
-import { type ClusterKey, type KeyRing, keyIdOf, ringOf } from "../../bus/encryption/keys.ts";
+import {
+  CLUSTER_KEY_BYTES,
+  type ClusterKey,
+  type KeyRing,
+  keyIdOf,
+  ringOf,
+} from "../../bus/encryption/keys.ts";
 import type { KeyRecord, RecordedKey } from "./key-record.ts";
 import { unwrapKey } from "./wrapped-key.ts";
 
@@ -26,9 +32,10 @@ export const KEYS_FILE = "keys.json";
  * - `file`: the key file that the node was started with;
  * - `operator`: a key file that the operator has since changed. Its key overrides the cluster's record until the record includes it;
  * - `record`: the replicated state;
- * - `grant`: another node, on request.
+ * - `grant`: another node, on request;
+ * - `provisional`: this node itself, which has not been given a key. See `provisionalKey`.
  */
-const ORIGINS = ["file", "operator", "record", "grant"] as const;
+const ORIGINS = ["file", "operator", "record", "grant", "provisional"] as const;
 
 /** Identifies a version of the key record: its cluster, and the revision of its object. */
 export interface RecordVersion {
@@ -80,12 +87,22 @@ const STORED_KEYS = checksummedJson(
   }),
 );
 
+/**
+ * Returns the key that a node uses until it is given a cluster key. No other node has this key, so the node is alone, and the settings keep
+ * it on loopback. The key is derived rather than stored, so there is nothing to revoke or migrate when a real key replaces it.
+ */
+export function provisionalKey(identity: KeyObject): Uint8Array {
+  const secret = identity.export({ type: "pkcs8", format: "der" });
+  return derive(secret, [], ["provisional cluster key"], CLUSTER_KEY_BYTES);
+}
+
+const NO_RECORD = { record: null, granted: null, trusted: [] } as const;
+
 /** Combines the stored keys with the key file at startup. Null if there is no key at all. */
 function keysAtStart(stored: StoredKeys | null, fileKey: Uint8Array | null): StoredKeys | null {
   if (fileKey === null) return stored;
   const fileDigest = createHash("sha256").update(fileKey).digest("hex");
-  if (stored === null)
-    return { ring: ringOf(fileKey), origin: "file", fileDigest, record: null, granted: null, trusted: [] };
+  if (stored === null) return { ring: ringOf(fileKey), origin: "file", fileDigest, ...NO_RECORD };
   if (stored.fileDigest === fileDigest) return stored;
   // If the changed file holds a key that this node already has, keep the stored keys: the operator is not overriding them.
   const id = keyIdOf(fileKey);
@@ -146,8 +163,8 @@ export class ClusterKeys {
   #isWritten = true;
 
   /**
-   * Loads the keys, or returns null if this node has none yet. If the stored keys are corrupt, the node starts over from the key file or
-   * the join token. If the node has neither, rejects with `keys-unreadable`. Can also reject with a disk error.
+   * Loads the keys, or returns a provisional key if this node has none yet. If the stored keys are corrupt, the node starts over from the
+   * key file or the join token. If the node has neither, rejects with `keys-unreadable`. Can also reject with a disk error.
    */
   static async open(options: {
     readonly directory: Directory;
@@ -155,16 +172,27 @@ export class ClusterKeys {
     /** The key from the key file, or null if there is no file. */
     readonly fileKey: Uint8Array | null;
     readonly hasToken?: boolean;
-  }): Promise<ClusterKeys | null> {
+  }): Promise<ClusterKeys> {
     const { directory, identity, fileKey, hasToken = false } = options;
     const found = await readStoredKeys(directory).catch((error: unknown) => {
       if (isTrivetError(error, "keys-unreadable") && (fileKey !== null || hasToken)) return null;
       throw error;
     });
     const stored = keysAtStart(found, fileKey);
-    if (stored === null) return null;
+    if (stored === null) return ClusterKeys.provisional(directory, identity);
     await writeStoredKeys(directory, stored);
     return new ClusterKeys(directory, identity, stored);
+  }
+
+  /** Returns keys that consist of this node's `provisionalKey`. Writes nothing. */
+  static provisional(directory: Directory, identity: KeyObject): ClusterKeys {
+    const ring = ringOf(provisionalKey(identity));
+    return new ClusterKeys(directory, identity, {
+      ring,
+      origin: "provisional",
+      fileDigest: null,
+      ...NO_RECORD,
+    });
   }
 
   /** Stores the keys that a cluster has granted to this joining node. They replace the keys in `before`. */
@@ -173,11 +201,11 @@ export class ClusterKeys {
     identity: KeyObject,
     grant: Grant,
     trusted: readonly string[],
-    before: ClusterKeys | null,
+    before: ClusterKeys,
   ): Promise<ClusterKeys> {
     const { ring, version: granted } = grant;
     // Keep the key file's hash, so that the next start does not mistake the unchanged file for a new key from the operator.
-    const fileDigest = before === null ? null : before.#stored.fileDigest;
+    const { fileDigest } = before.#stored;
     const stored = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
     await writeStoredKeys(directory, stored);
     return new ClusterKeys(directory, identity, stored);
@@ -196,6 +224,10 @@ export class ClusterKeys {
 
   get origin(): StoredKeys["origin"] {
     return this.#stored.origin;
+  }
+
+  get isProvisional(): boolean {
+    return this.origin === "provisional";
   }
 
   /** The version of the newest key record that this node has read, or null. */
@@ -263,6 +295,7 @@ export class ClusterKeys {
 
   /** Resets `host`. Otherwise a node that leaves a cluster before reading its key record would wait for that cluster after a restart. */
   async forgetHost(): Promise<void> {
+    if (this.#stored.granted === null) return;
     this.#stored = { ...this.#stored, granted: null };
     await this.#write(this.#stored);
   }

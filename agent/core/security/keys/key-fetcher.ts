@@ -71,8 +71,8 @@ interface TokenFetchOptions extends Pick<Requester, "tls" | "clock"> {
   readonly identity: KeyObject;
   /** The directory in which to store the keys. */
   readonly directory: Directory;
-  /** The keys that the node already has from its current cluster, or null. */
-  readonly known: ClusterKeys | null;
+  /** The keys that the node already has. They are provisional on a new node. */
+  readonly known: ClusterKeys;
   /** Returns true if `clusterId` is not the node's current cluster. */
   readonly isOther: (clusterId: string) => boolean;
   readonly logger: Logger;
@@ -106,12 +106,12 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
     };
     const grant = (await Promise.all(brokers.map(requestVia))).find((each) => each !== null);
     if (grant !== undefined) {
-      if (known !== null && !isOther(grant.version.clusterId)) return known;
+      if (!known.isProvisional && !isOther(grant.version.clusterId)) return known;
       const keys = await ClusterKeys.begin(directory, identity, grant, members, known);
       logger.log("info", "Received the cluster key. The join token is no longer needed.");
       return keys;
     }
-    if (known !== null && clock.nowMs() >= knownEndMs) {
+    if (!known.isProvisional && clock.nowMs() >= knownEndMs) {
       logger.log(
         "warn",
         "No node accepted the join token, so it is ignored. To join, check that the cluster is reachable and restart with a new token (trivet token create).",
@@ -119,7 +119,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
       );
       return known;
     }
-    if (known === null && tries++ % LOG_EVERY === 0)
+    if (known.isProvisional && tries++ % LOG_EVERY === 0)
       logger.log(
         "warn",
         "No node has accepted the join token yet. If it is used up or expired, create a new one (trivet token create).",

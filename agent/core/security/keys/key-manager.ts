@@ -17,6 +17,9 @@ const TIMEOUT_MS = 5_000;
 const LEADERLESS_MS = 2_000;
 const FETCH_PAUSE_MS = 3_000;
 
+export const NO_CLUSTER_KEY =
+  "This node has only a provisional key, so it cannot join other boxes. Put a cluster key (see `trivet key`) in /etc/credstore/trivet-key and restart the service, or use --key FILE.";
+
 interface KeyManagerOptions extends KeyFetchOptions {
   readonly objects: ObjectsService;
   readonly bus: Bus;
@@ -33,6 +36,8 @@ interface KeyManagerOptions extends KeyFetchOptions {
 export interface KeyStatus {
   /** The number of the key that this node encrypts with. */
   readonly inUse: number;
+  /** True until this node is given a cluster key; see `provisionalKey`. */
+  readonly isProvisional: boolean;
   /** True during a key rotation, when more than one key is valid. */
   readonly isChanging: boolean;
   /** The ids of the members that are unreachable or encrypt with a different key than this node. */
@@ -60,7 +65,12 @@ export class KeyManager {
     const { inUse, keys: all } = keys.ring;
     const isLacking = (nodeId: string): boolean => peerKeyReport(bus, nodeId)?.inUse !== inUse;
     const others = keys.trusted.filter((nodeId) => nodeId !== keys.nodeId);
-    return { inUse, isChanging: all.length > 1, lacking: others.filter(isLacking) };
+    return {
+      inUse,
+      isProvisional: keys.isProvisional,
+      isChanging: all.length > 1,
+      lacking: others.filter(isLacking),
+    };
   }
 
   /** Call this periodically. Fetches the current key if this node seems to have missed a rotation. */
@@ -79,9 +89,10 @@ export class KeyManager {
 
   /**
    * Asks the leader to rotate the cluster key. Resolves with the number of the current key, without waiting for the rotation. Rejects with
-   * `busy` if the cluster has not recorded its first key yet, and with the errors of `ObjectsService`.
+   * `no-cluster-key`, with `busy` if the cluster has not recorded its first key yet, and with the errors of `ObjectsService`.
    */
-  rotate(): Promise<number> {
+  async rotate(): Promise<number> {
+    this.#requireClusterKey();
     const { objects } = this.#options;
     return retryConflict(async () => {
       const { record, revision } = await readKeyRecord(objects, "weak");
@@ -91,10 +102,11 @@ export class KeyManager {
     });
   }
 
-  /** Creates a join token, with which a new node can fetch the cluster key from a current member. Rejects as `JoinTokens.add` does. */
+  /** Creates a join token, with which a new node can fetch the cluster key. Rejects with `no-cluster-key`, or as `JoinTokens.add` does. */
   async createToken(
     limits: Pick<RecordedToken, "uses" | "ttlMs">,
   ): Promise<{ readonly id: string; readonly token: string }> {
+    this.#requireClusterKey();
     const { cluster, keys, bus, brokers: own } = this.#options;
     const key = newTokenKey();
     const id = await this.tokens.add(key, limits);
@@ -102,6 +114,10 @@ export class KeyManager {
     const links = bus.links().filter(({ up }) => up);
     const brokers = [...new Set([...own(), ...links.map(({ url }) => url)])];
     return { id, token: formatJoinToken({ cluster, key, members, brokers }) };
+  }
+
+  #requireClusterKey(): void {
+    if (this.#options.keys.isProvisional) throw new TrivetError("no-cluster-key", NO_CLUSTER_KEY);
   }
 
   async #fetch(trusted: readonly string[]): Promise<void> {

@@ -47,6 +47,8 @@ export class KeyRotation {
    */
   async step(nodeIds: readonly string[], version: number): Promise<void> {
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
+    // A recorded key would take precedence over the key that the node is given later.
+    if (keys.isProvisional) return;
     // Expire join tokens. This can be skipped if there were no tokens last time and no object has changed since.
     if (this.#tokensSeen.version !== version || this.#tokensSeen.count > 0)
       this.#tokensSeen = { version, count: await this.#tokens.expire(clock) };

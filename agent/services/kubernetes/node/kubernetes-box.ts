@@ -65,8 +65,7 @@ interface KubernetesBoxOptions extends Context {
   readonly nodeId: string;
   readonly settings: Settings;
   readonly identity: { readonly privateKey: KeyObject };
-  /** Null without a cluster key. */
-  readonly keys: Pick<ClusterKeys, "ring"> | null;
+  readonly keys: Pick<ClusterKeys, "ring">;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;

@@ -2,6 +2,7 @@ import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../../core/replica/objects-service.ts";
 import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
+import { provisionalKey } from "../../../core/security/keys/cluster-keys.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { deriveSecret, KubernetesAuthority } from "../authority.ts";
 import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX } from "../box-spec.ts";
@@ -137,16 +138,16 @@ export function withAuthority(roster: Roster, secret: string, formerSecrets: rea
   };
 }
 
-/** The CA secrets that this agent has seen since it started. A lone box without a cluster key derives its secret from its identity. */
+/** The CA secrets that this agent has seen since it started. */
 export class KnownSecrets {
-  readonly #keys: Pick<ClusterKeys, "ring"> | null;
+  readonly #keys: Pick<ClusterKeys, "ring">;
   /** The oldest first. */
   #known: readonly { readonly key: Uint8Array; readonly secret: string; readonly id: string }[] = [];
-  readonly #own: string;
 
-  constructor(identity: KeyObject, keys: Pick<ClusterKeys, "ring"> | null) {
+  constructor(identity: KeyObject, keys: Pick<ClusterKeys, "ring">) {
     this.#keys = keys;
-    this.#own = this.#learn(identity.export({ type: "pkcs8", format: "der" }));
+    // The box may have run on its provisional key until this start. Its pods still trust that key's CA.
+    this.#learn(provisionalKey(identity));
     this.settled();
   }
 
@@ -156,7 +157,7 @@ export class KnownSecrets {
 
   /** Returns the current CA secret. Returns null during a cluster key rotation, so that a rotation restarts Kubernetes only once. */
   settled(): string | null {
-    const [secret = this.#own, next] = this.#keys?.ring.keys.map((key) => this.#learn(key.secret)) ?? [];
+    const [secret = null, next] = this.#keys.ring.keys.map((key) => this.#learn(key.secret));
     return next === undefined ? secret : null;
   }
 
