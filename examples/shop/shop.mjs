@@ -37,7 +37,11 @@ function start(name, ...args) {
 }
 
 function startBox(box) {
-  const peers = ["--bootstrap-expect=3", ...SHOP.map((other) => `--peer=mqtt://${bus(other)}`)];
+  const peers = [
+    "--key=0421.key",
+    "--bootstrap-expect=3",
+    ...SHOP.map((other) => `--peer=mqtts://${bus(other)}`),
+  ];
   const role = SHOP.includes(box)
     ? ["--site-file=0421.site", ...peers]
     : box > 0
@@ -94,7 +98,8 @@ createWebServer(({ url }, response) => {
 }).listen(PORT, "127.0.0.1");
 
 say("Starting five boxes...");
-writeFileSync(join(cwd, "cluster.key"), (await trivet("key")).stdout, { mode: 0o600 });
+for (const name of ["cluster.key", "0421.key"])
+  writeFileSync(join(cwd, name), (await trivet("key")).stdout, { mode: 0o600 });
 startBox(0);
 for (const key of ["fleet.key", "office.key"]) await trivet("fleet", "keygen", key);
 await trivet(

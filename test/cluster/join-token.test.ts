@@ -208,7 +208,12 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   await t.rejects(operate(first, "key", "rotate"), /only a provisional key/);
   await first.kill();
   const peer = ["--peer", `${node.broker}`];
-  for (const flags of [peer, ["--mqtt", "192.0.2.1:8883"]]) {
+  for (const flags of [
+    peer,
+    ["--bootstrap-expect", "3"],
+    ["--https", "127.0.0.1:0"],
+    ["--mqtt", "192.0.2.1:8883"],
+  ]) {
     const refused = await runTrivet(["agent", "--data", first.directory, ...flags]);
     t.match(refused, { code: 78, stderr: /cluster key.*--key/ }, flags.join(" "));
   }

@@ -16,8 +16,6 @@ export const agentCommand: Command = {
   flags: SETTING_FLAGS,
   examples: {
     "trivet agent --data /var/lib/trivet --name shop-1": "runs a single-node cluster",
-    "trivet agent --data /tmp/b --http 127.0.0.1:4002 --mqtt 127.0.0.1:1884 --peer mqtt://127.0.0.1:1883 --bootstrap-expect 2":
-      "runs a second node on the same machine; start both with --bootstrap-expect 2",
     "trivet agent --key /etc/trivet.key --mqtt 0.0.0.0:8883 --peer mqtts://shop-1:8883":
       "forms a cluster with nodes on other machines that have the same key",
     "trivet agent --token-file /etc/trivet.token --mqtt 0.0.0.0:8883":

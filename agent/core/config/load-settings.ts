@@ -124,8 +124,12 @@ function findConflicts(
     const host = settings[key]?.host;
     if (host && !isLoopbackHost(host)) report(key, quote(host), needsKey);
   }
+  if (settings.https !== null && settings.httpsCert === null && isLoopbackHost(settings.https.host))
+    report("https", quote(settings.https.host), `https needs either https-cert or a cluster key. ${getKey}`);
+  const isAlone = `nodes can meet only if they share a cluster key. ${getKey}`;
   const [peer] = settings.peers;
-  if (peer) report("peers", quote(peer.url), `nodes can meet only if they share a cluster key. ${getKey}`);
+  if (peer) report("peers", quote(peer.url), isAlone);
+  if (settings.bootstrapExpect > 1) report("bootstrapExpect", `${settings.bootstrapExpect}`, isAlone);
   return problems;
 }
 
