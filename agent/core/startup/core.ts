@@ -155,13 +155,14 @@ export async function measureBox(
   await diskWatch.start();
   // The data directory of a system service may be a symbolic link. Resolve it, because the kernel lists mounts by their real paths.
   const dataPath = await realpath(data.path);
+  const files = systemFilesAt("");
   const meter = new Meter({
     ...agent,
     scope: scope.child(),
     dataPath,
     syncTimes,
-    files: systemFilesAt(""),
-    hardware: systemHardware(clock),
+    files,
+    hardware: systemHardware(clock, files),
     directory: () => NodeDirectory.open(join(dataPath, DIRECTORY)),
     freeBytes: () => diskWatch.freeBytes,
     neighbours: neighboursOn(bus),

@@ -96,3 +96,17 @@ export function findMount(path: string, mountinfo: string): Mount | null {
   }
   return found;
 }
+
+/** Returns the path of the first entry in `directory` whose `file` matches `pattern`, or null. */
+export async function findByFile(
+  files: SystemFiles,
+  directory: string,
+  file: string,
+  pattern: RegExp,
+): Promise<string | null> {
+  for (const name of await files.list(directory)) {
+    const path = `${directory}/${name}`;
+    if (pattern.test((await files.read(`${path}/${file}`)) ?? "")) return path;
+  }
+  return null;
+}

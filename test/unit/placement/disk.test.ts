@@ -13,7 +13,7 @@ import type { Directory } from "../../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 
@@ -164,7 +164,7 @@ t.test("DiskProbe measures this machine's disk", async (t) => {
   const scope = testScope();
   const probe = new DiskProbe({ directory, times, scope, clock: systemClock });
   probe.start();
-  await until("the first measurement", 30_000, async () => times.p95Ms);
+  await until("the first measurement", DEADLINE_MS, async () => times.p95Ms);
   t.ok((times.p95Ms ?? 0) > 0, `${times.p95Ms} ms`);
   t.equal(probe.fault, null);
   await scope.close();

@@ -1,5 +1,9 @@
 import { t } from "tap";
-import { readBoardName, systemHardware } from "../../../agent/core/placement/measure/hardware.ts";
+import {
+  hasCpuSensor,
+  readBoardName,
+  systemHardware,
+} from "../../../agent/core/placement/measure/hardware.ts";
 import {
   cpuLeftBetween,
   MachineWatch,
@@ -14,7 +18,7 @@ import {
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemFilesAt } from "../../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   CM_4_WORN,
   CONTAINER,
@@ -135,7 +139,7 @@ t.test("without /proc, Node provides the CPU times", async (t) => {
   const before = osCpuTimes();
   if (before === null) throw new Error("this machine has a CPU");
   await measureCpuSpeed(systemClock);
-  const after = await until("10 ms of CPU time", 5_000, async () => {
+  const after = await until("10 ms of CPU time", DEADLINE_MS, async () => {
     const times = osCpuTimes();
     return times !== null && times.total >= before.total + 10 ? times : null;
   });
@@ -175,12 +179,28 @@ t.test("MachineWatch smooths fluctuations, and reports battery power only when i
 
 t.test("MachineWatch measures the real machine", async (t) => {
   const files = systemFilesAt("");
-  const hardware = systemHardware(systemClock);
+  const hardware = systemHardware(systemClock, files);
   const watch = new MachineWatch({ files, hardware, dataPath: process.cwd(), clock: systemClock });
   await watch.sample();
   const { cpuSpeed, cores, memoryBytes } = watch.measures;
   t.ok(cpuSpeed !== null && cpuSpeed > 0 && Number.isFinite(cpuSpeed), `${cpuSpeed} MB/s`);
   t.ok(cores !== null && cores > 0);
-  t.ok(memoryBytes !== null && memoryBytes > 0);
+  t.equal((memoryBytes ?? 0) > 0, process.platform === "linux");
   t.ok((await measureCpuSpeed(systemClock)) > 0);
+});
+
+t.test("hasCpuSensor() accepts only the sensors that need no program", async (t) => {
+  const root = t.testdir({
+    pi: { sys: { class: { thermal: { thermal_zone0: { type: "cpu-thermal\n" } } } } },
+    pc: { sys: { class: { hwmon: { hwmon1: { name: "coretemp\n" } } } } },
+    other: {
+      sys: {
+        class: {
+          thermal: { cooling_device0: { type: "cpufreq-cpu0\n" }, thermal_zone0: { type: "acpitz\n" } },
+        },
+      },
+    },
+  });
+  const found = ["pi", "pc", "other", "none"].map((name) => hasCpuSensor(systemFilesAt(`${root}/${name}`)));
+  t.strictSame(await Promise.all(found), [true, true, false, false]);
 });

@@ -4,7 +4,7 @@ import { promisify } from "node:util";
 import { cpuTemperature } from "systeminformation/linux/cpu-temperature";
 import { mem } from "systeminformation/linux/mem";
 import { type Clock, pauseAtMost } from "../../../platform/clock.ts";
-import type { SystemFiles } from "../../../platform/files/system-files.ts";
+import { findByFile, type SystemFiles } from "../../../platform/files/system-files.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /*
@@ -28,25 +28,28 @@ export interface Hardware {
   celsius(): Promise<number | null>;
 }
 
-export function systemHardware(clock: Clock): Hardware {
+export function systemHardware(clock: Clock, files: SystemFiles): Hardware {
   // On other systems, the library starts a program for every sample.
   const isLinux = process.platform === "linux";
-  let hasSensor: boolean | null = isLinux ? null : false;
   return {
     name: async (signal) =>
       (await describeHardware(["model", "cpu"], signal)).filter(Boolean).join(", ") || null,
     availableBytes: async () => (isLinux ? (await mem()).available : null),
     async celsius() {
-      if (hasSensor === false) return null;
+      if (!isLinux || !(await hasCpuSensor(files))) return null;
       const done = new AbortController();
       const found = await Promise.race([cpuTemperature(), pauseAtMost(clock, DEADLINE_MS, done.signal)]);
       done.abort();
       const celsius = found?.main ?? null;
-      // If the kernel has no sensor, the library starts `sensors` in a shell. An idle box must not try that every minute.
-      hasSensor ??= Number.isFinite(celsius);
       return Number.isFinite(celsius) ? celsius : null;
     },
   };
+}
+
+/** True if the library finds a sensor in sysfs. Otherwise it starts `sensors` in a shell, which an idle box must not do every minute. */
+export async function hasCpuSensor(files: SystemFiles): Promise<boolean> {
+  const zone = await findByFile(files, "sys/class/thermal", "type", /cpu.*therm/i);
+  return (zone ?? (await findByFile(files, "sys/class/hwmon", "name", /^(?:coretemp|k10temp)$/))) !== null;
 }
 
 /** Resolves with one line for each part, which is empty if nothing is known. Rejects after ten seconds, or when `signal` aborts. */

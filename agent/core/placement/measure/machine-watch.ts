@@ -1,7 +1,7 @@
 import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
 import { type Clock, nextTurn } from "../../../platform/clock.ts";
-import { findMount, type SystemFiles } from "../../../platform/files/system-files.ts";
+import { findByFile, findMount, type SystemFiles } from "../../../platform/files/system-files.ts";
 import { type Hardware, readBoardName } from "./hardware.ts";
 import { type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
@@ -288,20 +288,6 @@ async function isCooling(files: SystemFiles): Promise<boolean | null> {
 async function isHotPi(files: SystemFiles, celsius: number | null): Promise<boolean | null> {
   const model = await readBoardName(files);
   return celsius === null || model?.startsWith("Raspberry Pi") !== true ? null : celsius >= PI_LIMIT;
-}
-
-/** Returns the path of the first entry in `directory` whose `file` matches `pattern`, or null. */
-async function findByFile(
-  files: SystemFiles,
-  directory: string,
-  file: string,
-  pattern: RegExp,
-): Promise<string | null> {
-  for (const name of await files.list(directory)) {
-    const path = `${directory}/${name}`;
-    if (pattern.test((await files.read(`${path}/${file}`)) ?? "")) return path;
-  }
-  return null;
 }
 
 function isAbove(text: string | null, limit: number): boolean | null {
