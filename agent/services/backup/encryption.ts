@@ -31,6 +31,7 @@ export async function* decryptAge(identities: string, encrypted: Pieces): Pieces
   try {
     yield* await decrypter.decrypt(ReadableStream.from(encrypted));
   } catch (cause) {
+    if (cause instanceof Error && "syscall" in cause) throw cause;
     const message = messageOf(cause).startsWith("no identity matched")
       ? "The file is not encrypted for this key. Pass the file that age-keygen wrote."
       : `The encrypted file is corrupt or incomplete (${messageOf(cause)}). Download it again.`;

@@ -123,7 +123,8 @@ export class ScheduledBackups implements Service {
       this.#nothingIsDue();
       return NO_DATA_RETRY_MS;
     }
-    if (scope.isClosed || isTrivetError(error, "no-leader")) return NO_DATA_RETRY_MS;
+    // If no backup is due, only `findNewest` has failed, and that is not yet a fault.
+    if (scope.isClosed || isTrivetError(error, "no-leader") || this.#dueInMs > 0) return NO_DATA_RETRY_MS;
     this.#hasData = true;
     const reason = (await target.explain?.(error)) ?? messageOf(error);
     if (reason !== this.#failure?.reason)

@@ -4,10 +4,10 @@ import t, { type Test } from "tap";
 import { MetricsText } from "../../../agent/platform/metrics-text.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DirectoryTarget } from "../../../agent/services/backup/directory-target.ts";
-import { ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
+import { type BackupTarget, ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 
 const HOUR_S = 3_600;
@@ -57,7 +57,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
 }
 
 const asleep = (clock: ManualClock): Promise<true> =>
-  until("it waits for the next one", 5_000, async () => (clock.timers > 0 ? true : null));
+  until("it waits for the next one", DEADLINE_MS, async () => (clock.timers > 0 ? true : null));
 
 t.test("ScheduledBackups makes a backup whenever one is due, and keeps the newest", async (t) => {
   const clock = new ManualClock();
@@ -180,4 +180,27 @@ t.test("ScheduledBackups backs off until the destination changes, and rests with
   t.ok(failures === 6 || failures === 7, `${failures} attempts in an hour`);
   t.match(await reportAfter("another", 20_000), { failures: failures + 1, fault: /^refused/ });
   t.match(await reportAfter(null, 20_000), { failures: failures + 1, fault: null });
+});
+
+t.test("ScheduledBackups reports an unreadable target only once a backup is due", async (t) => {
+  const clock = new ManualClock();
+  const target: BackupTarget = {
+    ...{ verb: "upload", sleepMsMax: 10_000, retryMsMax: HOUR_MS, destination: "bucket" },
+    findNewest: async () => (clock.nowMs() === 0 ? 0 : Promise.reject(new Error("timed out"))),
+    backUp: async () => clock.wallMs(),
+    metrics: () => undefined,
+  };
+  const context = {
+    clock,
+    scope: scopeFor(t, clock),
+    random: new SimRandom(1),
+    logger: { log: () => undefined },
+  };
+  const backups = new ScheduledBackups({ ...context, target, settings: { backupIntervalS: HOUR_S } });
+  await asleep(clock);
+  for (const failures of [0, 1]) {
+    clock.advance(0.6 * HOUR_MS);
+    await asleep(clock);
+    t.equal(backups.report.failures, failures);
+  }
 });
