@@ -18,7 +18,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
  * A box without a clock battery starts in 1970, and may be unable to reach a time server. Every certificate is then "not yet valid", so
  * `notBefore` is ignored until the clock is synchronized. Node cannot verify a chain for another date, and it reports only OpenSSL's last
  * error, so a date error can hide a broken chain. The `openssl` program therefore verifies the chain again, for the first moment at which
- * all its certificates have started. That moment is never in the past, so an expired certificate is never accepted.
+ * all its certificates have started. That moment is never before the clock's time, so the check never forgives an expiry.
  */
 
 /** A lower bound for the current time, because this code did not exist before then. */
