@@ -1,13 +1,13 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, mkdir, readdir, readFile, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, readdir, readFile, symlink, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
 import { freePorts } from "../harness/free-ports.ts";
-import { needPrograms, pathOf } from "../harness/programs.ts";
+import { NPM_PACKAGES, needPrograms, pathOf } from "../harness/programs.ts";
 import { projectPath } from "../harness/project.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { until } from "../harness/until.ts";
@@ -48,14 +48,7 @@ t.test("every program in examples/ does what it says", async (t) => {
       let path = join(EXAMPLES, name);
       if (name === "drizzle.mjs") {
         // This package has too many dependencies to be a dependency of the project.
-        await run("npm", [
-          "install",
-          "--prefix",
-          cwd,
-          "--no-audit",
-          "--legacy-peer-deps",
-          "drizzle-orm@0.45.4",
-        ]);
+        await symlink(dirname(pathOf(join(NPM_PACKAGES, "drizzle-orm"))), join(cwd, "node_modules"));
         path = join(cwd, name);
         await copyFile(join(EXAMPLES, name), path);
       }
