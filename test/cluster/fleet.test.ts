@@ -241,8 +241,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     for (const agent of other?.agents ?? []) agent.start();
     const isThere = ({ seen, state }: FleetReport): boolean => seen.fleet === version && state === "applied";
     // The other sites may take a minute to reconnect to the broker.
-    const awaited = parameter("AWAIT_ALL_SITES", 0) ? sites : sites.filter((site) => site === other);
-    await untilAll(awaited, "the next one is applied", isThere);
+    await untilAll(sites, "the next one is applied", isThere);
   });
 
   await t.test("status shows a lost box, and distinguishes a lost quorum from a lost uplink", async (t) => {

@@ -18,6 +18,7 @@ const compiled = join(".build", relative(".", process.argv[1]).replace(/\.ts$/, 
 runOrExit(
   "--import=./.build/test/run/without-tap-hooks.js",
   process.execPath,
+  "--no-addons",
   "--enable-source-maps",
   compiled,
 );

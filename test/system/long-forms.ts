@@ -4,7 +4,6 @@
  */
 export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>>>> = {
   "cluster/certificates": { LIFE_S: 60, LIVES: 10 },
-  "cluster/data/head-office": { OUTAGES: 1 },
   "cluster/data/mqtt-failover": { KILLS: 24 },
   "cluster/data/mqtt-protocol": { RUNS: 20_000 },
   "cluster/etcd/fuzz": {
@@ -25,7 +24,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
     PAGED_VALUES: 50,
     ELECTION_MS: 900,
   },
-  "cluster/fleet": { AWAIT_ALL_SITES: 1, KILLS: 20 },
+  "cluster/fleet": { KILLS: 20 },
   "cluster/hostile-clients": { ATTACK_MS: 20_000 },
   "cluster/hostile/clients": { MUTATIONS: 1_000 },
   "cluster/http-fuzz": { RUNS: 50_000 },

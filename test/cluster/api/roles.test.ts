@@ -11,15 +11,13 @@ import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { ClusterStream } from "../../../agent/services/cluster-stream.ts";
 import { FleetService } from "../../../agent/services/fleet/site/fleet-service.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { start, statusOf, talk } from "../../unit/api/api-fixture.ts";
 import { noDatabase } from "../../unit/api/no-database.ts";
 import { sampleObserver } from "../../unit/api/sample-observer.ts";
 import { sampleStatus } from "../../unit/api/sample-status.ts";
 import { NO_UPDATES } from "../../unit/fleet/sample-release.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
-
-const DEADLINE_MS = 30_000;
 
 /** Every route and method, grouped by who may use it. Add new routes here. */
 const ROUTES = {

@@ -3,7 +3,7 @@ import type { PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { reportTime } from "../../harness/time-goal.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   Cable,
   ChildNode,
@@ -124,7 +124,7 @@ t.test("a node that reached a broker under two names is down there once it has g
   );
   // A response proves that its earlier messages on the remaining link have arrived. Retry, because a response on the closing link is
   // lost.
-  await until("an answer", 10_000, () =>
+  await until("an answer", DEADLINE_MS, () =>
     a.request(nodeIdOf("b"), "echo", Buffer.alloc(0), { timeoutMs: 500 }).catch((error: unknown) => {
       if (isTrivetError(error, "request-timeout")) return null;
       throw error;

@@ -17,7 +17,6 @@ import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
-import { parameter } from "../../harness/parameter.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
@@ -309,9 +308,6 @@ t.test("a site and its head office", async (t) => {
       t.pass("refused");
     });
   });
-
-  // The remaining cases wait for minutes until the site reconnects, so only the long form runs them.
-  if (parameter("OUTAGES", 0) === 0) return;
 
   await t.test(
     "head office has every sale once, while site, broker, collector and database are killed in turn",

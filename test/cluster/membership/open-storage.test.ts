@@ -17,7 +17,7 @@ import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { identityOf, openTestBus, presenceOf } from "../../unit/bus/bus-fixture.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";
 
@@ -140,7 +140,7 @@ t.test("damaged databases stay where they are until a quorum of others holds the
   const before = await contentOf(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it logs why it waits", 20_000, async () => {
+  await until("it logs why it waits", DEADLINE_MS, async () => {
     return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
   });
   t.match(state.damage?.error, { code: "store-damaged" });
@@ -162,7 +162,7 @@ t.test("if the log later turns out to be damaged too, the node becomes a new mem
   await spoil(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it waits", 20_000, async () => (state.damage === null ? null : true));
+  await until("it waits", DEADLINE_MS, async () => (state.damage === null ? null : true));
   for (const name of await readdir(join(path, "raft"))) await writeFile(join(path, "raft", name), "short");
   state.hasQuorum = true;
   const { recovered } = await opening;
@@ -192,7 +192,7 @@ t.test(
       const before = await logOf(path);
       const { data, opening, state } = await reopen(t, path);
       const { memberId } = data;
-      await until("it logs why it waits", 20_000, async () => {
+      await until("it logs why it waits", DEADLINE_MS, async () => {
         return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
       });
       t.match(state.damage?.error, { code: "log-unproven", message: /unclean shutdown/ });
@@ -222,7 +222,7 @@ t.test("if the databases show that the log has lost its tail, the node becomes a
   const before = await logOf(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it logs why it waits", 20_000, async () => {
+  await until("it logs why it waits", DEADLINE_MS, async () => {
     return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
   });
   t.match(state.damage?.error, { code: "log-behind-store", message: /applied entry 2 .*last index: 1/ });

@@ -2,7 +2,7 @@ import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
@@ -44,7 +44,7 @@ t.test("a leader with a full disk reports it, even while its store is waiting fo
   await writeFile(faults, "writeSync ENOSPC");
   const { lastIndex } = leader.replica.raft;
   const taken = leader.sql.execute(insert, OPTIONS);
-  await until("the log has it", 20_000, async () => leader.replica.raft.lastIndex > lastIndex || null);
+  await until("the log has it", DEADLINE_MS, async () => leader.replica.raft.lastIndex > lastIndex || null);
   leader.replica.proposer.refuseWrites(() => new TrivetError("disk-full", "Nothing was done: no room."));
   const answers = [
     leader.sql.execute(insert, { ...OPTIONS, session }),

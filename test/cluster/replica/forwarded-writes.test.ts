@@ -6,13 +6,12 @@ import { POSITION } from "../../../agent/core/store/data/codecs.ts";
 import type { SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests writes that a follower forwards to the leader: each is applied once, and only before its deadline. */
 
-const DEADLINE_MS = 20_000;
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
 
 const insert = (id: number): readonly SqlStatement[] => [

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { ownBytes } from "../../../agent/platform/codec.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 t.test("ownBytes() copies only views into much larger buffers", (t) => {
@@ -25,7 +25,7 @@ t.test("a log entry does not retain the buffer that it was encoded or received i
   const { commitIndex } = replica.raft;
   for (const { replica: each } of trio.nodes) {
     // A write is acknowledged once two of three members have it. The third gets it slightly later.
-    await until("it has the writes", 10_000, async () =>
+    await until("it has the writes", DEADLINE_MS, async () =>
       each.raft.commitIndex >= commitIndex ? true : null,
     );
     const entries = each.raft.entries(1, commitIndex, 1024 * 1024);

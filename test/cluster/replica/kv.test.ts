@@ -10,7 +10,7 @@ import {
 } from "../../../agent/core/store/data/kv-messages.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 const TIMEOUT = { timeoutMs: 30_000 } as const;
@@ -76,7 +76,7 @@ t.test("the leader's background work on the key space", async (t) => {
   const grant = (id: number, ttl: number) =>
     kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ id, ttl }), TIMEOUT);
   const leasesOnceGone = (gone: number) =>
-    until(`lease ${gone} ends`, 60_000, async () => {
+    until(`lease ${gone} ends`, DEADLINE_MS, async () => {
       const ids = (await store.readState({ kind: "kv-leases", id: 0 }, TIMEOUT)).leases.map(({ id }) => id);
       return ids.includes(gone) ? null : ids;
     });
@@ -105,7 +105,10 @@ t.test("the leader's background work on the key space", async (t) => {
   const { revision } = await kv.write("put", put("large"), TIMEOUT);
   await kv.write("compact", COMPACTION_REQUEST.encode({ revision }), TIMEOUT);
   const isSwept = async () => (store.kv.compactedRevision === revision && !store.kv.hasGarbage) || null;
-  t.ok(await until("all is swept", 60_000, isSwept), "a compaction finishes without further client writes");
+  t.ok(
+    await until("all is swept", DEADLINE_MS, isSwept),
+    "a compaction finishes without further client writes",
+  );
   const { signal } = new AbortController();
   const late = await kv.changes({ range: ALL, revision: revision - 1, waitMs: 0, signal });
   t.equal(late.compactedRevision, revision);
@@ -138,5 +141,5 @@ t.test("leases expire although the leader refuses some of its renewals each time
     logger,
   });
   await grant(4, 1);
-  t.ok(await until("all have ended", 60_000, async () => store.kv.leaseEndMs === null || null));
+  t.ok(await until("all have ended", DEADLINE_MS, async () => store.kv.leaseEndMs === null || null));
 });

@@ -22,13 +22,12 @@ import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { MemoryNetwork } from "../../unit/replica/memory-network.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import "../../unit/store/keep-sqlite.ts";
 
 const TIMING = { heartbeatMs: 50, electionMs: 300, electionMaxMs: 3_000 };
-const DEADLINE_MS = 20_000;
 const WRITES_AT_ONCE = 8;
 const ROW_BYTES = 2_000;
 const logger = { log: () => undefined };

@@ -15,13 +15,12 @@ import type { SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests a spare without a replica, together with three nodes that have one. */
 
-const DEADLINE_MS = 20_000;
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
 const READ = { level: "linearizable", timeoutMs: DEADLINE_MS } as const;
 const sqlOf = (sql: string, ...parameters: readonly number[]): readonly SqlStatement[] => [

@@ -6,13 +6,13 @@ import { SqlScript } from "../../../agent/cli/sql/sql-script.ts";
 import { splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { decodeScript, splitScript } from "../../../agent/core/replica/split-script.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests statement lists whose order and PRAGMAs matter: migrations and dumps, as tools generate them. Any node accepts them. */
 
-const DEADLINE_MS = 20_000;
 const trio = await ServiceTrio.start(t);
 
 function send(

@@ -3,10 +3,9 @@ import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 
-const DEADLINE_MS = 30_000;
 const logger = { log: () => undefined };
 
 t.test("AccessTokens knows the valid tokens on every node", async (t) => {

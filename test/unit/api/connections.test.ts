@@ -7,7 +7,7 @@ import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import type { CommandResult, Query } from "../../../agent/core/store/data/types.ts";
 import { parseStatements } from "../../../agent/core/store/sql/parse-statements.ts";
 import { type Clock, systemClock, type Timer } from "../../../agent/platform/clock.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { noObjects } from "./no-objects.ts";
 
@@ -53,7 +53,7 @@ class HeldSql implements SqlService {
   }
 
   hasBeenAsked(count: number): Promise<true> {
-    return until(`${count} statements`, 10_000, async () => (this.asked.length >= count ? true : null));
+    return until(`${count} statements`, DEADLINE_MS, async () => (this.asked.length >= count ? true : null));
   }
 }
 
@@ -131,12 +131,14 @@ t.test("queued responses are released when their client disconnects", async (t) 
       socket.destroy();
       sql.letGo();
     }
-    await until(`reads are accepted again after ${name}`, 5_000, async () => {
+    await until(`reads are accepted again after ${name}`, DEADLINE_MS, async () => {
       const { status } = await post(`${url}/db/query`, '["SELECT 1"]');
       return status === 200 ? true : null;
     });
-    await until(`no watch is left after ${name}`, 5_000, async () => (objects.waiting === 0 ? true : null));
-    await until(`no timer is left after ${name}`, 5_000, async () =>
+    await until(`no watch is left after ${name}`, DEADLINE_MS, async () =>
+      objects.waiting === 0 ? true : null,
+    );
+    await until(`no timer is left after ${name}`, DEADLINE_MS, async () =>
       clock.running.size === 0 ? true : null,
     );
   }
@@ -159,7 +161,7 @@ t.test("a client that disconnects before its response is ready leaves no timer b
   socket.destroy();
   t.equal((await fetch(`${url}/livez`)).status, 200);
   sql.letGo();
-  await until("no timer is left", 5_000, async () => (clock.running.size === 0 ? true : null));
+  await until("no timer is left", DEADLINE_MS, async () => (clock.running.size === 0 ? true : null));
 });
 
 t.test("the requests of a connection are handled one at a time [RFC 9112 9.3.2]", async (t) => {
@@ -270,7 +272,7 @@ t.test("a CONNECT after a watch ends both", async (t) => {
   const objects = new StillObjects();
   const { port } = await start(t, { objects });
   await talk(port, `${WATCH}CONNECT a:1 HTTP/1.1\r\n${HOST}\r\n\r\n`);
-  await until("the watch has ended", 5_000, async () => (objects.waiting === 0 ? true : null));
+  await until("the watch has ended", DEADLINE_MS, async () => (objects.waiting === 0 ? true : null));
 });
 
 t.test("close() does not start pipelined requests", async (t) => {

@@ -3,7 +3,7 @@ import { connect } from "node:net";
 import t from "tap";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { DurationHistogram, MetricsText } from "../../../agent/platform/metrics-text.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { post, start } from "./api-fixture.ts";
 import { type MetricFamily, parseMetrics } from "./parse-metrics.ts";
 import { sampleObserver } from "./sample-observer.ts";
@@ -87,11 +87,11 @@ t.test("/metrics counts requests by route and status, and measures SQL duration"
   const socket = connect(port, "127.0.0.1");
   await once(socket, "connect");
   socket.write("POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n[");
-  await until("its request", 5_000, async () =>
+  await until("its request", DEADLINE_MS, async () =>
     (await readMetrics(url)).get("trivet_http_requests_running")?.samples.get("") === 1 ? true : null,
   );
   socket.destroy();
-  const requests = await until("all of them", 5_000, async () => {
+  const requests = await until("all of them", DEADLINE_MS, async () => {
     const { samples } = (await readMetrics(url)).get("trivet_http_requests_total") ?? {};
     return samples?.has('route="/db/execute",status="499"') ? samples : null;
   });

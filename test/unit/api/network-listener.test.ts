@@ -5,11 +5,9 @@ import { connect } from "node:tls";
 import t from "tap";
 import { sendRequest } from "../../../agent/cli/api-client.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { start } from "./api-fixture.ts";
 import { newCertificate } from "./new-certificate.ts";
-
-const DEADLINE_MS = 10_000;
 
 t.test("the API on the network", async (t) => {
   const [first, second] = [newCertificate(), newCertificate()];

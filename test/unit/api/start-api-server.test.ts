@@ -7,7 +7,7 @@ import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
 
@@ -254,7 +254,7 @@ t.test("the API limits unread responses, and keeps accepting writes", async (t) 
   t.equal(writers.at(-1), 422, "until the budget is used up, which is reported");
 
   for (const { socket } of clients) socket.destroy();
-  await until("the budget is free again", 10_000, async () => {
+  await until("the budget is free again", DEADLINE_MS, async () => {
     const { status } = await post(`${url}/db/query`, '["SELECT 1"]');
     return status === 200 ? true : null;
   });
@@ -286,7 +286,7 @@ t.test("the API disconnects a client that reads a response too slowly, however s
   // Keep reading, so that the connections are never idle.
   for (const socket of slow) t.equal(socket.read(1)?.length, 1);
   for (const cut of cuts) cut();
-  await until("the budget is free again", 10_000, async () => {
+  await until("the budget is free again", DEADLINE_MS, async () => {
     const answer = await fetch(`${url}/db/query?q=SELECT+1`);
     return answer.status === 200 ? (await answer.text()).length : null;
   }).then((length) => t.ok(length > 192 * 128 * 1024, "a client that reads gets the whole response"));

@@ -10,6 +10,7 @@ import t, { type Test } from "tap";
 import { sendRequest } from "../../../agent/cli/api-client.ts";
 import { listenOnPath } from "../../../agent/platform/listen.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { start } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
 
@@ -26,7 +27,7 @@ async function ask(
   body?: string,
 ): Promise<{ readonly status: number; readonly text: string }> {
   const method = body === undefined ? "GET" : "POST";
-  const request = { method, path, headers: {}, body: body ?? "", signal: AbortSignal.timeout(10_000) };
+  const request = { method, path, headers: {}, body: body ?? "", signal: AbortSignal.timeout(DEADLINE_MS) };
   const api = { url: `unix:${socketPath}`, token: null, authorities: null };
   const incoming = await sendRequest(api, request);
   return { status: incoming.statusCode ?? 0, text: await text(incoming) };

@@ -7,7 +7,7 @@ import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   CLUSTER,
   cipherOf,
@@ -31,7 +31,7 @@ const ask = (from: Bus, to: string) =>
 
 /** Resolves once each bus responds to the other. */
 function hearEachOther(a: Bus, b: Bus): Promise<true> {
-  return until("each answers the other", 20_000, async () =>
+  return until("each answers the other", DEADLINE_MS, async () =>
     (await ask(a, B)) === "b" && (await ask(b, A)) === "a" ? true : null,
   );
 }

@@ -81,9 +81,9 @@ t.test("a flood of forged presence is not verified message by message", async (t
   for (let nth = 1; nth < FLOOD; nth++) client.publish(topic, forged);
   await client.publishAsync(topic, forged, { qos: 1 });
   await eventually("a forgery is rejected", () => b.counters().droppedPresence > known);
-  const read = b.counters().droppedPresence - known;
-  t.ok(read < FLOOD / 2, `${read} of ${FLOOD} were read`);
   const changed = nextPeerEvent(b, ({ peer }) => peer.presence?.name === "renamed");
   a.announce(presenceOf("renamed", null));
   t.ok(await changed, "and the node is heard");
+  const read = b.counters().droppedPresence - known;
+  t.ok(read < FLOOD / 2, `${read} of ${FLOOD} were read`);
 });

@@ -10,10 +10,9 @@ import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import type { TestBus } from "../bus/bus-fixture.ts";
 import { identityOf, nodeIdOf, openTestBus } from "../bus/bus-fixture.ts";
-
-const DEADLINE_MS = 20_000;
 
 /** A newcomer on a real bus. */
 class Newcomer {

@@ -14,7 +14,7 @@ import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { sampleScore } from "../api/sample-score.ts";
 import { openTestBus } from "../bus/bus-fixture.ts";
 
@@ -68,7 +68,7 @@ for (const { expect, state, listenersMin } of [
     });
     const started = membership.start();
     if (expect === 1) await started;
-    else await until("it looks for others", 10_000, async () => (listeners.size === 4 ? true : null));
+    else await until("it looks for others", DEADLINE_MS, async () => (listeners.size === 4 ? true : null));
     t.ok(listeners.size >= listenersMin, `${listeners.size} listeners`);
     t.ok(clock.timers > 1);
     void scope.close();

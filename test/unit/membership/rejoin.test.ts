@@ -22,7 +22,7 @@ import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { identityOf, nodeIdOf as idOf, openTestBus } from "../bus/bus-fixture.ts";
 
 const [A, B, C] = [idOf("a"), idOf("b"), idOf("c")] as const;
@@ -153,7 +153,7 @@ t.test("a damaged node waits until the leader confirms, then becomes a learner",
 
   t.match(await join(b), { kind: "refused", reason: /on behalf of another node/ });
   announce(leader, A, "two");
-  await until("the leader announces the other cluster", 10_000, async () =>
+  await until("the leader announces the other cluster", DEADLINE_MS, async () =>
     node.peers().get(A)?.presence?.clusterId === "two" ? true : null,
   );
   t.match(await join(c2, "two"), { kind: "refused", reason: /different cluster/ });

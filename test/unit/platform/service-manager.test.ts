@@ -2,7 +2,7 @@ import { open, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { findServiceManager } from "../../../agent/platform/service-manager.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const logger = { log: () => undefined };
 const { pid } = process;
@@ -22,7 +22,7 @@ t.test("findServiceManager() writes to the file that systemd has opened for the 
   manager?.notify({ READY: 1 });
   manager?.notify({ STATUS: "leader", WATCHDOG: 1 });
   manager?.notify({ STATUS: "two\nlines" });
-  const heard = await until("all notifications", 5_000, async () => {
+  const heard = await until("all notifications", DEADLINE_MS, async () => {
     const text = await readFile(path, "utf8");
     return text.includes("lines") ? text : null;
   });

@@ -5,7 +5,7 @@ import { MemberChanges } from "../../../agent/core/replica/member/member-changes
 import { Waiters } from "../../../agent/platform/async/waiters.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const TARGET = { voters: ["a", "b", "c"], learners: [] };
 /** The log position of the change. */
@@ -60,7 +60,7 @@ t.test(
   async (t) => {
     const scene = new Scene();
     scene.hasQuorum = false;
-    await until("it asks", 5_000, async () => (scene.clock.timers > 0 ? true : null));
+    await until("it asks", DEADLINE_MS, async () => (scene.clock.timers > 0 ? true : null));
     scene.clock.advance(1_000);
     await t.rejects(scene.done, { code: "no-quorum", message: /Nothing was changed/ });
     t.notOk(scene.hasProposed);

@@ -15,7 +15,7 @@ import { unwrapKey, wrapKey } from "../../../agent/core/security/keys/wrapped-ke
 import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 
 const CLUSTER_ID = "c".repeat(32);
@@ -339,5 +339,7 @@ t.test("followKeyRecord accepts a record that existed before the node knew its c
     scope: scopeFor(t),
     logger: { log: () => undefined },
   });
-  await until("the record is followed", 10_000, async () => (node.keys.origin === "record" ? true : null));
+  await until("the record is followed", DEADLINE_MS, async () =>
+    node.keys.origin === "record" ? true : null,
+  );
 });

@@ -13,7 +13,7 @@ import type { NodeCertificate } from "../../../agent/core/tls/node-certificate.t
 import { signCertificate } from "../../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { reportTime } from "../../harness/time-goal.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import {
   CLUSTER,
   eventually,
@@ -72,7 +72,9 @@ function connectTo(url: string, options: ConnectionOptions): TLSSocket {
 t.test("nodes with certificates of one cluster", async (t) => {
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const a = await openBus("a", one);
-  const b = await openBus("b", { ...two, seeds: [urlOf(a)], listen: { host: "0.0.0.0", port: 0 } });
+  // A silent connection outlasts the test, unless the bus closes it.
+  const limits = { brokerConnectTimeoutMs: 10 * DEADLINE_MS };
+  const b = await openBus("b", { ...two, limits, seeds: [urlOf(a)], listen: { host: "0.0.0.0", port: 0 } });
   t.teardown(() => Promise.all([a.close(), b.close()]));
 
   await t.test("connect over TLS", async (t) => {
@@ -120,12 +122,9 @@ t.test("nodes with certificates of one cluster", async (t) => {
     const { hostname, port } = new URL(urlOf(b));
     const silent = connectPlain(Number(port), hostname);
     await once(silent, "connect");
-    const closed = once(silent, "close");
+    const closed = once(silent, "close", { signal: AbortSignal.timeout(DEADLINE_MS) });
     silent.on("error", () => undefined);
-    const sinceMs = performance.now();
-    await b.close();
-    await closed;
-    reportTime(t, 2_000, performance.now() - sinceMs, "the bus is closed");
+    await t.resolves(Promise.all([b.close(), closed]));
   });
 });
 
@@ -194,7 +193,7 @@ t.test("a site broker that claims to be a node's own does not displace any link"
 
 t.test("a node knows its own broker by another name, without TLS too", async (t) => {
   const { certificate: _, ...node } = nodeWithCertificate(KEY);
-  const a = await openBus("a", { ...node, listen: { host: "0.0.0.0", port: 0 } });
+  const a = await openBus("a", { ...node, hasTls: false, listen: { host: "0.0.0.0", port: 0 } });
   t.teardown(() => a.close());
   a.setFoundSeeds([urlOf(a).replace("0.0.0.0", "127.0.0.1")]);
   await eventually("recognised", () => a.links()[0]?.reason === "this is the node's own broker");
@@ -237,7 +236,7 @@ t.test("a broker disconnects silent clients in time", async (t) => {
   const bus = await openBus("a", { ...nodeWithCertificate(KEY), limits: { brokerConnectTimeoutMs: 50 } });
   t.teardown(() => bus.close());
   const { hostname, port } = new URL(urlOf(bus));
-  await once(connectPlain(Number(port), hostname), "close", { signal: AbortSignal.timeout(10_000) });
+  await once(connectPlain(Number(port), hostname), "close", { signal: AbortSignal.timeout(DEADLINE_MS) });
 });
 
 t.test("nodes with different cluster keys report which nodes they cannot hear", async (t) => {
