@@ -5,8 +5,9 @@ import {
   WRITE_WAIT_MS_MAX,
 } from "../../../agent/core/store/data/limits.ts";
 import { BlockingAllowance } from "../../../agent/core/store/worker/call-timeouts.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import { entry, LONG_TIMEOUT_MS, StoreNode, statement } from "../../unit/store/store-node.ts";
+import { entry, StoreNode, statement } from "../../unit/store/store-node.ts";
 
 t.test(
   "queries may block writes for one second at a time, and for a limited share of the time",
@@ -29,7 +30,7 @@ t.test("a series of endless queries blocks writes for less time with each query"
   t.teardown(() => node.remove());
   const { store } = node;
   const ask = (sql: string): Promise<unknown> =>
-    runQuery(store, [statement(sql)], { timeoutMs: LONG_TIMEOUT_MS });
+    runQuery(store, [statement(sql)], { timeoutMs: DEADLINE_MS });
   await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
   let index = 2;
   let isOver = false;
@@ -68,7 +69,7 @@ t.test(
       "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 50000) SELECT max(x) FROM c";
     const queries = Array.from({ length: 100 }, (_, nth) =>
       runQuery(store, [statement(`SELECT ${nth}, count(*), (${slow}) FROM t`)], {
-        timeoutMs: LONG_TIMEOUT_MS,
+        timeoutMs: DEADLINE_MS,
       }),
     );
     await store.apply([entry(2, ["INSERT INTO t VALUES (1)"])]);

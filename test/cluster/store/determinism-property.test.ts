@@ -2,10 +2,10 @@ import t from "tap";
 import type { CommandResult, ResultDigest } from "../../../agent/core/store/data/types.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { parameter } from "../../harness/parameter.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import {
   configurationEntry,
   entry,
-  LONG_TIMEOUT_MS,
   objectsEntry,
   StoreNode,
   sessionEntry,
@@ -127,6 +127,6 @@ t.test("apply() gives the same results for any commands, regardless of batches a
 });
 
 async function objectsOf({ store }: StoreNode): Promise<unknown> {
-  const options = { limit: 100, bytesMax: Number.MAX_SAFE_INTEGER, timeoutMs: LONG_TIMEOUT_MS };
+  const options = { limit: 100, bytesMax: Number.MAX_SAFE_INTEGER, timeoutMs: DEADLINE_MS };
   return [await listObjects(store, { kind: "kind", ...options }), await objectHistory(store, 0, options)];
 }

@@ -3,11 +3,11 @@ import { join } from "node:path";
 import t from "tap";
 import type { SqlCommand, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import type { DryRunResult } from "../../../agent/core/store/store.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import {
   ENDLESS,
   ENDLESS_WRITE,
   entry,
-  LONG_TIMEOUT_MS,
   StoreNode,
   sessionEntry,
   sqlCommand,
@@ -227,7 +227,7 @@ t.test("dryRun() of a batch", async (t) => {
 
   t.test("skips a command that its session has answered", async (t) => {
     const hasResponse = (sequence: number) =>
-      node.store.hasResponse({ id, sequence }, 0, { timeoutMs: LONG_TIMEOUT_MS });
+      node.store.hasResponse({ id, sequence }, 0, { timeoutMs: DEADLINE_MS });
     await node.applyNext((index) => entry(index, ["INSERT INTO t VALUES (1)"], false, { id, sequence: 1 }));
     t.strictSame([await hasResponse(1), await hasResponse(2)], [true, false]);
     t.strictSame(await node.dryRunBatch([command(ENDLESS_WRITE, 1)]), { passed: 1, error: null });

@@ -23,6 +23,7 @@ import {
 import { QUERY_MEMORY_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { StateResponse } from "../../../agent/core/store/data/types.ts";
 import { parameter } from "../../harness/parameter.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { describeOperation } from "../../linearizability/key-space.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
 import {
@@ -36,10 +37,10 @@ import {
 } from "../../unit/store/kv-model.ts";
 import { askKv, kvViewOf } from "../../unit/store/kv-model-answers.ts";
 import { drawKeyRange, KvRequests, NO_OPERATION } from "../../unit/store/kv-requests.ts";
-import { commandEntry, LONG_TIMEOUT_MS, StoreNode, timeOf } from "../../unit/store/store-node.ts";
+import { commandEntry, StoreNode, timeOf } from "../../unit/store/store-node.ts";
 import { killWorker } from "./incidents.ts";
 
-const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 const textOf = (found: Uint8Array): string => Buffer.from(found).toString("latin1");
 const ALL = { key: bytesOf("\0"), rangeEnd: bytesOf("\0") };
 

@@ -6,9 +6,9 @@ import {
   type ObjectRange,
 } from "../../../agent/core/store/data/objects.ts";
 import type { Store } from "../../../agent/core/store/store.ts";
-import { LONG_TIMEOUT_MS } from "../../unit/store/store-node.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
-const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 
 export function getObject(store: Store, key: ObjectKey) {
   return store.readState({ kind: "get-object", key }, LONG_TIMEOUT);

@@ -10,15 +10,9 @@ import { CLOSE_TIMEOUT_MS, QUERIES_MAX, WORKER_RESTARTS_MAX } from "../../../age
 import { sumsName } from "../../../agent/core/store/data/snapshot.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import {
-  ENDLESS,
-  ENDLESS_WRITE,
-  entry,
-  LONG_TIMEOUT_MS,
-  StoreNode,
-  statement,
-} from "../../unit/store/store-node.ts";
+import { ENDLESS, ENDLESS_WRITE, entry, StoreNode, statement } from "../../unit/store/store-node.ts";
 import { addsRow, crashEntry } from "./crash-log.ts";
 import { listObjects } from "./read-objects.ts";
 
@@ -80,14 +74,14 @@ t.test("query deadlines", async (t) => {
   t.test("query() rejects with store-busy when too many wait", async (t) => {
     const statements = [statement("SELECT 1")];
     const waiting = Array.from({ length: QUERIES_MAX }, () =>
-      runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }),
+      runQuery(node.store, statements, { timeoutMs: DEADLINE_MS }),
     );
-    await t.rejects(runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }), {
+    await t.rejects(runQuery(node.store, statements, { timeoutMs: DEADLINE_MS }), {
       code: "store-busy",
       message: /queries \(limit: 1024/,
     });
     t.equal((await Promise.all(waiting)).length, QUERIES_MAX);
-    t.match(await runQuery(node.store, statements, { timeoutMs: LONG_TIMEOUT_MS }), [{ values: [[1]] }]);
+    t.match(await runQuery(node.store, statements, { timeoutMs: DEADLINE_MS }), [{ values: [[1]] }]);
   });
 
   t.test("query() cancelled ten times in a row loses nothing", async (t) => {
@@ -181,7 +175,7 @@ t.test("a failing disk", async (t) => {
           entry(store.applied.index + 1 + nth, ["INSERT INTO t VALUES (2)"]),
         );
         await store.apply(again);
-        t.match(await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: LONG_TIMEOUT_MS }), [
+        t.match(await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: DEADLINE_MS }), [
           { values: [[1], [2]] },
         ]);
         await store.close();
@@ -361,8 +355,8 @@ t.test("after a kill at any point, every entry is applied exactly once", async (
   await store.apply(missing);
   const last = store.applied.index;
   const rows = "SELECT * FROM log ORDER BY rowid";
-  const objects = { kind: "crash", limit: 10, timeoutMs: LONG_TIMEOUT_MS };
-  const after = await runQuery(store, [statement(rows)], { timeoutMs: LONG_TIMEOUT_MS });
+  const objects = { kind: "crash", limit: 10, timeoutMs: DEADLINE_MS };
+  const after = await runQuery(store, [statement(rows)], { timeoutMs: DEADLINE_MS });
   const { digest, configuration } = store;
   const objectsAfter = await listObjects(store, objects);
   await store.close();

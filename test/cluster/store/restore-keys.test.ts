@@ -14,16 +14,11 @@ import { loadSqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts"
 import type { BackupPart } from "../../../agent/core/store/store.ts";
 import { cleanUpLoad, prepareLoad, readParts } from "../../../agent/core/store/worker/prepare-load.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { transfer } from "../../unit/store/copy-snapshot.ts";
-import {
-  commandEntry,
-  LONG_TIMEOUT_MS,
-  StoreNode,
-  sessionEntry,
-  timeOf,
-} from "../../unit/store/store-node.ts";
+import { commandEntry, StoreNode, sessionEntry, timeOf } from "../../unit/store/store-node.ts";
 
-const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 const STEP = 1_000_000_000;
 const LEASE = 2n ** 62n + 1n;

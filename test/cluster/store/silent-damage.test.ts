@@ -9,11 +9,10 @@ import type { Store } from "../../../agent/core/store/store.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { transfer } from "../../unit/store/copy-snapshot.ts";
 import { entry, StoreNode } from "../../unit/store/store-node.ts";
 
-const LONG_TIMEOUT_MS = 20_000;
 const WRONG_PAGE = /app\.db: checksum mismatch on page \d+/;
 const ROWS = 100;
 const ENTRIES = [
@@ -88,7 +87,7 @@ t.test("a flipped bit is found in the background after a start", async (t) => {
   const directory = await makeFiles(t);
   await flipInRow(directory);
   const { store } = await openFiles(t, directory, { clock: eager });
-  t.match(await until("it is found", LONG_TIMEOUT_MS, damageOf(store)), WRONG_PAGE);
+  t.match(await until("it is found", DEADLINE_MS, damageOf(store)), WRONG_PAGE);
 });
 
 t.test("a snapshot with a flipped bit is never served", async (t) => {
@@ -123,10 +122,10 @@ t.test("a page is verified before it is overwritten", async (t) => {
   const { store } = await openFiles(t, directory);
   await store.apply([entry(3, ["UPDATE t SET b = b || '!' WHERE a BETWEEN 40 AND 45"])]);
   await store.checkpoint();
-  t.match(await until("it is found", LONG_TIMEOUT_MS, damageOf(store)), WRONG_PAGE);
+  t.match(await until("it is found", DEADLINE_MS, damageOf(store)), WRONG_PAGE);
   await store.close();
   const again = await openFiles(t, directory, { clock: eager });
-  const found = await until("it is found again", LONG_TIMEOUT_MS, damageOf(again.store));
+  const found = await until("it is found again", DEADLINE_MS, damageOf(again.store));
   t.match(found, WRONG_PAGE, "although every page that was read has been rewritten");
 });
 
@@ -142,7 +141,7 @@ t.test("a bit that flips in the write-ahead log is found before it gets into the
   await flipAt(wal, (await readFile(wal)).indexOf("row 42 0000") + 9);
   await snapshot.close();
   await store.checkpoint();
-  const found = await until("it is found", LONG_TIMEOUT_MS, damageOf(store));
+  const found = await until("it is found", DEADLINE_MS, damageOf(store));
   t.match(found, /write-ahead log is corrupt after frame \d+ of \d+/);
 });
 
@@ -159,14 +158,14 @@ t.test("a snapshot from another node comes with its page checksums", async (t) =
   await flipInRow(target);
   const again = await openFiles(t, target, { clock: eager });
   t.notOk(again.lines.some((line) => line.includes("being rebuilt")));
-  t.match(await until("it is found", LONG_TIMEOUT_MS, damageOf(again.store)), WRONG_PAGE);
+  t.match(await until("it is found", DEADLINE_MS, damageOf(again.store)), WRONG_PAGE);
 });
 
 t.test("databases with a flipped bit keep working, and leave the decision to the caller", async (t) => {
   const directory = await makeFiles(t);
   await flipInRow(directory);
   const { store, lines, failures } = await openFiles(t, directory, { clock: eager });
-  await until("it is found", LONG_TIMEOUT_MS, damageOf(store));
+  await until("it is found", DEADLINE_MS, damageOf(store));
   t.ok(lines.some((line) => line.startsWith("error") && WRONG_PAGE.test(line)));
   await store.apply([entry(3, ["UPDATE t SET b = b || '!'"])]);
   t.match(await store.checkpoint(), { index: 3 });
@@ -188,7 +187,7 @@ t.test("databases whose damage is accepted are served as snapshots unchanged", a
   await transfer(from.store, to.store);
   t.strictSame(to.store.applied, from.store.applied);
   const pages = (await stat(join(directory, "app.db"))).size / 4096;
-  await until("all pages have a checksum again", LONG_TIMEOUT_MS, async () => {
+  await until("all pages have a checksum again", DEADLINE_MS, async () => {
     const sums = new PageSums(join(directory, "app.db-sums")).table.sums;
     return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
   });
@@ -202,7 +201,7 @@ t.test("damage is forgotten once the databases are replaced", async (t) => {
   const from = await openFiles(t, source);
   await from.store.apply([entry(3, ["UPDATE t SET b = b || '!'"])]);
   const to = await openFiles(t, target, { clock: eager });
-  t.match(await until("it is found", LONG_TIMEOUT_MS, damageOf(to.store)), WRONG_PAGE);
+  t.match(await until("it is found", DEADLINE_MS, damageOf(to.store)), WRONG_PAGE);
   await transfer(from.store, to.store);
   t.equal(to.store.toleratedDamage, null);
   await (await to.store.openSnapshot()).close();
@@ -218,11 +217,11 @@ for (const [what, spoil] of [
     await spoil(join(directory, "app.db-sums"));
     const { store, lines, failures } = await openFiles(t, directory, { clock: eager });
     const pages = (await stat(join(directory, "app.db"))).size / 4096;
-    await until("all pages have one", LONG_TIMEOUT_MS, async () => {
+    await until("all pages have one", DEADLINE_MS, async () => {
       const sums = new PageSums(join(directory, "app.db-sums")).table.sums;
       return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
     });
-    await until("it is logged", LONG_TIMEOUT_MS, oneOf(lines));
+    await until("it is logged", DEADLINE_MS, oneOf(lines));
     t.match(lines, [
       new RegExp(
         `info .*app.db: the checksum file is ${what.replace("foreign", "incompatible")}, so .* being rebuilt`,
@@ -232,7 +231,7 @@ for (const [what, spoil] of [
     await store.close();
     await flipInRow(directory);
     const again = await openFiles(t, directory, { clock: eager });
-    const found = await until("a flipped bit is found from then on", LONG_TIMEOUT_MS, damageOf(again.store));
+    const found = await until("a flipped bit is found from then on", DEADLINE_MS, damageOf(again.store));
     t.match(found, WRONG_PAGE);
   });
 
@@ -240,7 +239,7 @@ t.test("if the page checksums are damaged, the replica counts as damaged", async
   const directory = await makeFiles(t);
   await flipAt(join(directory, "app.db-sums"), 30);
   const { store } = await openFiles(t, directory, { clock: eager });
-  t.match(await until("it is found", LONG_TIMEOUT_MS, damageOf(store)), /the page checksums cannot be read/);
+  t.match(await until("it is found", DEADLINE_MS, damageOf(store)), /the page checksums cannot be read/);
 });
 
 /** The file as another version might have written it. */

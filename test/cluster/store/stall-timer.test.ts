@@ -7,9 +7,9 @@ import { t } from "tap";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { until } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import { ENDLESS, entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "../../unit/store/store-node.ts";
+import { ENDLESS, entry, logOf, StoreNode, statement } from "../../unit/store/store-node.ts";
 
 const faultyWorker = new URL("../../unit/store/faulty-worker.js", import.meta.url);
 
@@ -47,17 +47,17 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   const hanging = Promise.all([store.apply([entry(3, ["INSERT INTO t VALUES (2)"])]), store.checkpoint()]);
   const query = (): Promise<unknown> => runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: 50 });
   const isSilentFor = (ms: number): Promise<true> =>
-    until(`silent for ${ms} ms`, LONG_TIMEOUT_MS, async () => (store.silentMs > ms ? true : null));
+    until(`silent for ${ms} ms`, DEADLINE_MS, async () => (store.silentMs > ms ? true : null));
   await isSilentFor(100);
   await t.rejects(query());
   const silentMs = store.silentMs;
   t.ok(silentMs > 100, "a caller that gives up does not count as a response");
-  await until("it counts as hung", LONG_TIMEOUT_MS, async () => (store.hungMs > 300 ? true : null));
+  await until("it counts as hung", DEADLINE_MS, async () => (store.hungMs > 300 ? true : null));
   await rm(faults);
   await writeFile(pipe, "");
   await hanging;
-  await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: LONG_TIMEOUT_MS });
-  await until("everything is answered", LONG_TIMEOUT_MS, async () => (store.silentMs === 0 ? true : null));
+  await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: DEADLINE_MS });
+  await until("everything is answered", DEADLINE_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
 t.test("opening a store has no timeout", async (t) => {
@@ -88,7 +88,7 @@ t.test("a store does not count as silent during a slow query", async (t) => {
   const endless = t.rejects(runQuery(store, [ENDLESS], { timeoutMs: 2_000 }), {
     code: "query-timeout",
   });
-  const watched = until("the end of the query", LONG_TIMEOUT_MS, async () => {
+  const watched = until("the end of the query", DEADLINE_MS, async () => {
     if (isOver) return true;
     silentMsMax = Math.max(silentMsMax, store.silentMs);
     return null;
@@ -99,7 +99,7 @@ t.test("a store does not count as silent during a slow query", async (t) => {
   t.ok(silentMsMax < 1_000, `${silentMsMax} ms`);
   const atEndMs = store.silentMs;
   t.ok(atEndMs < 1_000, `the query's duration does not count against the next thread: ${atEndMs} ms`);
-  await until("the next thread", LONG_TIMEOUT_MS, async () => (store.silentMs === 0 ? true : null));
+  await until("the next thread", DEADLINE_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
 t.test(
@@ -111,7 +111,7 @@ t.test(
     const { store } = node;
     // Closing the store ends it.
     store.apply([entry(1, [ENDLESS.sql])]).catch(() => undefined);
-    await until("it has worked for long", LONG_TIMEOUT_MS, async () =>
+    await until("it has worked for long", DEADLINE_MS, async () =>
       store.hungMs === 0 && store.silentMs > 1_500 ? true : null,
     );
     t.pass();

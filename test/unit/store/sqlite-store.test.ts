@@ -10,8 +10,9 @@ import {
 } from "../../../agent/core/store/data/limits.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "./query.ts";
-import { entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
+import { entry, logOf, StoreNode, statement } from "./store-node.ts";
 
 t.test("values", async (t) => {
   const node = await StoreNode.create();
@@ -260,7 +261,7 @@ t.test("queries", async (t) => {
     const results = await runQuery(
       node.store,
       sql.map((each) => statement(each)),
-      { timeoutMs: LONG_TIMEOUT_MS },
+      { timeoutMs: DEADLINE_MS },
     );
     t.match(results, [
       { values: [[1]] },

@@ -19,11 +19,9 @@ import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../../a
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "./query.ts";
 import "./keep-sqlite.ts";
-
-/** A timeout that is long enough for a loaded machine. No test waits for it to expire. */
-export const LONG_TIMEOUT_MS = 20_000;
 
 /** A query that does not end by itself. */
 export const ENDLESS = statement(
@@ -168,7 +166,7 @@ export class StoreNode {
   }
 
   dryRunBatch(commands: readonly SqlCommand[], options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
-    const { timeoutMs = LONG_TIMEOUT_MS, blockedMs = () => 0, ...limit } = options;
+    const { timeoutMs = DEADLINE_MS, blockedMs = () => 0, ...limit } = options;
     return this.store.dryRun(commands, { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
   }
 
@@ -185,7 +183,7 @@ export class StoreNode {
   }
 
   async queryOne(sql: string, parameters: SqlStatement["parameters"] = []): Promise<StatementResult> {
-    return only(await runQuery(this.store, [statement(sql, parameters)], { timeoutMs: LONG_TIMEOUT_MS }));
+    return only(await runQuery(this.store, [statement(sql, parameters)], { timeoutMs: DEADLINE_MS }));
   }
 
   /** Returns the rows of one SELECT, or throws its error. */

@@ -2,7 +2,8 @@ import type { Test } from "tap";
 import { ALL_KEYS } from "../../../agent/core/store/data/kv.ts";
 import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import type { StoreEntry, StreamRequest } from "../../../agent/core/store/data/types.ts";
-import { commandEntry, LONG_TIMEOUT_MS, StoreNode, timeOf } from "./store-node.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
+import { commandEntry, StoreNode, timeOf } from "./store-node.ts";
 
 export interface Message {
   readonly id: number;
@@ -35,7 +36,7 @@ export async function capturing(
 export async function messagesOf({ store }: StoreNode, after = 0): Promise<readonly Message[]> {
   const limits = { limit: Number.POSITIVE_INFINITY, bytesMax: Number.POSITIVE_INFINITY };
   const request = { kind: "history", space: "stream", range: ALL_KEYS, revision: after + 1, limits } as const;
-  const { changes } = await store.readState(request, { timeoutMs: LONG_TIMEOUT_MS });
+  const { changes } = await store.readState(request, { timeoutMs: DEADLINE_MS });
   return changes.map(({ revision: id, key, event }) => {
     const { atMs, payload } = MESSAGE_BODY.decode(event);
     return { id, atMs, topic: Buffer.from(key).toString(), payload: Buffer.from(payload).toString() };

@@ -6,11 +6,12 @@ import {
   STREAM_AGE_MS,
 } from "../../../agent/core/store/data/limits.ts";
 import { type NewMessage, STEP_OUTCOMES, type StreamStep } from "../../../agent/core/store/data/stream.ts";
-import { commandEntry, LONG_TIMEOUT_MS, type StoreNode, timeOf } from "./store-node.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
+import { commandEntry, type StoreNode, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
 
 const WEEK_MS = 7 * 24 * 3_600_000;
-const READ = { timeoutMs: LONG_TIMEOUT_MS };
+const READ = { timeoutMs: DEADLINE_MS };
 
 /** Applies the steps `laterMs` after the usual time, and returns their outcomes. */
 async function step(node: StoreNode, laterMs: number, ...steps: readonly StreamStep[]): Promise<string> {
