@@ -7,11 +7,11 @@ import { t } from "tap";
 import { COMPACTION_REQUEST } from "../../../agent/core/store/data/kv-messages.ts";
 import { EtcdClient } from "../../cluster/etcd/etcd-client.ts";
 import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
+import { ControlPlane, WAIT_MS } from "../../harness/control-plane.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
-import { ControlPlane, WAIT_MS } from "./control-plane.ts";
 
 const API_SERVERS = parameter("API_SERVERS", 1);
 const OBJECTS = parameter("OBJECTS", 200);

@@ -7,10 +7,10 @@ import { request } from "node:https";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
-import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
-import { freePorts } from "../../harness/free-ports.ts";
-import { pathOf } from "../../harness/programs.ts";
-import { until } from "../../harness/until.ts";
+import { KILL_WITH_PARENT } from "./agent-place.ts";
+import { freePorts } from "./free-ports.ts";
+import { pathOf } from "./programs.ts";
+import { until } from "./until.ts";
 
 export const WAIT_MS = 180_000;
 const TOKEN = "secret";
