@@ -10,10 +10,10 @@ import { text } from "node:stream/consumers";
 import { KILL_WITH_PARENT } from "./agent-place.ts";
 import { freePorts } from "./free-ports.ts";
 import { pathOf } from "./programs.ts";
-import { until } from "./until.ts";
+import { DEADLINE_MS, until } from "./until.ts";
 
-export const WAIT_MS = 180_000;
-const TOKEN = "secret";
+export const WAIT_MS = 2 * DEADLINE_MS;
+export const TOKEN = "secret";
 const LOG_CHARACTERS = 2_000;
 
 /** Runs unmodified Kubernetes programs, with their files in one directory. */
@@ -37,7 +37,7 @@ export class ControlPlane {
       ...etcdFlags,
       ...[`--secure-port=${port}`, "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1"],
       ...[`--cert-dir=${port}`, "--token-auth-file=tokens.csv", "--authorization-mode=AlwaysAllow"],
-      ...["--service-cluster-ip-range=10.152.183.0/24", "--disable-admission-plugins=ServiceAccount"],
+      ...["--service-cluster-ip-range=10.43.0.0/16", "--disable-admission-plugins=ServiceAccount"],
       ...["--service-account-key-file=sa.key", "--service-account-signing-key-file=sa.key"],
       "--service-account-issuer=https://kubernetes.default.svc",
     ]);
