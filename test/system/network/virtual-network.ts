@@ -92,7 +92,8 @@ export class VirtualNetwork {
     const numbers = Array.from({ length: size }, (_, nth) => nth + 1);
     this.#namespaces = numbers.map((number) => nameOf(String(number)));
     process.once("exit", this.#removeNow);
-    for (const signal of SIGNALS) process.once(signal, this.#removeAndDie);
+    // tap's listener ends the process only if no other listener is left, so these must run first.
+    for (const signal of SIGNALS) process.prependOnceListener(signal, this.#removeAndDie);
   }
 
   /** Indexed by host number, from 0. */
