@@ -27,6 +27,7 @@ const CHAIN_LENGTH_MAX = 8;
 const OPENSSL_MS = 10_000;
 /** Any server can present a certificate from the future, so only one check at a time may start processes. */
 const CHECKS = new Semaphore(1);
+const EXPIRED = "the server's certificate has expired";
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
 
 /** Parses the certificates in a PEM text. Returns null if there are none or any is corrupt. OpenSSL would silently skip a corrupt one. */
@@ -48,11 +49,10 @@ export async function whyUntrusted(
   host: string,
   authorities: string | null,
 ): Promise<string | null> {
-  if (socket.authorized) return null;
+  if (socket.authorized) return hasExpiredUnnoticed(socket) ? EXPIRED : null;
   // Node's types declare an Error, but the value is an error code or message.
   const code = String(socket.authorizationError);
-  if (code === "CERT_HAS_EXPIRED")
-    return "the server's certificate has expired, or this box's clock is ahead";
+  if (code === "CERT_HAS_EXPIRED") return `${EXPIRED}, or this box's clock is ahead`;
   if (code !== "CERT_NOT_YET_VALID") return untrusted(code);
   const presented = socket.getPeerCertificate(true);
   if (checkServerIdentity(host, presented) !== undefined) return untrusted("ERR_TLS_CERT_ALTNAME_INVALID");
@@ -65,6 +65,12 @@ export async function whyUntrusted(
     (error: unknown) =>
       `the server's certificate is not valid yet, and openssl cannot check it (${messageOf(error)}): set this box's clock, or install openssl`,
   );
+}
+
+/** A box may also start at the date of its image or its last shutdown. OpenSSL then accepts a certificate that has expired since. */
+function hasExpiredUnnoticed(socket: TLSSocket): boolean {
+  if (Date.now() >= EARLIEST_MS) return false;
+  return chainOf(socket.getPeerCertificate(true)).some(({ validTo }) => Date.parse(validTo) < EARLIEST_MS);
 }
 
 function untrusted(code: string): string {
