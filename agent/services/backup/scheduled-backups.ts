@@ -123,8 +123,9 @@ export class ScheduledBackups implements Service {
       this.#nothingIsDue();
       return NO_DATA_RETRY_MS;
     }
-    // If no backup is due, only `findNewest` has failed, and that is not yet a fault.
-    if (scope.isClosed || isTrivetError(error, "no-leader") || this.#dueInMs > 0) return NO_DATA_RETRY_MS;
+    // A busy cluster may fail `findNewest`, which is no fault until a backup is due. A disk's error is a fault at once.
+    const canWait = isTrivetError(error, "no-leader") || (isTrivetError(error) && this.#dueInMs > 0);
+    if (scope.isClosed || canWait) return NO_DATA_RETRY_MS;
     this.#hasData = true;
     const reason = (await target.explain?.(error)) ?? messageOf(error);
     if (reason !== this.#failure?.reason)

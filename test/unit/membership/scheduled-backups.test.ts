@@ -1,4 +1,4 @@
-import { readdir, writeFile } from "node:fs/promises";
+import { readdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { MetricsText } from "../../../agent/platform/metrics-text.ts";
@@ -182,11 +182,12 @@ t.test("ScheduledBackups backs off until the destination changes, and rests with
   t.match(await reportAfter(null, 20_000), { failures: failures + 1, fault: null });
 });
 
-t.test("ScheduledBackups reports an unreadable target only once a backup is due", async (t) => {
+t.test("ScheduledBackups reports a failed read of the cluster only once a backup is due", async (t) => {
   const clock = new ManualClock();
   const target: BackupTarget = {
     ...{ verb: "upload", sleepMsMax: 10_000, retryMsMax: HOUR_MS, destination: "bucket" },
-    findNewest: async () => (clock.nowMs() === 0 ? 0 : Promise.reject(new Error("timed out"))),
+    findNewest: async () =>
+      clock.nowMs() === 0 ? 0 : Promise.reject(new TrivetError("timeout", "Timed out.")),
     backUp: async () => clock.wallMs(),
     metrics: () => undefined,
   };
@@ -203,4 +204,17 @@ t.test("ScheduledBackups reports an unreadable target only once a backup is due"
     await asleep(clock);
     t.equal(backups.report.failures, failures);
   }
+});
+
+t.test("ScheduledBackups reports a lost directory before the next backup is due", async (t) => {
+  const clock = new ManualClock();
+  const directory = join(t.testdir(), "backups");
+  const database = { backUp: (path: string) => writeFile(path, "data") };
+  const { backups } = schedule(t, clock, { database, directory }, 24 * HOUR_S);
+  await asleep(clock);
+  await rm(directory, { recursive: true });
+  await writeFile(directory, "not a directory");
+  clock.advance(HOUR_MS);
+  await asleep(clock);
+  t.match(backups.conditions(), [{ code: "backup-failed" }]);
 });
