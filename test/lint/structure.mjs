@@ -172,7 +172,7 @@ const FOLDERS = {
   "head-office": { layers: ["fleet", "collector", "commands"], folders: ["*"], packages: ["*"] },
 };
 
-const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)";$|\bimport\("([^"\n]+)"\)/gm;
+const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;
 /** Packages that only one file may import. Everything else uses that file. */
 const WRAPPED = { "cbor-x/decode": "platform/codec.ts", "cbor-x/encode": "platform/codec.ts" };
 
@@ -259,7 +259,7 @@ function mayUse(home, file, name) {
 
 function mayImport(home, file, target) {
   const level = (path) => LEVELS.indexOf(path.split("/")[0]);
-  if (level(target) > level(file)) return false;
+  if (level(target) < 0 || level(target) > level(file)) return false;
   const { folders = [], layers = ["."] } = FOLDERS[home];
   if (folderOf(target) !== home)
     return folders.some((one) => one === "*" || one === target || one === folderOf(target));
