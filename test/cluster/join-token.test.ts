@@ -225,9 +225,17 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   await isIn(second);
   t.strictSame((await second.query("SELECT x FROM t", "linearizable")).results?.[0]?.values, [[7]]);
 
+  const other = await open("n4", ["--cluster", "depot"]);
+  await other.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
+  t.match(await other.execute(["CREATE TABLE t (x)"]), { status: 200 });
+  await other.stop();
+  const token = ["--token", await operate(first, "token", "create")];
+  const refused = await runTrivet(["agent", "--data", other.directory, ...token]);
+  t.match(refused, { code: 78, stderr: /belongs to cluster "depot"/ }, "another cluster's data is kept");
+
   const third = await open("n3", ["--cluster", "shop"]);
   await isIn(third);
   await third.stop();
-  third.start("--token", await operate(first, "token", "create"));
+  third.start(...token);
   await third.untilStatus("a join token replaces the key too", (status) => status.cluster.id === cluster.id);
 });

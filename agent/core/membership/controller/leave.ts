@@ -153,7 +153,7 @@ function ambiguousNode(wanted: string, found: readonly ClusterNode[]): TrivetErr
 function nodeAlive(node: ClusterNode): TrivetError {
   return new TrivetError(
     "node-alive",
-    `${describe(node)} is running and would rejoin immediately. Run \`trivet leave\` on it instead. If it is compromised, add --force (requires a cluster key).`,
+    `${describe(node)} is running and would rejoin immediately. Run \`trivet leave\` on it instead. If it is compromised, add --force.`,
   );
 }
 
