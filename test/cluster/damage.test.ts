@@ -15,7 +15,6 @@ const ROWS_PER_WRITE = 10;
 const TEXT = "x".repeat(500);
 /** Small enough that every log is compacted, so the databases cannot be rebuilt from the log alone. */
 const RETAIN_BYTES = 64 * 1024;
-const REPAIR_MS = 90_000;
 
 t.test("damaged data is repaired automatically", async (t) => {
   const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -41,7 +40,7 @@ t.test("damaged data is repaired automatically", async (t) => {
   const untilHealthy = async (): Promise<void> => {
     for (const agent of cluster.agents) {
       // Nodes may first have to rejoin as new members, one at a time.
-      await until(`${agent.name}: three voters, no problems`, REPAIR_MS, async () => {
+      await until(`${agent.name}: three voters, no problems`, DEADLINE_MS, async () => {
         const { cluster, node, members } = (await agent.status().catch(() => null)) ?? {};
         return cluster?.votersReachable === 3 && members?.length === 3 && node?.conditions.length === 0
           ? true

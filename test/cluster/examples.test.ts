@@ -10,12 +10,11 @@ import { freePorts } from "../harness/free-ports.ts";
 import { NPM_PACKAGES, needPrograms, pathOf } from "../harness/programs.ts";
 import { projectPath } from "../harness/project.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
-import { until } from "../harness/until.ts";
+import { DEADLINE_MS, until } from "../harness/until.ts";
 
 needPrograms("prometheus", "promtool");
 
 const EXAMPLES = projectPath("examples/");
-const TIMEOUT_MS = 60_000;
 const run = promisify(execFile);
 
 /** The command that runs each type of example. Its program must be installed. */
@@ -72,7 +71,7 @@ async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<voi
   const browser = await chromium.launch({ executablePath: pathOf("chromium") });
   t.teardown(() => browser.close());
   const page = await browser.newPage();
-  page.setDefaultTimeout(TIMEOUT_MS);
+  page.setDefaultTimeout(DEADLINE_MS);
 
   await page.goto(`http://127.0.0.1:${port}/till.html?api=${apis[0]}`);
   await page.getByText("No response").waitFor();
@@ -131,7 +130,9 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
     targets.map(({ expr }) => expr),
   );
   for (const query of queries)
-    await until(query, TIMEOUT_MS, async () => ((await ask(query).catch(() => [])).length > 0 ? true : null));
+    await until(query, DEADLINE_MS, async () =>
+      (await ask(query).catch(() => [])).length > 0 ? true : null,
+    );
   t.pass(`${queries.length} queries return data`);
   // An alert that is not firing returns no data, so check that the metrics it uses exist.
   const expressions = [...(await readFile(rules, "utf8")).matchAll(/expr: (.*)$/gm)].map(

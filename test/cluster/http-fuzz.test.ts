@@ -4,11 +4,11 @@ import { t } from "tap";
 import { fc } from "../harness/fast-check.ts";
 import { parameter } from "../harness/parameter.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
+import { DEADLINE_MS } from "../harness/until.ts";
 
 /** Whatever a client sends, a real agent responds without an internal error. */
 
 const RUNS = parameter("RUNS", 1_500);
-const ANSWER_MS = 20_000;
 
 const routes = [
   ...[
@@ -185,7 +185,7 @@ t.test("an agent answers whatever it is sent", async (t) => {
         headers: { ...Object.fromEntries(headers), "content-length": Buffer.byteLength(body) },
       };
       const { status, answer } = await new Promise<{ status: number; answer: string }>((resolve, reject) => {
-        const signal = AbortSignal.timeout(ANSWER_MS);
+        const signal = AbortSignal.timeout(DEADLINE_MS);
         const outgoing = request(agent.url, { ...options, signal }, (incoming) => {
           // A watch never ends by itself.
           if (query.some(([name]) => name === "watch")) incoming.once("data", () => outgoing.destroy());

@@ -93,7 +93,7 @@ t.test("the whole database can be backed up and restored", async (t) => {
     // Rows precede the rows that they reference, as in Python's dumps.
     const dump = ["BEGIN TRANSACTION;", `${sold};`, ...rows, `${till};`, ...tills, `${trigger};`, "COMMIT;"];
     const send = (lines: readonly string[]) =>
-      runTrivet(["sql", "--api", second.url], { input: lines.join("\n"), timeoutMs: 100_000 });
+      runTrivet(["sql", "--api", second.url], { input: lines.join("\n"), timeoutMs: 2 * DEADLINE_MS });
     const wrong = dump.with(ROWS - 1, "INSERT INTO sold VALUES(1,1,'twice');");
     t.match(await send(wrong), {
       code: 1,

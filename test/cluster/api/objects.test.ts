@@ -6,6 +6,7 @@ import { t } from "tap";
 import { startApiServer } from "../../../agent/core/api/start-api-server.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { noControl } from "../../unit/api/no-control.ts";
 import { noDatabase } from "../../unit/api/no-database.ts";
 import { sampleScore } from "../../unit/api/sample-score.ts";
@@ -180,7 +181,7 @@ t.test("a watch on all objects omits credentials", async (t) => {
   const write = async (kind: string): Promise<void> => {
     const key = { kind, namespace: "", name: "new" };
     await objects.write([{ kind: "put", key, body: Buffer.from("1"), revision: null }], {
-      timeoutMs: 10_000,
+      timeoutMs: DEADLINE_MS,
     });
   };
   for (const kind of ["access", "token", "cluster", "node"]) await write(kind);
@@ -213,7 +214,7 @@ t.test("a watch is a stream of lines, can be resumed, and ends when the server c
   });
   abort.abort();
 
-  await objects.write([{ kind: "compact", revision: body.revision }], { timeoutMs: 10_000 });
+  await objects.write([{ kind: "compact", revision: body.revision }], { timeoutMs: DEADLINE_MS });
   t.match(await ask("GET", "/objects/color?watch&from=0"), {
     status: 410,
     body: { code: "revision-compacted" },

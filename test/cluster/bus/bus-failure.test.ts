@@ -36,7 +36,7 @@ t.test("a node killed with SIGKILL", async (t) => {
   await meshed(a, b);
   await eventually("all linked to the child", linkedToChild);
   // Once this request returns, the presence from its broker has arrived too.
-  await b.request(F, "echo", Buffer.alloc(0), { timeoutMs: 5_000 });
+  await b.request(F, "echo", Buffer.alloc(0), { timeoutMs: DEADLINE_MS });
 
   await t.test(
     "is suspected and down within milliseconds, and pending requests reject with peer-down",
@@ -45,7 +45,7 @@ t.test("a node killed with SIGKILL", async (t) => {
       const stop = b.onPeer((event) => kinds.push(`${event.kind} ${event.nodeId[0]}`));
       const suspected = nextPeerEvent(b, (event) => event.kind === "suspect").then(() => performance.now());
       const down = nextPeerEvent(b, (event) => event.kind === "down").then(() => performance.now());
-      const request = b.request(F, "hang", Buffer.alloc(0), { timeoutMs: 60_000 });
+      const request = b.request(F, "hang", Buffer.alloc(0), { timeoutMs: DEADLINE_MS });
       const rejected = t.rejects(request, { code: "peer-down" });
       const killedMs = await child.kill();
       const [suspectedMs, downMs] = await Promise.all([suspected, down]);
@@ -66,7 +66,7 @@ t.test("a node killed with SIGKILL", async (t) => {
     t.equal((await up).peer.epoch, 2);
     await eventually("linked again", linkedToChild);
     t.comment(`process start to linked everywhere: ${(performance.now() - startMs).toFixed(0)} ms`);
-    const answer = await b.request(F, "echo", Buffer.from("back"), { timeoutMs: 5_000 });
+    const answer = await b.request(F, "echo", Buffer.from("back"), { timeoutMs: DEADLINE_MS });
     t.equal(Buffer.from(answer).toString(), "back");
   });
 

@@ -14,6 +14,7 @@ import {
 } from "../../../agent/core/bus/topics.ts";
 import { nextTurn, systemClock } from "../../../agent/platform/clock.ts";
 import { MqttPackets } from "../../harness/mqtt-packets.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { CLUSTER, eventually, nodeIdOf, quietLogger, rawClient } from "../../unit/bus/bus-fixture.ts";
 
 interface Teardown {
@@ -289,7 +290,7 @@ t.test("the broker tells a client which node it belongs to", async (t) => {
 t.test("close() leaves no handle open: a process that has done its work exits by itself", async (t) => {
   const child = spawn(process.execPath, [join(import.meta.dirname, "bus-exit-child.js")], {
     stdio: ["ignore", "ignore", "inherit"],
-    timeout: 10_000,
+    timeout: DEADLINE_MS,
   });
   const [code, signal] = await once(child, "exit");
   t.strictSame({ code, signal }, { code: 0, signal: null });

@@ -47,7 +47,7 @@ t.test("a site and its head office", async (t) => {
   t.teardown(() => mosquitto.end());
   const as = (user: string) => ["--broker", mosquitto.url.replace("//", `//${user}:pw@`)];
   const fleet = (args: readonly string[], input = "") =>
-    runTrivet(["fleet", ...args], { cwd: desk, input, timeoutMs: 90_000 });
+    runTrivet(["fleet", ...args], { cwd: desk, input, timeoutMs: DEADLINE_MS });
   for (const name of ["fleet.key", "office.key"]) await fleet(["keygen", name]);
   const enrol = [
     "--fleet",

@@ -1,9 +1,9 @@
 import { randomUUID } from "node:crypto";
 import { createSocket, type Socket } from "node:dgram";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 const GROUP = "224.0.0.251";
 const PORT = 5353;
-const DEADLINE_MS = 3_000;
 
 /** A plain multicast socket on the loopback interface, as any local program could open. */
 export function openLoopback(): Promise<Socket> {
@@ -22,7 +22,7 @@ export function say(socket: Socket, bytes: Uint8Array): void {
   socket.send(bytes, PORT, GROUP);
 }
 
-/** Resolves with the first non-null result of `wanted` for an incoming message. Rejects after a few seconds. */
+/** Resolves with the first non-null result of `wanted` for an incoming message. Rejects at the deadline. */
 export function hear<T>(socket: Socket, wanted: (bytes: Buffer) => T | null): Promise<T> {
   return new Promise((resolve, reject) => {
     const deadline = setTimeout(() => {

@@ -4,6 +4,7 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { selfSigned } from "../network/self-signed.ts";
 import { CRL } from "./certificates.ts";
 
@@ -16,7 +17,7 @@ function desk(t: Test, files: Readonly<Record<string, string | Buffer>> = {}) {
   const cwd = t.testdir({ "fleet.key": newKey(), "other.key": newKey(), ...files });
   return {
     cwd,
-    fleet: (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: 120_000 }),
+    fleet: (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: 2 * DEADLINE_MS }),
     read: async (name: string) => JSON.parse(await readFile(join(cwd, name), "utf8")),
   };
 }

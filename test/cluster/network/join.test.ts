@@ -20,7 +20,7 @@ const KILL_STEP_MS = 3_500 / KILLS;
 /** The names of the cluster's node records, as this agent has them. */
 async function nodesAt(agent: AgentProcess): Promise<readonly string[]> {
   const response = await fetch(`${agent.url}/objects/node?level=none`, {
-    signal: AbortSignal.timeout(5_000),
+    signal: AbortSignal.timeout(DEADLINE_MS),
   });
   const { objects = [] } = (await response.json()) as {
     readonly objects?: readonly { readonly name: string }[];

@@ -5,12 +5,13 @@ import { TOKENS_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Tests potentially endless writes on the leader of a real trio. The dry run must see the state that the write is applied to. */
 
-const OPTIONS = { transaction: false, timeoutMs: 20_000 } as const;
+const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
 
 const sql = (...texts: readonly string[]): readonly SqlStatement[] =>
   texts.map((text) => ({ sql: text, parameters: [] }));
@@ -29,7 +30,7 @@ const WALK =
   "INSERT INTO done WITH RECURSIVE w (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM w WHERE i < (SELECT CASE WHEN (SELECT count(*) FROM todo) = 0 THEN 100 ELSE 1000000000000000 END)) SELECT max(i) FROM w";
 
 async function countOf(table: string): Promise<unknown> {
-  const options = { level: "linearizable", timeoutMs: 20_000 } as const;
+  const options = { level: "linearizable", timeoutMs: DEADLINE_MS } as const;
   const [result] = await runQuery(trio.get(2).sql, sql(`SELECT count(*) FROM ${table}`), options);
   return result?.kind === "rows" ? result.values[0]?.[0] : result;
 }
@@ -59,7 +60,7 @@ t.test("a dry run sees all earlier proposals, and gets one second while other wr
 t.test("a session's write that takes too long is also rejected through a follower", async (t) => {
   await execute("INSERT INTO todo VALUES (3)");
   const { sql: follower } = trio.get(1);
-  const session = { id: await follower.openSession({ timeoutMs: 20_000 }), sequence: 1 };
+  const session = { id: await follower.openSession({ timeoutMs: DEADLINE_MS }), sequence: 1 };
   // The leader responds after five seconds, and reports that it is still working until then.
   await t.rejects(follower.execute(sql(WALK), { ...OPTIONS, session }), { code: "too-expensive" });
   await execute("DELETE FROM todo");
@@ -67,7 +68,7 @@ t.test("a session's write that takes too long is also rejected through a followe
 
 t.test("a lost response to a write with a dry run is detected as quickly as any other", async (t) => {
   const { sql: follower } = trio.get(1);
-  const session = { id: await follower.openSession({ timeoutMs: 20_000 }), sequence: 1 };
+  const session = { id: await follower.openSession({ timeoutMs: DEADLINE_MS }), sequence: 1 };
   trio.network.answersToDrop.add("command/propose");
   const sinceMs = systemClock.nowMs();
   t.match(await follower.execute(sql(WALK), { ...OPTIONS, session }), [changed(1)]);
@@ -89,7 +90,7 @@ t.test(
     const made = execute(...triggers);
     const cascade = t.rejects(execute("INSERT INTO level0 VALUES (1)"), { code: "too-expensive" });
     // This query waits in the same queue, which limits the write to one second.
-    const after = runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+    const after = runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: DEADLINE_MS });
     await Promise.all([made, cascade, after]);
     t.equal(await countOf("level1"), 0);
     await execute(...triggers.map((_, nth) => `DROP TRIGGER t${nth + 1}`));
@@ -112,7 +113,7 @@ t.test("short but expensive writes are rejected by the leader, and never reach t
   for (const text of ["DELETE FROM parent", `UPDATE large SET a = ${joined}`]) {
     const refused = t.rejects(execute(text), { code: "too-expensive" }, text.slice(0, 40));
     // This query waits in the same queue, which limits the write to one second.
-    await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+    await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: DEADLINE_MS });
     await refused;
   }
   t.match(await execute("INSERT INTO parent VALUES (0)", "INSERT INTO large VALUES ('')"), [
@@ -211,7 +212,7 @@ t.test("the leader does not trust another node's claim about what a write may do
   await t.rejects(send(`INSERT INTO other VALUES ${"(4),".repeat(TOKENS_MAX / 4)}`), { code: "too-large" });
   // A strong query waits in the same queue, which limits the write to one second.
   const endless = t.rejects(send(WALK), { code: "too-expensive" });
-  await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+  await runQuery(leader.sql, sql("SELECT 1"), { level: "strong", timeoutMs: DEADLINE_MS });
   await endless;
   t.equal(leader.replica.raft.lastIndex, lastIndex + 1, "nothing but the read is in the log");
 });

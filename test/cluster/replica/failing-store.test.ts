@@ -8,7 +8,7 @@ import { ServiceTrio } from "./service-trio.ts";
 
 /** Clients do not notice a failure of the leader's store as long as another node can serve their request. */
 
-const OPTIONS = { transaction: false, timeoutMs: 20_000 } as const;
+const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
 const faultyWorker = new URL("../../unit/store/faulty-worker.js", import.meta.url);
 
 /** Too large for the page cache, so its dry run writes to the disk. */
@@ -25,7 +25,7 @@ t.test("if the disk of the leader fails during a dry run, the next leader runs t
   t.match(await execute(LARGE), [{ kind: "changed", rowsAffected: 1 }]);
 
   const read = { sql: "SELECT a FROM t ORDER BY a", parameters: [] };
-  const rows = await runQuery(follower.sql, [read], { level: "linearizable", timeoutMs: 20_000 });
+  const rows = await runQuery(follower.sql, [read], { level: "linearizable", timeoutMs: DEADLINE_MS });
   t.match(rows, [{ values: [[1], [10]] }]);
   t.not(follower.replica.leadership.leader, leader.replica.raft.id);
 });

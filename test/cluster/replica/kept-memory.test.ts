@@ -16,7 +16,7 @@ t.test("ownBytes() copies only views into much larger buffers", (t) => {
 t.test("a log entry does not retain the buffer that it was encoded or received in", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { sql, replica } = trio.get(0);
-  const options = { transaction: false, timeoutMs: 10_000 };
+  const options = { transaction: false, timeoutMs: DEADLINE_MS };
   // Grow the encoder's buffer as a snapshot chunk would. The encoder keeps using that buffer.
   const piece = RAW.encode([new Uint8Array(1024 * 1024)]);
   t.ok(Array.isArray(RAW.decode(piece)));

@@ -13,7 +13,7 @@ import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-const TIMEOUT = { timeoutMs: 30_000 } as const;
+const TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 const ALL = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };
 const put = (key: string, size = 1): Uint8Array =>
   PUT_REQUEST.encode({ key: Buffer.from(key), value: new Uint8Array(size) });

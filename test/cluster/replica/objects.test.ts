@@ -1,10 +1,11 @@
 import { t } from "tap";
 import type { ObjectChange, ObjectFilter } from "../../../agent/core/replica/objects-service.ts";
 import type { ObjectKey, ObjectWrite } from "../../../agent/core/store/data/objects.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 const trio = await ServiceTrio.start(t);
-const timeoutMs = 10_000;
+const timeoutMs = DEADLINE_MS;
 const READ = { level: "linearizable", timeoutMs } as const;
 
 function key(name: string, kind = "note"): ObjectKey {

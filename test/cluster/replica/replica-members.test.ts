@@ -1,4 +1,5 @@
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { MemberSet, testMembers } from "./member-set.ts";
 
 testMembers(
@@ -52,7 +53,7 @@ testMembers(
     const [a, b, c, d] = ["a", "b", "c", "d"].map(MemberSet.memberId) as [string, string, string, string];
     const { replica: leader } = members.get("a");
     await members.start("d");
-    await leader.members.change({ voters: [a, b, c], learners: [d] }, 10_000);
+    await leader.members.change({ voters: [a, b, c], learners: [d] }, DEADLINE_MS);
     t.equal(leader.status().learners.includes(d), true);
     await members.until("d has caught up through a snapshot", () => {
       const peer = leader.status().peers?.find(({ member }) => member === d);
@@ -65,29 +66,29 @@ testMembers(
       asked.push(voters);
       return areCopied;
     });
-    await leader.members.change({ voters: [a, b, c], learners: [d] }, 10_000);
+    await leader.members.change({ voters: [a, b, c], learners: [d] }, DEADLINE_MS);
     t.strictSame(asked, [], "that changes no votes");
-    await t.rejects(leader.members.change({ voters: [a, b, d], learners: [] }, 10_000), {
+    await t.rejects(leader.members.change({ voters: [a, b, d], learners: [] }, DEADLINE_MS), {
       code: "no-replica",
     });
     t.ok(leader.status().voters.includes(c), "nothing was done");
     areCopied = true;
-    await leader.members.change({ voters: [a, b, d], learners: [] }, 10_000);
+    await leader.members.change({ voters: [a, b, d], learners: [] }, DEADLINE_MS);
     t.strictSame(asked, [
       [a, b, d],
       [a, b, d],
     ]);
     t.strictSame([...leader.status().voters].sort(), [a, b, d]);
-    await t.rejects(leader.members.change({ voters: [a, b, c], learners: [] }, 10_000), {
+    await t.rejects(leader.members.change({ voters: [a, b, c], learners: [] }, DEADLINE_MS), {
       code: "member-retired",
     });
-    await t.rejects(leader.members.change({ voters: [], learners: [] }, 10_000), {
+    await t.rejects(leader.members.change({ voters: [], learners: [] }, DEADLINE_MS), {
       code: "invalid-configuration",
     });
     await t.rejects(members.get("b").replica.members.change({ voters: [a], learners: [] }, 1_000), {
       code: "not-leader",
     });
-    await leader.members.change({ voters: [a, b, d], learners: [] }, 10_000);
+    await leader.members.change({ voters: [a, b, d], learners: [] }, DEADLINE_MS);
     await members.get("c").stop();
     await members.get("b").stop();
     await members.write("a", 121, 1);

@@ -4,11 +4,12 @@ import { SESSION_TTL_MS } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { reportTime } from "../../harness/time-goal.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-const OPTIONS = { transaction: false, timeoutMs: 10_000 } as const;
-const READ = { level: "linearizable", timeoutMs: 10_000 } as const;
+const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
+const READ = { level: "linearizable", timeoutMs: DEADLINE_MS } as const;
 
 function statement(sql: string, ...parameters: readonly number[]): SqlStatement {
   return { sql, parameters };
@@ -23,7 +24,7 @@ async function count(id: number): Promise<unknown> {
   const sql = "SELECT count(*) FROM kept WHERE id = ?";
   const results = await runQuery(trio.get(2).sql, [statement(sql, id)], {
     level: "linearizable",
-    timeoutMs: 10_000,
+    timeoutMs: DEADLINE_MS,
   });
   return valuesOf(results)[0]?.[0];
 }
@@ -73,7 +74,10 @@ t.test("execute() keeps statements out of the log whose results would differ bet
   t.match(await sql.execute(statements, OPTIONS), [refused, { kind: "changed" }, refused]);
   t.match(await sql.execute(statements, { ...OPTIONS, transaction: true }), [refused]);
   t.equal(await count(13), 1);
-  const asked = await runQuery(sql, [statement("EXPLAIN SELECT 1")], { level: "none", timeoutMs: 10_000 });
+  const asked = await runQuery(sql, [statement("EXPLAIN SELECT 1")], {
+    level: "none",
+    timeoutMs: DEADLINE_MS,
+  });
   t.match(asked, [{ kind: "rows" }]);
 });
 
@@ -207,8 +211,9 @@ t.test(
     isRunning = false;
     await running;
     const back = "SELECT count(*) FROM timed AS a JOIN timed AS b ON b.nth = a.nth + 1 WHERE b.at < a.at";
-    t.strictSame(valuesOf(await runQuery(sql, [statement(back)], { level: "none", timeoutMs: 10_000 })), [
-      [0],
-    ]);
+    t.strictSame(
+      valuesOf(await runQuery(sql, [statement(back)], { level: "none", timeoutMs: DEADLINE_MS })),
+      [[0]],
+    );
   },
 );

@@ -15,6 +15,7 @@ import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { scopeFor, testContext } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
@@ -26,7 +27,7 @@ const [ROWS, ROW_BYTES] = [100, 20_000];
 
 /** Sends a request to "a" from a node that runs no replica. */
 function request(members: MemberSet, from: string, method: string, body: Uint8Array): Promise<Uint8Array> {
-  const options = { timeoutMs: 10_000, signal: new AbortController().signal };
+  const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
   return members.network.transportOf(from.repeat(32)).request("a".repeat(32), method, body, options);
 }
 
@@ -82,7 +83,7 @@ testMembers("several waiting members all catch up while clients write at full sp
   for (const letter of letters) await members.start(letter);
   const { replica: leader } = members.get("a");
   const learners = letters.map(MemberSet.memberId);
-  await leader.members.change({ voters: ["a", "b", "c"].map(MemberSet.memberId), learners }, 10_000);
+  await leader.members.change({ voters: ["a", "b", "c"].map(MemberSet.memberId), learners }, DEADLINE_MS);
   let [written, logBytesMax, isDone] = [ROWS, 0, false];
   leader.onApplied(() => {
     logBytesMax = Math.max(logBytesMax, leader.status().logBytes);
@@ -150,7 +151,7 @@ testMembers(
         await Promise.all([readByte(members, "e", id, offset), delay(200)]);
     })();
     await members.until("the log is full", () => replica.status().logBytes > BOUND_BYTES / 2);
-    await runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { timeoutMs: 30_000, level: "strong" });
+    await runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { timeoutMs: DEADLINE_MS, level: "strong" });
     const early = await members.ids("a", "linearizable");
     t.ok(
       early.length * ROW_BYTES < BOUND_BYTES + 2 ** 20,

@@ -3,8 +3,6 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { runFiles } from "../../run/run-files.ts";
 
-t.setTimeout(300_000);
-
 const TAP = `import { t } from "${import.meta.resolve("tap")}";`;
 
 /** Runs test files with these sources, by name. */

@@ -10,7 +10,7 @@ import { readSnapshot } from "../../unit/store/copy-snapshot.ts";
 import { entry, StoreNode } from "../../unit/store/store-node.ts";
 
 const script = fileURLToPath(new URL("./install-child.js", import.meta.url));
-/** `install-crash.test.ts` covers every call, so `npm test` only samples every fourth one here. */
+/** `install-crash.test.ts` covers every call, so only the long form kills the process at each one. */
 const STEP = parameter("STEP", 4);
 
 const insert = (index: number) => entry(index, [`INSERT INTO t VALUES (${index}, hex(randomblob(300)))`]);
