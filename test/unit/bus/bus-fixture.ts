@@ -20,7 +20,7 @@ import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 
@@ -127,7 +127,7 @@ export async function openBus(digit: string, options: Partial<TestBusOptions> = 
     listen: { host: "127.0.0.1", port: 0 },
     seeds: [],
     clock: systemClock,
-    random: systemRandom,
+    random: testRandom,
     logger: quietLogger,
     ...options,
   });

@@ -12,8 +12,9 @@ import { type KeyRing, ringOf } from "../../../agent/core/bus/encryption/keys.ts
 import { PRESENCE, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../../agent/platform/identity-key.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { testRandom } from "../../harness/test-random.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import {
   Cable,
   CLUSTER,
@@ -226,7 +227,7 @@ t.test("ClusterCipher", async (t) => {
       const since = process.cpuUsage();
       for (let times = 0; times < 500; times++) deepWithin(200);
       const { user, system } = process.cpuUsage(since);
-      return user + system;
+      return (user + system) / 1_000;
     };
     t.equal(deepWithin(0), "wrong-key");
     const costs = Array.from({ length: 9 }, () => [costOf(200), costOf(0)] as const);
@@ -235,7 +236,12 @@ t.test("ClusterCipher", async (t) => {
       number,
       number,
     ];
-    t.ok(kept < 2 * none, `${kept} and ${none} us`);
+    reportTime(
+      t,
+      2 * none,
+      kept,
+      "500 forged packets are rejected, against twice the time with no stack traces",
+    );
   });
 
   await t.test("rejects hundreds of thousands of garbled packets, and never throws", async (t) => {
@@ -359,7 +365,7 @@ t.test("nodes with one cluster key", async (t) => {
   const sent = () => records.filter(({ topic }) => topic === inboxTopic(CLUSTER, A));
 
   await t.test("exchange datagrams and requests, with and without fragmentation", async (t) => {
-    const large = Buffer.from(systemRandom.bytes(500_000));
+    const large = Buffer.from(testRandom.bytes(500_000));
     const answer = await b.request(A, "echo", large, { timeoutMs: 10_000 });
     t.ok(large.equals(answer));
     t.ok(b.send(A, "x", Buffer.from("one")));

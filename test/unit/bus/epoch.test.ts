@@ -4,8 +4,8 @@ import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import { Epoch } from "../../../agent/core/bus/mesh/epoch.ts";
 import { EPOCHS, isNewerEpoch, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
@@ -107,7 +107,7 @@ t.test("Epoch", async (t) => {
         epoch,
         limits: { retakeMs, retakeAfterEndMs },
         clock,
-        random: systemRandom,
+        random: testRandom,
         logger: quietLogger,
       },
       keepEpoch: async (next) => {
@@ -201,7 +201,7 @@ t.test("Epoch", async (t) => {
         epoch: 5,
         limits: { retakeMs, retakeAfterEndMs },
         clock,
-        random: systemRandom,
+        random: testRandom,
         logger: quietLogger,
       },
       keepEpoch: async () => {

@@ -4,9 +4,9 @@ import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { PresenceProbes } from "../../../agent/core/bus/mesh/presence-probes.ts";
 import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 import {
@@ -50,7 +50,7 @@ t.test("nodes whose presence a site broker retains", async (t) => {
         identity,
         ring: ringOf(clusterKey),
       },
-      ...{ clock: systemClock, random: systemRandom, logger: quietLogger },
+      ...{ clock: systemClock, random: testRandom, logger: quietLogger },
     });
     t.teardown(() => a.close());
     await eventually("a has heard of b", () => a.peers().get(idOfB)?.presence?.name === "b");
@@ -114,7 +114,7 @@ t.test(
       probe: ({ nodeId, broker }) => {
         asked.push(`${nodeId[0]} ${broker}`);
       },
-      random: systemRandom,
+      random: testRandom,
     });
     for (let time = 0; time < 3; time++) probes.begin();
     clock.advance(0);

@@ -3,9 +3,9 @@ import type { Bus } from "../../../agent/core/bus/bus.ts";
 import { Discovery } from "../../../agent/core/discovery/discovery.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { readWholeFile, replaceWholeFile } from "../../../agent/platform/files/atomic-file.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { scopeFor, testScope } from "../../harness/test-scope.ts";
 import { eventually, meshed, nodeIdOf, openBus, quietLogger, urlOf } from "../bus/bus-fixture.ts";
 
@@ -18,7 +18,7 @@ t.test("Discovery tries the last known addresses while it sees no peer", async (
   const known = { [nodeIdOf("b")]: urlOf(b), [nodeIdOf("c")]: gone };
   await replaceWholeFile(directory, "peers.json", Buffer.from(JSON.stringify(known)));
   const clock = new ManualClock();
-  const options = { mode: "off", cluster: "test", clock, random: systemRandom, logger: quietLogger } as const;
+  const options = { mode: "off", cluster: "test", clock, random: testRandom, logger: quietLogger } as const;
   const open = (bus: Bus, directory: MemoryDirectory, scope: Scope) =>
     Discovery.open({ ...options, nodeId: nodeIdOf("a"), bus, directory, scope });
   const fresh = new MemoryDirectory();

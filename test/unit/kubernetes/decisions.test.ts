@@ -8,7 +8,6 @@ import { t } from "tap";
 import { servedNetworks } from "../../../agent/core/discovery/served-networks.ts";
 import { newSuccessorId } from "../../../agent/core/membership/cluster-merge.ts";
 import { provisionalKey } from "../../../agent/core/security/keys/cluster-keys.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { describePrograms } from "../../../agent/privileged/kubernetes-host/programs.ts";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
 import {
@@ -36,6 +35,7 @@ import {
 } from "../../../agent/services/kubernetes/node/roster.ts";
 import type { BoxState } from "../../../agent/services/kubernetes/report.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { testRandom } from "../../harness/test-random.ts";
 
 /** Tests the agent's decisions about Kubernetes without running it. `npm test -- system/kubernetes` tests the real thing. */
 
@@ -227,7 +227,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const spec: BoxSpec = {
     ...{
       ...place,
-      clusterId: newSuccessorId(A, systemRandom),
+      clusterId: newSuccessorId(A, testRandom),
       secret,
       certificates: { root, frontProxy, crossSigned: [root] },
     },

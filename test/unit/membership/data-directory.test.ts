@@ -16,8 +16,8 @@ import { moveToQuarantine, pruneQuarantine } from "../../../agent/core/membershi
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { readWholeFile } from "../../../agent/platform/files/atomic-file.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { testRandom } from "../../harness/test-random.ts";
 
 async function newPath(t: Test): Promise<string> {
   const parent = await mkdtemp(join(tmpdir(), "trivet-test-"));
@@ -25,7 +25,7 @@ async function newPath(t: Test): Promise<string> {
   return join(parent, "data");
 }
 
-const open = (path: string): Promise<DataDirectory> => DataDirectory.open(path, systemRandom, systemClock);
+const open = (path: string): Promise<DataDirectory> => DataDirectory.open(path, testRandom, systemClock);
 
 /** Creates a segment, as the log does when it is first opened. */
 const makeLog = (path: string): Promise<void> => writeFile(join(path, "raft", "segment"), "x");
@@ -113,7 +113,7 @@ t.test("beginIncarnation() quarantines the damaged data and gives the node a new
   await first.joinCluster("c", true);
   await first.promiseTo("f".repeat(32));
   const old = first.memberId;
-  const slot = await first.beginIncarnation(systemRandom);
+  const slot = await first.beginIncarnation(testRandom);
   t.not(first.memberId, old);
   t.equal(first.promisedTo, null, "the old member's promise does not prevent the new one from being named");
   t.equal(first.memberId.slice(0, 32), old.slice(0, 32), "on the same node");
@@ -193,7 +193,7 @@ t.test("the data of a cluster that a node has left for another is kept permanent
   for (const clusterId of ["a", "b"]) {
     await makeLog(path);
     await data.joinCluster(clusterId, false);
-    left.push(await data.beginIncarnation(systemRandom, { leavesCluster: true, follows: "c" }));
+    left.push(await data.beginIncarnation(testRandom, { leavesCluster: true, follows: "c" }));
   }
   for (const slot of [1, 2, 3]) await moveToQuarantine(path, slot, []);
   await pruneQuarantine(path);
@@ -223,12 +223,12 @@ t.test(
     await first.close();
     await loseRecord(path);
     const clock = { ...systemClock, wallMs: () => first.epoch + 5_000 };
-    const second = await DataDirectory.open(path, systemRandom, clock);
+    const second = await DataDirectory.open(path, testRandom, clock);
     t.equal(second.identity.nodeId, first.identity.nodeId);
     t.ok(second.epoch > first.epoch);
     await second.close();
     // If node.json exists, even a clock that went back by years does no harm.
-    const third = await DataDirectory.open(path, systemRandom, { ...systemClock, wallMs: () => 0 });
+    const third = await DataDirectory.open(path, testRandom, { ...systemClock, wallMs: () => 0 });
     t.ok(third.epoch > second.epoch);
     await third.close();
   },

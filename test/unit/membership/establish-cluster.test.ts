@@ -8,10 +8,10 @@ import {
   type EstablishOptions,
   establishCluster,
 } from "../../../agent/core/membership/lifecycle/founding.ts";
-import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { interceptedDirectory } from "../../harness/intercepted-directory.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { testRandom as random } from "../../harness/test-random.ts";
 
 const VOTERS = ["a", "b", "c"];
 

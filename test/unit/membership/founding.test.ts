@@ -8,7 +8,7 @@ import {
 } from "../../../agent/core/membership/lifecycle/founding.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import type { TestBus } from "../bus/bus-fixture.ts";
@@ -43,7 +43,7 @@ class Newcomer {
       listen: { host: "127.0.0.1", port: 0 },
       seeds: seeds.map((seed) => seed.bus.brokerUrl ?? ""),
       clock: systemClock,
-      random: systemRandom,
+      random: testRandom,
       logger: { log: () => undefined },
     });
     const newcomer = new Newcomer(bus, letter);

@@ -6,8 +6,8 @@ import {
   type RecordsInput,
 } from "../../../agent/core/membership/controller/cluster-nodes.ts";
 import { removeNode } from "../../../agent/core/membership/controller/leave.ts";
-import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { testRandom as random } from "../../harness/test-random.ts";
 
 const DAY_MS = 86_400_000;
 const TODAY = 20_000;

@@ -20,8 +20,8 @@ import {
 } from "../../../agent/core/membership/member-sets.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { systemRandom } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { testRandom } from "../../harness/test-random.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { identityOf, nodeIdOf as idOf, openTestBus } from "../bus/bus-fixture.ts";
 
@@ -40,7 +40,7 @@ async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Pro
       listen: { host: "127.0.0.1", port: 0 },
     },
     seeds: seeds.map((seed) => seed.brokerUrl ?? ""),
-    ...{ clock: systemClock, random: systemRandom, logger: { log: () => undefined } },
+    ...{ clock: systemClock, random: testRandom, logger: { log: () => undefined } },
   });
   t.teardown(() => bus.close());
   return bus;

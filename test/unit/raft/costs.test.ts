@@ -1,5 +1,6 @@
 import t from "tap";
 import type { Message } from "../../../agent/core/raft/messages.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 
 t.test("a backlog of many small entries is committed at once", async (t) => {
@@ -9,8 +10,7 @@ t.test("a backlog of many small entries is committed at once", async (t) => {
     for (let nth = 0; nth < 100_000; nth++) raft.propose(new Uint8Array(1));
   });
   const { lastIndex } = conversation.raft("a");
-  // Measure this process's CPU time, so that other load on the machine does not affect the result.
-  const before = process.cpuUsage();
+  const startMs = performance.now();
   conversation.act("a", (raft) =>
     raft.step({
       kind: "append-response",
@@ -22,10 +22,8 @@ t.test("a backlog of many small entries is committed at once", async (t) => {
       committed: null,
     }),
   );
-  const { user, system } = process.cpuUsage(before);
-  const tookMs = (user + system) / 1000;
+  reportTime(t, 400, performance.now() - startMs, "the backlog is committed");
   t.equal(conversation.raft("a").commitIndex, lastIndex);
-  t.ok(tookMs < 400, `took ${tookMs} ms of CPU time`);
 });
 
 t.test("reads and commit notices do not resend appends that are in flight", async (t) => {

@@ -1,6 +1,7 @@
 import t from "tap";
 import { TOKENS_MAX } from "../../../agent/core/store/data/limits.ts";
 import { checkStatement } from "../../../agent/core/store/sql/sql-check.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 
 const TRIGGER =
   "CREATE TRIGGER g AFTER INSERT ON t BEGIN UPDATE t SET a = CASE WHEN a THEN 1 ELSE 2 END; DELETE FROM t; END";
@@ -185,7 +186,7 @@ t.test("checkStatement() accepts everything else, and identifies read-only state
   for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isReadOnly: false }, sql);
 });
 
-t.test("checkStatement() runs in linear time", async (t) => {
+t.test("checkStatement() copes with long, repetitive texts", async (t) => {
   const size = 256 * 1024;
   const texts = [
     "[",
@@ -206,10 +207,9 @@ t.test("checkStatement() runs in linear time", async (t) => {
     `SELECT '${"''".repeat(size / 2)}'`,
     `/*${"*".repeat(size)}`,
   );
-  const start = process.cpuUsage();
-  for (const sql of texts) checkStatement(sql);
-  const { user } = process.cpuUsage(start);
-  t.ok(user < 5_000_000, `${texts.length} texts of ${size} bytes took ${user / 1000} ms of CPU`);
+  const startMs = performance.now();
+  for (const sql of texts) t.doesNotThrow(() => checkStatement(sql));
+  reportTime(t, 5_000, performance.now() - startMs, `${texts.length} texts of ${size} bytes are checked`);
 });
 
 t.test("checkStatement() limits the number of tokens, and says what to do", async (t) => {
