@@ -31,7 +31,9 @@ t.test("trivet dev --kubernetes runs three nodes, and leaves nothing behind", as
     (await run("nsenter", [...enter, "sh", "-ec", script])).stdout;
   const devArgs = [process.execPath, BUNDLE, "dev", "--kubernetes", "--data"];
   const state = async (): Promise<unknown> => [
-    await sh("ip -brief link; nft list ruleset; cat /proc/sys/net/ipv4/ip_forward; ip netns list"),
+    await sh("ip -brief link; nft list ruleset; cat /proc/sys/net/ipv4/ip_forward"),
+    // Other tests may create and delete their own namespaces meanwhile.
+    readdirSync("/run/netns").filter((name) => !name.startsWith("trivet-test-")),
     readdirSync("/sys/fs/cgroup", { recursive: true }).filter((path) => path.includes("trivet-dev")),
   ];
   // Docker leaves the firewall in this state.
