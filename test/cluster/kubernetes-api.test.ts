@@ -1,10 +1,20 @@
+import { execFile } from "node:child_process";
+import { EventEmitter, once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:https";
+import type { AddressInfo } from "node:net";
 import { join } from "node:path";
+import { promisify } from "node:util";
+import { loadAll } from "js-yaml";
 import t from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
+import type { AddonContext } from "../../agent/privileged/addons/addon.ts";
+import { serveMetrics, startMetrics } from "../../agent/privileged/addons/metrics.ts";
+import { GROUP } from "../../agent/privileged/addons/metrics-documents.ts";
 import { Takeovers } from "../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../agent/services/failover/records.ts";
+import { PORTS } from "../../agent/services/kubernetes/box-spec.ts";
 import {
   KubeClient,
   KubeMirror,
@@ -18,10 +28,13 @@ import { Reconciler } from "../../agent/services/kubernetes/node/reconciler.ts";
 import { EMPTY_ROSTER } from "../../agent/services/kubernetes/node/roster.ts";
 import { ControlPlane, TOKEN } from "../harness/control-plane.ts";
 import { ManualClock } from "../harness/manual-clock.ts";
+import { pathOf } from "../harness/programs.ts";
+import { projectPath } from "../harness/project.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { scopeFor } from "../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { eventually, quietLogger } from "../unit/bus/bus-fixture.ts";
+import { selfSigned } from "./network/self-signed.ts";
 import { ServiceTrio } from "./replica/service-trio.ts";
 
 /** Tests the code that changes Kubernetes objects against a real API server. There is no kubelet, so no root is needed. */
@@ -205,4 +218,41 @@ t.test("reconcileCluster() installs admission policies that protect the boxes", 
   for (const [advice, object] of Object.entries(harmful))
     t.match(await until(advice, DEADLINE_MS, () => refusalOf(object)), advice);
   for (const object of [onPort(8080), onNodePort(30_002)]) t.equal(await refusalOf(object), null);
+});
+
+t.test("the add-on metrics does not report that it works before kubectl can find its API", async (t) => {
+  // The API server fetches `/apis` for its discovery document. It forwards other requests even while that fails.
+  let isDiscoverable = false;
+  const { certificate: cert, key } = await selfSigned(t.testdir());
+  const server = createServer({ cert, key }, (request, response) => {
+    if (request.url === "/apis" && !isDiscoverable) response.writeHead(503).end();
+    else void serveMetrics(client, request, response);
+  });
+  t.teardown(() => void server.close().closeAllConnections());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const objects = loadAll(readFileSync(projectPath("configs/addons/metrics.yaml"), "utf8")) as Manifest[];
+  for (const object of objects.filter(({ kind }) => kind.endsWith("Service"))) {
+    const ownPort = `${(server.address() as AddressInfo).port}`;
+    await client.apply(JSON.parse(JSON.stringify(object).replace(`${PORTS.addons}`, ownPort)));
+  }
+  await until("requests are forwarded", DEADLINE_MS, () => client.get(`/apis/${GROUP}`).catch(() => null));
+  const kubectl = [`--server=https://127.0.0.1:${port}`, `--token=${TOKEN}`, "--insecure-skip-tls-verify"];
+  const isFound = async (): Promise<boolean> => {
+    const args = [...kubectl, `--cache-dir=${t.testdirName}`, "api-versions"];
+    return (await promisify(execFile)(pathOf("kubectl"), args)).stdout.includes(GROUP);
+  };
+
+  const checks = new EventEmitter();
+  const reconciler = new Reconciler(context, () => checks.emit("ended"));
+  const reconcile = startMetrics({ ...loop, reconciler } as unknown as AddonContext);
+  reconcile();
+  await once(checks, "ended");
+  t.same([await isFound(), reconcile().isWorking], [false, false]);
+  isDiscoverable = true;
+  // A change makes the API server try again now, instead of in a minute.
+  await client.patch("/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io", {
+    spec: { versionPriority: 101 },
+  });
+  await until("it works", DEADLINE_MS, async () => reconcile().isWorking || null);
+  t.ok(await isFound());
 });

@@ -1,6 +1,6 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { json } from "node:stream/consumers";
-import { messageOf } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { PORTS } from "../../services/kubernetes/box-spec.ts";
 import type { KubeClient, KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import type { Node } from "../../services/kubernetes/node/local-node.ts";
@@ -25,10 +25,29 @@ interface Summary {
   }[];
 }
 
-/** Reports the add-on as working once a request for the metrics API succeeds through the API server. */
+/** The API server's aggregated discovery document, in which kubectl and the autoscaler look for an API before they use it. */
+const DISCOVERY = {
+  path: "/apis",
+  headers: { accept: "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList" },
+};
+interface Discovery {
+  readonly items: readonly (KubeObject & {
+    readonly versions?: readonly { readonly version: string; readonly freshness?: string }[];
+  })[];
+}
+
+/** Reports the add-on as working once the API server forwards requests for the metrics API, and lists that API for its clients. */
 export const startMetrics: StartAddon = ({ reconciler, client }) => {
-  const request = () => client.request("GET", `/apis/${GROUP}`);
-  return () => ({ isWorking: reconciler.ensure("reach the metrics API", null, request) === "done" });
+  const check = async (): Promise<void> => {
+    await client.request("GET", `/apis/${GROUP}`);
+    // The server updates this document in the background, with a backoff if this program was down.
+    const { items } = (await json(await client.open(DISCOVERY))) as Discovery;
+    const isListed = items.some(({ metadata: { name }, versions = [] }) =>
+      versions.some(({ version, freshness }) => `${name}/${version}` === GROUP && freshness === "Current"),
+    );
+    if (!isListed) throw new TrivetError("kubernetes-api", "the API server does not list it yet");
+  };
+  return () => ({ isWorking: reconciler.ensure("reach the metrics API", null, check) === "done" });
 };
 
 /** Responds to one request for the metrics API. Never rejects. */
