@@ -3,7 +3,6 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { reportTime } from "../../harness/time-goal.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays } from "./virtual-network.ts";
 
@@ -29,7 +28,8 @@ async function openHalves(test: Test) {
     await network.setFaults({});
     const healedMs = performance.now();
     await cluster.untilLed();
-    reportTime(test, MEETING_MS, performance.now() - healedMs, "the halves elect a leader");
+    const tookMs = performance.now() - healedMs;
+    test.ok(tookMs < MEETING_MS, `a leader after ${tookMs.toFixed(0)} ms`);
     for (const agent of others)
       test.match(await agent.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });
   };

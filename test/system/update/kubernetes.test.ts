@@ -178,7 +178,7 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
         await eventually(
           "all boxes have it",
           async () => (await site.statusOf(hosts[0]))?.fleet?.state === "applied",
-          2 * WAIT_MS,
+          1.4 * WAIT_MS,
           1_000,
         );
       } finally {
