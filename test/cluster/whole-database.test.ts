@@ -48,7 +48,7 @@ t.test("the whole database can be backed up and restored", async (t) => {
   const clients = new BackupApiClient([third.url]);
   await first.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)"]);
   for (let rows = 0; rows < ROWS; rows += 10_000) {
-    t.match(await first.execute([FILL], "?timeout=60s"), { results: [{ rows_affected: 10_000 }] });
+    t.match(await first.executeSlow([FILL], "?timeout=60s"), { results: [{ rows_affected: 10_000 }] });
   }
   await cluster.untilEqual();
   const sums = await first.rows(SUMS);

@@ -180,6 +180,17 @@ export class AgentProcess {
     return this.post(`/db/execute${parameters}`, JSON.stringify(body));
   }
 
+  /**
+   * Executes a write that takes long, such as one that fills a table. The leader cancels such a write once one of the agents' own writes
+   * has waited behind it for a second, which happens on a busy machine. Nothing is applied then, so this method sends the write again.
+   */
+  executeSlow(body: unknown, parameters = ""): Promise<Answer> {
+    return until(`${this.name}: a slow write that blocks no other`, this.deadlineMs, async () => {
+      const answer = await this.execute(body, parameters);
+      return answer.error?.includes("cancelled after blocking other writes") ? null : answer;
+    });
+  }
+
   query(sql: string, level = "none"): Promise<Answer> {
     return this.post(`/db/query?level=${level}`, JSON.stringify([sql]));
   }

@@ -57,7 +57,7 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
   await t.test("a table of any size can be exported as CSV and imported again", async (t) => {
     const rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 120)";
     await agent.execute(["CREATE TABLE wide (i INTEGER, texts TEXT)"]);
-    await agent.execute([`${rows} INSERT INTO wide SELECT i, hex(zeroblob(40000)) || ',"' || i FROM n`]);
+    await agent.executeSlow([`${rows} INSERT INTO wide SELECT i, hex(zeroblob(40000)) || ',"' || i FROM n`]);
     await agent.execute(["INSERT INTO wide VALUES (0, ''), (-1, NULL)"]);
     const select = "SELECT * FROM wide ORDER BY i";
     t.match(await runTrivet(["sql", select, ...api]), {

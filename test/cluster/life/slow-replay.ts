@@ -15,9 +15,9 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
   const victim = cluster.agents.find((agent) => agent !== leader);
   if (victim === undefined) throw new Error("There is no other agent.");
   const fill = `WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < ${ROWS}) INSERT INTO s SELECT x, x FROM n`;
-  await leader.execute(["CREATE TABLE s (id INTEGER PRIMARY KEY, price INTEGER)", fill]);
+  await leader.executeSlow(["CREATE TABLE s (id INTEGER PRIMARY KEY, price INTEGER)", fill]);
   for (let nth = 0; nth < UPDATES; nth++) {
-    t.match(await leader.execute(["UPDATE s SET price = price + 1 WHERE id > 0"]), { status: 200 });
+    t.match(await leader.executeSlow(["UPDATE s SET price = price + 1 WHERE id > 0"]), { status: 200 });
   }
   const written = (await cluster.untilEqual())[0]?.raft.commitIndex ?? 0;
 
