@@ -1,10 +1,10 @@
 import { randomInt } from "node:crypto";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
-import { pathToFileURL } from "node:url";
 import { parseArgs } from "node:util";
 import { projectPath } from "../harness/project.ts";
 import { exitWithUsage, runOrExit } from "./command-line.ts";
+import { mergedSource } from "./merged-source.ts";
 import type { TestFile } from "./run-file.ts";
 import { runFiles } from "./run-files.ts";
 import { listTestFiles, TIERS } from "./tiers.ts";
@@ -75,7 +75,7 @@ function mergeFolders(files: readonly TestFile[]): readonly TestFile[] {
     const own = files.filter((file) => folderOf(file) === name);
     const path = projectPath(".build/merged", `${name}.js`);
     mkdirSync(dirname(path), { recursive: true });
-    writeFileSync(path, own.map((file) => `await import("${pathToFileURL(file.path)}");\n`).join(""));
+    writeFileSync(path, mergedSource(own.map((file) => file.path)));
     return { name, path, count: own.length };
   });
   // Start the largest first, so that the run does not end with one of them running alone.

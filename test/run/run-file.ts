@@ -5,7 +5,7 @@ import { dirname, join } from "node:path";
 import { projectPath } from "../harness/project.ts";
 import { parseTap, type TapReport } from "./parse-tap.ts";
 
-const PRELOAD = new URL("./without-tap-hooks.js", import.meta.url).href;
+const PRELOAD = new URL("./preload.js", import.meta.url).href;
 /** The time that a file gets after its timeout, to report what it was waiting for. */
 const KILL_AFTER_MS = 5_000;
 

@@ -16,7 +16,7 @@ writeFileSync(stamp, "");
 
 const compiled = join(".build", relative(".", process.argv[1]).replace(/\.ts$/, ".js"));
 runOrExit(
-  "--import=./.build/test/run/without-tap-hooks.js",
+  "--import=./.build/test/run/preload.js",
   process.execPath,
   "--no-addons",
   "--enable-source-maps",

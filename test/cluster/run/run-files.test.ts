@@ -1,6 +1,7 @@
 import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import { mergedSource } from "../../run/merged-source.ts";
 import { runFiles } from "../../run/run-files.ts";
 
 const TAP = `import { t } from "${import.meta.resolve("tap")}";`;
@@ -69,6 +70,28 @@ t.test("runFiles() fails a file that crashes or ends early", async (t) => {
   t.match(output, "FAIL truncated: its report is incomplete");
   t.match(output, "FAIL late: exited with code 3");
   t.match(output, "Files: 0 passed, 5 failed");
+});
+
+t.test("runFiles() fails a file that has an error after its report has ended", async (t) => {
+  const ended = `${TAP} t.pass(); t.end();`;
+  const { output } = await run(t, {
+    lost: `${ended} t.test("never runs", async () => {});`,
+    thrown: `${ended} setTimeout(() => { throw new Error("too late"); }, 50);`,
+  });
+  t.match(output, /FAIL lost: exited with code 1.*subtest after parent test end/s);
+  t.match(output, /FAIL thrown: exited with code 1.*too late/s);
+});
+
+t.test("a merged file runs the tests of a file that loads slowly, after one with a teardown", async (t) => {
+  const test = `t.test("one", async (t) => t.pass());`;
+  const directory = t.testdir({
+    "first.mjs": `${TAP} t.teardown(() => {}); ${test}`,
+    "slow.mjs": `${TAP} await new Promise((resolve) => setTimeout(resolve, 500)); ${test}`,
+  });
+  const merged = mergedSource(readdirSync(directory).map((name) => join(directory, name)));
+  await t.test("both tests run", async (t) => {
+    t.match((await run(t, { merged })).output, "Assertions: 2 passed, 0 failed, 0 skipped\nFiles: 1 passed");
+  });
 });
 
 t.test("runFiles() ends a file at its own timeout, even if its event loop is blocked", async (t) => {

@@ -3,7 +3,8 @@ import { syncBuiltinESMExports } from "node:module";
 import { isDeepStrictEqual } from "node:util";
 
 /**
- * Loaded first in the process of each test file. It switches off what tap does at a high cost and no test needs.
+ * Loaded first in the process of each test file. It switches off what tap does at a high cost and no test needs, and
+ * makes a late error fail the file.
  *
  * tap tracks which test each promise belongs to, which takes most of the time of a test with many promises. An uncaught error fails its
  * file without that, too.
@@ -25,4 +26,10 @@ Object.assign(Assertions.prototype, {
     const isSame = isDeepStrictEqual(found, wanted);
     return strictSame.call(this, isSame || found, isSame || wanted, ...message);
   },
+});
+
+// tap only prints an error that comes after the end of its report, and exits with 0.
+const { t } = await import("tap");
+process.on("exit", () => {
+  if (t.results?.ok === false) process.exitCode ||= 1;
 });
