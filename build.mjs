@@ -4,7 +4,7 @@
 import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { isBuiltin } from "node:module";
-import { basename, join, relative } from "node:path";
+import { basename, extname, join, relative, sep } from "node:path";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { loadAll } from "js-yaml";
@@ -15,6 +15,7 @@ const LOADED_BYTES_MAX = 1_100_000;
 /** All of it but the source maps, packed. */
 const PACKED_BYTES_MAX = 1_500_000;
 const ADDONS_DIR = "configs/addons";
+const SERVER_DIR = "configs/server";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
@@ -129,6 +130,7 @@ const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
 
 const page = await writePage();
 await writeAddons();
+await writeServerTemplates();
 await copyFile(WASM, join(OUT_DIR, basename(WASM)));
 await copyFile("agent/services/failover/fence.sh", join(OUT_DIR, "fence.sh"));
 for (const name of ["trivet.mjs", "addons.mjs"]) await chmod(join(OUT_DIR, name), 0o755);
@@ -145,6 +147,15 @@ async function writeAddons() {
   for (const file of await readdir(ADDONS_DIR))
     addons[basename(file, ".yaml")] = loadAll(await readFile(join(ADDONS_DIR, file), "utf8"));
   await writeFile(join(OUT_DIR, "addons.json"), JSON.stringify(addons));
+}
+
+/** Writes the templates from which `trivet fleet init` makes a fleet's `server/`, by path. */
+async function writeServerTemplates() {
+  const templates = {};
+  for (const path of (await readdir(SERVER_DIR, { recursive: true })).sort())
+    if (extname(path) !== "")
+      templates[path.replaceAll(sep, "/")] = await readFile(join(SERVER_DIR, path), "utf8");
+  await writeFile(join(OUT_DIR, "server.json"), JSON.stringify(templates));
 }
 
 /** The dashboard, one page with all that it needs, as it goes to browsers. Returns the files that are in it. */

@@ -43,9 +43,9 @@ function startBox(box) {
     ...SHOP.map((other) => `--peer=mqtts://${bus(other)}`),
   ];
   const role = SHOP.includes(box)
-    ? ["--site-file=0421.site", ...peers]
+    ? ["--site-file=secrets/0421.site", ...peers]
     : box > 0
-      ? ["--site-file=0007.site"]
+      ? ["--site-file=secrets/0007.site"]
       : ["--cluster=head-office", "--key=cluster.key"];
   const ports = [`--http=${new URL(api(box)).host}`, `--mqtt=${bus(box)}`, `--device-mqtt=${devices(box)}`];
   start(
@@ -101,17 +101,9 @@ say("Starting five boxes...");
 for (const name of ["cluster.key", "0421.key"])
   writeFileSync(join(cwd, name), (await trivet("key")).stdout, { mode: 0o600 });
 startBox(0);
-for (const key of ["fleet.key", "office.key"]) await trivet("fleet", "keygen", key);
-await trivet(
-  "fleet",
-  "enrol",
-  "0421",
-  "0007",
-  "--fleet=shop",
-  "--key=fleet.key",
-  `--broker=mqtt://127.0.0.1:${PORT + 1}`,
-);
-const [, officeKey] = readFileSync(join(cwd, "office.key.pem"), "utf8").split("\n");
+await trivet("fleet", "init", "shop", `--broker=mqtt://127.0.0.1:${PORT + 1}`);
+await trivet("fleet", "enrol", "0421", "0007");
+const [, officeKey] = readFileSync(join(cwd, "secrets/collector.key.pem"), "utf8").split("\n");
 writeFileSync(
   join(cwd, "fleet.yaml"),
   `fleet: shop
@@ -120,8 +112,8 @@ send: { topics: ["$rows/#", "fridge/+/alarm"], to: ${officeKey} }
 `,
 );
 const broker = `--broker=mqtt://${devices(0)}`;
-await trivet("fleet", "publish", "fleet.yaml", "--key=fleet.key", broker);
-start("collector", TRIVET, "fleet", "collect", "--key=office.key", `--into=${api(0)}`, broker);
+await trivet("fleet", "publish", broker);
+start("collector", TRIVET, "fleet", "collect", `--into=${api(0)}`, broker);
 for (const box of [1, 2, 3, 4]) startBox(box);
 for (const box of [1, 4]) {
   await trivet(

@@ -35,8 +35,8 @@ const { certificate, key } = await selfSigned(directory);
 const [secure = 0, plain = 0] = await freePorts(2);
 const users = Object.fromEntries([...names, "operator"].map((user) => [user, PASSWORD]));
 const broker = await Mosquitto.start({
-  ...{ port: secure, config: "fleet-mosquitto", users },
-  files: { "fleet.crt": certificate, "fleet.key": key },
+  ...{ port: secure, config: "fleet", users },
+  files: { "tls.crt": certificate, "tls.key": key },
   more: `listener ${plain} 127.0.0.1\n`,
 });
 
@@ -122,8 +122,10 @@ function untilEverywhere(version: number): Promise<true> {
 const fleet: Fleet = {
   ...{
     fleet: "shop",
+    hasServer: false,
     broker: "",
     authorities: certificate,
+    updates: null,
     operators: [String(operator.publicKey.export(pem))],
   },
   sites: Object.fromEntries(

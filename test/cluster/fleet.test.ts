@@ -55,9 +55,9 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   const { certificate, key } = await selfSigned(desk);
   const names = ["0421", "0007", "0008"];
   const mosquitto = await Mosquitto.start({
-    ...{ port, config: "fleet-mosquitto" },
+    ...{ port, config: "fleet" },
     users: { ...Object.fromEntries(names.map((name) => [name, "a/b"])), operator: "boss" },
-    files: { "fleet.crt": certificate, "fleet.key": key },
+    files: { "tls.crt": certificate, "tls.key": key },
   });
   t.teardown(() => mosquitto.end());
   const operatorUrl = mosquitto.url.replace("//", "//operator:boss@");
@@ -71,22 +71,19 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   const publish = async (document: Partial<FleetDocument>): Promise<number> => {
     // JSON is valid YAML.
     await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...document }));
-    const { version } = JSON.parse(
-      await fleet("publish", "shop.yaml", "--key", "shop.key", "--replace", "--json"),
-    );
+    const { version } = JSON.parse(await fleet("publish", "shop.yaml", "--replace", "--json"));
     return version;
   };
 
-  await runTrivet(["fleet", "keygen", "shop.key"], { cwd: desk });
-  const broker = ["--broker", mosquitto.url, "--broker-ca", "tls.crt", "--password-file", "password"];
+  await runTrivet(["fleet", "init", "shop", "--broker", mosquitto.url, "--broker-ca", "tls.crt"], {
+    cwd: desk,
+  });
   // The agents write to this directory until they exit.
   const files = await mkdtemp(join(tmpdir(), "trivet-apps-"));
   t.teardown(() => rm(files, { recursive: true, force: true }));
   const sites: TestCluster[] = [];
   for (const site of names) {
-    await runTrivet(["fleet", "enrol", site, "--fleet", "shop", "--key", "shop.key", ...broker], {
-      cwd: desk,
-    });
+    await runTrivet(["fleet", "enrol", site, "--password-file", "password"], { cwd: desk });
     // Each site has its own cluster key.
     const keyFile = await newKeyFile(await mkdtemp(join(desk, "site-")));
     const cluster = await TestCluster.start(3, (name) => [
@@ -94,11 +91,12 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
       // A local setting overrides the fleet's.
       ...(site === "0008" && name === "n3" ? ["--log-level", "info"] : []),
       // One site gets its site file through a flag on one box. The others get theirs through a command.
-      ...(site === "0007" && name === "n2" ? ["--site-file", join(desk, "0007.site")] : []),
+      ...(site === "0007" && name === "n2" ? ["--site-file", join(desk, "secrets/0007.site")] : []),
     ]);
     t.teardown(() => cluster.end());
     sites.push(cluster);
-    if (site !== "0007") await operate(await cluster.untilLed(), "fleet", "join", join(desk, `${site}.site`));
+    if (site !== "0007")
+      await operate(await cluster.untilLed(), "fleet", "join", join(desk, `secrets/${site}.site`));
   }
   const [cluster] = sites;
   const [first] = cluster?.agents ?? [];
@@ -156,7 +154,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   await t.test("a broker that reverts to an older document is detected and corrected", async (t) => {
     const version = await publish({ apps: { saved: false } });
     await untilAll(sites, "the newer one is applied", ({ seen }) => seen.fleet === version);
-    const operatorKey = createPrivateKey(await readFile(join(desk, "shop.key")));
+    const operatorKey = createPrivateKey(await readFile(join(desk, "secrets/fleet.key")));
     const older = signDocument({ fleet: "shop", version: version - 1 }, [operatorKey]);
     const client = await connectAsync(operatorUrl, { ca: certificate });
     await client.publishAsync(fleetTopics({ fleet: "shop", site: "" }).fleet, older, {
@@ -169,7 +167,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
       fleet("status", "0421"),
       /exit code 3.*Publish the current document again with --replace/s,
     );
-    await fleet("publish", "shop.yaml", "--key", "shop.key", "--replace");
+    await fleet("publish", "shop.yaml", "--replace");
     await untilAll(sites, "it is applied again", ({ state }) => state === "applied");
   });
 
@@ -198,7 +196,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     const leader = await cluster.untilLed();
     const stolen = cluster.agents.find((agent) => agent !== leader && agent !== first);
     if (stolen === undefined) throw new Error("three agents");
-    const card = JSON.parse(await readFile(join(desk, "0421.site"), "utf8"));
+    const card = JSON.parse(await readFile(join(desk, "secrets/0421.site"), "utf8"));
     const seal = async (input: string) =>
       JSON.parse((await runTrivet(["fleet", "seal", "0421", "--json"], { cwd: desk, input })).stdout);
     const untilState = (state: string) =>
@@ -214,7 +212,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     t.match(removed, /broker password.*trivet fleet rekey SITE/s);
 
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
-    await mosquitto.letIn({ "0421": (await readFile(join(desk, "0421.password"), "utf8")).trim() });
+    await mosquitto.letIn({ "0421": (await readFile(join(desk, "secrets/0421.password"), "utf8")).trim() });
     const thief = { ca: certificate, username: "0421", password: card.password, reconnectPeriod: 0 };
     await until("the broker refuses the old password", RETURN_MS, () =>
       connectAsync(mosquitto.url, thief).then(
@@ -222,7 +220,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
         () => true,
       ),
     );
-    await operate(leader, "fleet", "join", join(desk, "0421.site"));
+    await operate(leader, "fleet", "join", join(desk, "secrets/0421.site"));
     t.ok(await untilState("failed"), "the site reports that it cannot decrypt values sealed for the old key");
     await publish({ site: "0421", apps: { pin: await seal("5678") } });
     await untilState("applied");
@@ -273,7 +271,7 @@ t.test(
     t.teardown(() => mosquitto.end());
     const fleet = (...args: readonly string[]) =>
       runTrivet(["fleet", ...args], { cwd: desk, timeoutMs: ROLLOUT_MS });
-    await fleet("keygen", "shop.key");
+    await fleet("init", "shop", "--broker", mosquitto.url);
     const names = ["0001", "0002", "0003"];
     const sites: AgentProcess[] = [];
     for (const name of names) {
@@ -281,8 +279,8 @@ t.test(
       t.teardown(() => cluster.end());
       const [agent] = cluster.agents;
       if (agent === undefined) throw new Error("one agent");
-      await fleet("enrol", name, "--fleet", "shop", "--broker", mosquitto.url, "--key", "shop.key");
-      await operate(agent, "fleet", "join", join(desk, `${name}.site`));
+      await fleet("enrol", name);
+      await operate(agent, "fleet", "join", join(desk, `secrets/${name}.site`));
       sites.push(agent);
     }
     const write = async (settings: object, isFirst = false, apps = {}): Promise<void> => {
@@ -304,22 +302,13 @@ t.test(
         return JSON.stringify(found) === JSON.stringify(values) ? true : null;
       });
     const rollout = async (soak: string, ...flags: readonly string[]) => {
-      const prepared = await fleet(
-        "prepare",
-        "shop.yaml",
-        "--pilots",
-        "0002",
-        "--steps",
-        "50",
-        "--key",
-        "shop.key",
-      );
+      const prepared = await fleet("prepare", "shop.yaml", "--pilots", "0002", "--steps", "50");
       t.equal(prepared.code, 0, prepared.stderr);
       return fleet("rollout", "shop.yaml.rollout", "--soak", soak, ...flags);
     };
 
     await write({ "backup-keep": 7 }, true);
-    t.equal((await fleet("publish", "shop.yaml", "--key", "shop.key")).code, 0);
+    t.equal((await fleet("publish", "shop.yaml")).code, 0);
     await untilSet("backup-keep", [7, 7, 7]);
 
     await t.test("good", async (t) => {
@@ -370,18 +359,11 @@ t.test(
     await t.test("join reports that the broker rejects the site", async (t) => {
       const [nowhere = 0] = await freePorts(1);
       const cwd = t.testdir({});
-      const flags = [
-        "--fleet",
-        "other",
-        "--broker",
-        `mqtt://127.0.0.1:${nowhere}`,
-        "--key",
-        join(desk, "shop.key"),
-      ];
-      await runTrivet(["fleet", "enrol", "0008", ...flags], { cwd });
+      await runTrivet(["fleet", "init", "other", "--broker", `mqtt://127.0.0.1:${nowhere}`], { cwd });
+      await runTrivet(["fleet", "enrol", "0008"], { cwd });
       const { directory = "", url = "" } = sites[0] ?? {};
       const joinFleet = () =>
-        runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], { cwd });
+        runTrivet(["fleet", "join", "secrets/0008.site", "--data", directory, "--api", url], { cwd });
       t.match(await joinFleet(), { code: 3, stdout: /cannot connect to the broker: .*ECONNREFUSED/ });
       const late = await Mosquitto.start({ port: nowhere, users: null });
       t.teardown(() => late.end());
@@ -395,14 +377,14 @@ t.test(
         if (site === undefined) throw new Error("three sites");
         const cwd = t.testdir({});
         const other = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-        await other("keygen", "other.key");
-        await other("enrol", "0009", "--fleet", "other", "--broker", mosquitto.url, "--key", "other.key");
-        await operate(site, "fleet", "join", join(cwd, "0009.site"));
+        await other("init", "other", "--broker", mosquitto.url);
+        await other("enrol", "0009");
+        await operate(site, "fleet", "join", join(cwd, "secrets/0009.site"));
         await writeFile(
           join(cwd, "other.yaml"),
           JSON.stringify({ fleet: "other", settings: { "backup-keep": 5 } }),
         );
-        t.equal((await other("publish", "other.yaml", "--key", "other.key")).code, 0);
+        t.equal((await other("publish", "other.yaml")).code, 0);
         await untilSet("backup-keep", [5, 3, 3]);
         await until("it says so", RETURN_MS, async () =>
           (await reportOf(site))?.state === "applied" ? true : null,
@@ -419,7 +401,12 @@ t.test(
       if (site === undefined) throw new Error("three sites");
       await site.kill();
       const [http = 0] = await freePorts(1);
-      const args = ["--disk-watermark", String(2 ** 40), "--backup-dir", join(desk, "shop.key", "no-folder")];
+      const args = [
+        "--disk-watermark",
+        String(2 ** 40),
+        "--backup-dir",
+        join(desk, "fleet.json", "no-folder"),
+      ];
       const full = new AgentProcess({ name: "n1", directory: site.directory, http, mqtt: null, args });
       full.start();
       t.teardown(() => full.kill());

@@ -34,25 +34,23 @@ t.test("a site with default settings", async (t) => {
   const [port = 0] = await freePorts(1);
   const { certificate, key } = await selfSigned(desk);
   const mosquitto = await Mosquitto.start({
-    ...{ port, config: "fleet-mosquitto", users: { "0421": PASSWORD, operator: "boss" } },
-    files: { "fleet.crt": certificate, "fleet.key": key },
+    ...{ port, config: "fleet", users: { "0421": PASSWORD, operator: "boss" } },
+    files: { "tls.crt": certificate, "tls.key": key },
   });
   t.teardown(() => mosquitto.end());
   const fleet = async (args: readonly string[], input = ""): Promise<string> => {
     const url = args[0] === "publish" ? mosquitto.url.replace("//", "//operator:boss@") : mosquitto.url;
-    const broker = args[0] === "keygen" || args[0] === "seal" ? [] : ["--broker", url];
+    const broker = args[0] === "seal" ? [] : ["--broker", url];
     const { code, stdout, stderr } = await runTrivet(["fleet", ...args, ...broker], { cwd: desk, input });
     if (code !== 0) throw new Error(stderr);
     return stdout.trim();
   };
-  await fleet(["keygen", "shop.key"]);
-  await fleet(
-    "enrol 0421 --fleet shop --key shop.key --broker-ca tls.crt --password-file password".split(" "),
-  );
+  await fleet(["init", "shop", "--broker-ca", "tls.crt"]);
+  await fleet(["enrol", "0421", "--password-file", "password"]);
   const publish = async (pin: string, settings = ""): Promise<void> => {
     const document = `fleet: shop\nsite: "0421"\napps:\n  clock: { hours: 24 }\n  till:\n    pin: ${pin}\nsettings: { ${settings} }\n`;
     await writeFile(join(desk, "0421.yaml"), document);
-    await fleet(["publish", "0421.yaml", "--key", "shop.key", "--replace"]);
+    await fleet(["publish", "0421.yaml", "--replace"]);
   };
   // This server accepts backups, and has no channel.
   const server = createServer((request, response) =>
@@ -70,7 +68,7 @@ t.test("a site with default settings", async (t) => {
   await publish(pin, `update-channel: ${url}, backup-to: ${url}, backup-recipient: ${RECIPIENT}`);
 
   const apps = join(desk, "apps");
-  const args = ["--site-file", join(desk, "0421.site"), "--app-dir", apps, "--log-level", "error"];
+  const args = ["--site-file", join(desk, "secrets/0421.site"), "--app-dir", apps, "--log-level", "error"];
   const [agent] = await plugIn(t, 1, { args });
   if (agent === undefined) throw new Error("there is no agent");
   agent.start();
@@ -180,7 +178,7 @@ t.test("a site with default settings", async (t) => {
   await t.test("reports a value that was sealed for its previous key", async (t) => {
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
     // It fails, since the broker does not know the new password.
-    await runTrivet(["fleet", "join", join(desk, "0421.site"), ...agent.adminFlags]);
+    await runTrivet(["fleet", "join", join(desk, "secrets/0421.site"), ...agent.adminFlags]);
     t.match(await get(APP), { status: 409, text: /`sealed` value cannot be decrypted with the key of site/ });
   });
 });

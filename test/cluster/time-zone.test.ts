@@ -83,18 +83,18 @@ t.test("the cluster returns to its own time zone once the fleet sets none", asyn
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const fleet = (...args: string[]) => runTrivet(["fleet", ...args], { cwd });
-  await fleet("keygen", "fleet.key");
-  await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
+  await fleet("init", "shop", "--broker", mosquitto.url);
+  await fleet("enrol", "0421");
   const directory = join(cwd, "n1");
   const agent = new AgentProcess({
-    ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "0421.site")] },
+    ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "secrets/0421.site")] },
     node: ["env", "TZ=Europe/Berlin", process.execPath],
   });
   agent.start();
   t.teardown(() => agent.kill().then(() => rm(cwd, { recursive: true })));
   const publish = async (settings: object): Promise<void> => {
     await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", settings }));
-    t.match(await fleet("publish", "fleet.yaml", "--key", "fleet.key", "--replace"), { code: 0 });
+    t.match(await fleet("publish", "fleet.yaml", "--replace"), { code: 0 });
   };
 
   await publish({ "time-zone": "Asia/Tokyo" });

@@ -11,7 +11,7 @@ import { projectPath } from "./project.ts";
 import { DEADLINE_MS, until } from "./until.ts";
 
 const run = promisify(execFile);
-const CONFIGS = projectPath("configs/");
+const CONFIGS = { site: "configs/mosquitto", fleet: "configs/server/mosquitto" };
 const START_MS = DEADLINE_MS;
 const PERSISTENCE = `persistence true
 persistence_location DIR/
@@ -24,8 +24,8 @@ export interface MosquittoOptions {
   readonly address?: string;
   /** The command prefix that runs a program on the broker's host. */
   readonly enter?: readonly string[];
-  /** The name of the `.conf` and `.acl` files in `configs/`. */
-  readonly config?: "mosquitto" | "fleet-mosquitto";
+  /** Selects the `.conf` and `.acl` files in `configs/`. A `fleet` broker is for the fleet `shop`, and needs `tls.crt` and `tls.key`. */
+  readonly config?: keyof typeof CONFIGS;
   /** More files for the same directory, by name. */
   readonly files?: Readonly<Record<string, string>>;
   /** Lines to append to the configuration. `DIR/` stands for the directory of the files. */
@@ -34,7 +34,7 @@ export interface MosquittoOptions {
   readonly moreRules?: string;
   /** Passwords by user name. Null: every client may connect and do everything. */
   readonly users: Readonly<Record<string, string>> | null;
-  /** Saves each retained message at once, and keeps them all over a restart. Not for `fleet-mosquitto`. */
+  /** Saves each retained message at once, and keeps them all over a restart. Not for a `fleet` broker. */
   readonly isPersistent?: boolean;
 }
 
@@ -50,12 +50,14 @@ export class Mosquitto {
 
   /** Resolves when it listens. */
   static async start(options: MosquittoOptions): Promise<Mosquitto> {
-    const { port, address = "127.0.0.1", users, config = "mosquitto" } = options;
+    const { port, address = "127.0.0.1", users, config = "site" } = options;
     const { files = {} } = options;
     const more = (options.isPersistent ? PERSISTENCE : "") + (options.more ?? "");
     const directory = await mkdtemp(join(tmpdir(), "trivet-mosquitto-"));
     const [conf, acl] = await Promise.all(
-      ["conf", "acl"].map((end) => readFile(join(CONFIGS, `${config}.${end}`), "utf8")),
+      ["conf", "acl"].map(async (end) =>
+        (await readFile(projectPath(`${CONFIGS[config]}.${end}`), "utf8")).replaceAll("@FLEET@", "shop"),
+      ),
     );
     const here = (conf ?? "")
       .replace(/^listener .*$/m, `listener ${port} ${address}`)
@@ -65,9 +67,9 @@ export class Mosquitto {
       .concat("\nuser root\n", more.replaceAll("DIR/", `${directory}/`));
     const open = here.replace("allow_anonymous false", "allow_anonymous true").replace(/^\w+_file .*$/gm, "");
     await writeFile(join(directory, "mosquitto.conf"), users === null ? open : here);
-    await writeFile(join(directory, `${config}.acl`), `${acl}${options.moreRules ?? ""}`);
+    await writeFile(join(directory, "mosquitto.acl"), `${acl}${options.moreRules ?? ""}`);
     for (const [name, text] of Object.entries(files)) await writeFile(join(directory, name), text);
-    const [, passwords = ""] = /^password_file .*\/(.*)$/m.exec(here) ?? [];
+    const [, passwords = ""] = /^password_file .*?([^/\n]*)$/m.exec(here) ?? [];
     const scheme = here.includes("\ncertfile ") ? "mqtts" : "mqtt";
     const broker = new Mosquitto(`${scheme}://${address}:${port}`, directory, passwords, options);
     await writeFile(broker.#passwords, "");
@@ -96,7 +98,7 @@ export class Mosquitto {
     if (!this.#isPersistent) await rm(join(this.#directory, "mosquitto.db"), { force: true });
     const command = [...this.#enter, pathOf("mosquitto"), "-c", join(this.#directory, "mosquitto.conf")];
     const [program = "", ...args] = command;
-    const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
+    const child = spawn(program, args, { cwd: this.#directory, stdio: ["ignore", "ignore", "pipe"] });
     this.#child = child;
     const known = this.lines.length;
     createInterface({ input: child.stderr }).on("line", (line) => this.lines.push(line));

@@ -13,7 +13,8 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import { sitePercentile } from "../../services/fleet/document/desired-state.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
 import { type Fleet, readFleet } from "../fleet/fleet-file.ts";
-import { operatorKey, withBroker } from "../fleet/with-broker.ts";
+import { COLLECTOR_KEY } from "../fleet/secrets.ts";
+import { withBrokerAs } from "../fleet/with-broker.ts";
 import { Collector } from "./collector.ts";
 import { linesSink, SqlSink } from "./sink.ts";
 
@@ -23,7 +24,7 @@ const RELOAD_MS = 5_000;
 
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
-  const [key, isOwn] = [operatorKey(args), parsePart(args.text("part") ?? "1/1")];
+  const [key, isOwn] = [COLLECTOR_KEY.read(args), parsePart(args.text("part") ?? "1/1")];
   const sink = args.text("into") === "-" ? linesSink() : new SqlSink(resolveApis(args, "into"));
   const write = (line: string): void => void process.stderr.write(`${line}\n`);
   const logger = createLineLogger({ level: () => "info", journal: false, wallMs: clock.wallMs, write });
@@ -31,7 +32,7 @@ export async function collect(args: ParsedArguments): Promise<void> {
   await serveMetrics(args.text("metrics"), (text) => collector?.metrics(text));
 
   const session = (): Promise<void> =>
-    withBroker(args, async (broker, { fleet }) => {
+    withBrokerAs("collector", args, async (broker, { fleet }) => {
       const sites = broker.sites.filter((site) => isOwn(sitePercentile(fleet, site)));
       const scope = new Scope(clock, (reason) =>
         logger.log("error", "The collector has failed.", { reason }),

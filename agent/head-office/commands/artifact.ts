@@ -1,6 +1,4 @@
-import { generateKeyPairSync } from "node:crypto";
-import { createReadStream } from "node:fs";
-import { writeFile } from "node:fs/promises";
+import { createReadStream, existsSync } from "node:fs";
 import {
   type Command,
   type CommandGroup,
@@ -9,16 +7,17 @@ import {
   printResult,
 } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import {
   type OpenArtifact,
   openArtifact,
   verifyFiles,
   writeArtifact,
 } from "../../services/fleet/artifact.ts";
-import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
+import { idOfKey, parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
 import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
-import { operatorKey } from "../fleet/with-broker.ts";
+import { artifactKeyFlag, makeKey } from "../fleet/secrets.ts";
+
+const KEY = artifactKeyFlag();
 
 const keygen: Command = {
   name: "keygen",
@@ -30,7 +29,7 @@ const keygen: Command = {
   },
   async run(args) {
     const path = args.operand;
-    const keyId = await makeKey(path);
+    const keyId = idOfKey(await makeKey(path));
     const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem into /etc/trivet/artifact-keys/ on the boxes.`;
     printResult(args, { keyId }, text);
   },
@@ -40,11 +39,7 @@ const build: Command = {
   name: "build",
   summary: "pack files into an artifact",
   operands: "ARTIFACT FILE...",
-  flags: [
-    ...BUILD_FLAGS,
-    { name: "key", placeholder: "FILE", doc: "sign the artifact with this private key" },
-    JSON_FLAG,
-  ],
+  flags: [...BUILD_FLAGS, { ...KEY, doc: `${KEY.doc}. Without a key, the artifact is unsigned` }, JSON_FLAG],
   examples: {
     "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key":
       "packs and signs a Debian package",
@@ -53,7 +48,8 @@ const build: Command = {
   },
   async run(args) {
     const [path = "", ...files] = args.operands;
-    await buildFromFiles(path, files, describeBuild(files, args), args.has("key") ? operatorKey(args) : null);
+    const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args) : null;
+    await buildFromFiles(path, files, describeBuild(files, args), key);
     return printManifest(args);
   },
 };
@@ -62,12 +58,12 @@ const sign: Command = {
   name: "sign",
   summary: "add a signature to an artifact",
   operands: "ARTIFACT",
-  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the private key" }, JSON_FLAG],
+  flags: [KEY, JSON_FLAG],
   examples: {
     "trivet artifact sign app-12.tvt --key shop.key": "signs it, and keeps signatures made with other keys",
   },
   async run(args) {
-    await writeArtifact(args.operand, signed(await open(args.operand), operatorKey(args)));
+    await writeArtifact(args.operand, signed(await open(args.operand), KEY.read(args)));
     return printManifest(args);
   },
 };
@@ -120,12 +116,4 @@ async function printManifest(args: ParsedArguments): Promise<void> {
 
 function open(path: string): Promise<OpenArtifact> {
   return openArtifact(createReadStream(path));
-}
-
-/** Creates a signing key pair and resolves with its id. Never overwrites an existing private key. */
-export async function makeKey(path: string): Promise<string> {
-  const { privateKey, publicKey } = generateKeyPairSync("ed25519");
-  await writeFile(path, privateKey.export({ type: "pkcs8", format: "pem" }), { flag: "wx", mode: 0o600 });
-  await writeFile(`${path}.pem`, publicKey.export({ type: "spki", format: "pem" }));
-  return nodeIdOfKey(publicKeyOf(publicKey));
 }

@@ -10,8 +10,9 @@ import { type ChannelDocument, parseChannel } from "../../services/fleet/documen
 import { signJson } from "../../services/fleet/signature.ts";
 import { KUBERNETES_PACKAGE, minorOf } from "../../services/update/readiness.ts";
 import { type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
-import { operatorKey } from "../fleet/with-broker.ts";
+import { artifactKeyFlag } from "../fleet/secrets.ts";
 
+const KEY = artifactKeyFlag();
 const EXPIRES = durationFlag({
   name: "expires",
   doc: "sites report a problem unless you publish again within this time",
@@ -23,7 +24,7 @@ const publish: Command = {
   summary: "sign a channel file that offers the newest artifacts in a directory",
   operands: "DIR",
   flags: [
-    { name: "key", placeholder: "FILE", isRequired: true, doc: "the private artifact key" },
+    KEY,
     { name: "name", placeholder: "NAME", doc: "the channel's name (default stable)" },
     { name: "share", placeholder: "PERCENT", doc: "offer the newest releases to only so many sites" },
     EXPIRES,
@@ -46,7 +47,7 @@ const publish: Command = {
     const empty: ChannelDocument = { channel, version, expires };
     const newest = (await listDirectory(directory)).reduce(withSoftware, empty);
     const document = share < 100 ? limitToShare(newest, share, before) : newest;
-    const file = signJson("channel", document, [operatorKey(args)]).toString();
+    const file = signJson("channel", document, [KEY.read(args)]).toString();
     // Parse the signed file as a site would, so that an invalid file is never published.
     parseChannel({ file, url: `https://localhost/${channel}.json` });
     await replaceFileAt(path, file);

@@ -11,16 +11,18 @@ import {
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { printable } from "../../platform/text-table.ts";
+import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
 import { ask } from "../fleet/ask.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
-import { add, ENTRY_FLAGS, install } from "../fleet/install.ts";
+import { INIT_FLAGS, init } from "../fleet/init.ts";
+import { ARTIFACT_KEY, add, ENTRY_FLAGS, install } from "../fleet/install.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
+import { COLLECTOR_KEY, FLEET_KEY, makeKey } from "../fleet/secrets.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
-import { makeKey } from "./artifact.ts";
 
 const CLIENT_KEY: FlagSpec = {
   name: "client-key",
@@ -57,7 +59,7 @@ const BROKER_FLAGS: readonly FlagSpec[] = [
   {
     name: "broker",
     placeholder: "MQTT-URL",
-    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json)",
+    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json, with a password from secrets/)",
   },
   BROKER_CA,
   { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
@@ -66,7 +68,6 @@ const BROKER_FLAGS: readonly FlagSpec[] = [
   JSON_FLAG,
 ];
 
-const KEY: FlagSpec = { name: "key", placeholder: "FILE", isRequired: true, doc: "the fleet's signing key" };
 const SKIP: FlagSpec = {
   name: "skip",
   placeholder: "SITES",
@@ -100,40 +101,31 @@ export const fleetCommand: CommandGroup = {
   summary: "configure and update many sites through an MQTT broker",
   subcommands: [
     {
-      name: "keygen",
-      summary: "create the key that signs a fleet's documents",
-      operands: "KEY",
-      flags: [JSON_FLAG],
+      name: "init",
+      summary: "create a fleet in this directory: its keys, its document and its server's configuration",
+      operands: "NAME",
+      flags: [...INIT_FLAGS, JSON_FLAG],
       examples: {
-        "trivet fleet keygen fleet.key": "writes the private key fleet.key and the public key fleet.key.pem",
+        "trivet fleet init shop --host office.example":
+          "also writes server/, which runs Mosquitto and nginx on that machine",
+        "trivet fleet init shop --broker mqtts://mqtt.example:8883": "uses a broker that you already run",
       },
-      async run(args) {
-        const keyId = await makeKey(args.operand);
-        printResult(args, { keyId }, `Wrote ${args.operand}, the fleet's signing key. Keep it secret.`);
-      },
+      run: exclusively(init),
     },
     {
       name: "enrol",
-      summary: "add sites to fleet.json, and write a credentials file (SITE.site) for each",
+      summary: "add sites to the fleet, and create their credentials",
       operands: "SITE...",
       flags: [
         {
-          name: "fleet",
-          placeholder: "NAME",
-          doc: "the fleet's name; the first enrolment needs --fleet, --key and --broker",
-        },
-        { ...KEY, isRequired: false },
-        {
           name: "generate-password",
-          doc: "give each site a random broker password, and write it to SITE.password",
+          doc: "for your own broker: give each site a random password, and write it to secrets/SITE.password",
         },
         ...SITE_FLAGS,
       ],
       examples: {
-        "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key":
-          "creates fleet.json, and writes 0421.site",
-        "trivet fleet enrol $(cat sites.txt) --generate-password":
-          "enrols all of these sites, or none if one is invalid",
+        "trivet fleet enrol 0421": "writes secrets/0421.site, and adds the site's login to server/",
+        "trivet fleet enrol $(cat sites.txt)": "enrols all of these sites, or none if one is invalid",
       },
       run: exclusively(enrol),
     },
@@ -174,15 +166,13 @@ export const fleetCommand: CommandGroup = {
         "run a read-only command at a site: status, doctor, hardware, pods, log [POD] or sql STATEMENT",
       operands: "SITE COMMAND [ARGUMENT]",
       flags: [
-        KEY,
+        FLEET_KEY,
         { name: "node", placeholder: "NAME", doc: "the box to ask (default: the one that holds the uplink)" },
         ...BROKER_FLAGS,
       ],
       examples: {
-        "trivet fleet ask 0421 log --node till-2 --key fleet.key":
-          "prints the last 500 lines of that agent's log",
-        "trivet fleet ask 0421 log shop/menu-0 --key fleet.key":
-          "prints a pod's log; name it as [NAMESPACE/]POD[:CONTAINER]",
+        "trivet fleet ask 0421 log --node till-2": "prints the last 500 lines of that agent's log",
+        "trivet fleet ask 0421 log shop/menu-0": "prints a pod's log; name it as [NAMESPACE/]POD[:CONTAINER]",
       },
       run: ask,
     },
@@ -190,7 +180,7 @@ export const fleetCommand: CommandGroup = {
       name: "collect",
       summary: "receive the sites' messages and reports at head office, until it is stopped",
       flags: [
-        { ...KEY, doc: "the collector's own key, from trivet fleet keygen" },
+        COLLECTOR_KEY,
         {
           ...API_FLAG,
           name: "into",
@@ -206,8 +196,7 @@ export const fleetCommand: CommandGroup = {
         ...BROKER_FLAGS.filter((flag) => flag !== JSON_FLAG),
       ],
       examples: {
-        "trivet fleet collect --key office.key --into http://127.0.0.1:4001":
-          "fills the tables `message` and `site`",
+        "trivet fleet collect --into http://127.0.0.1:4001": "fills the tables `message` and `site`",
       },
       run: collect,
     },
@@ -221,20 +210,20 @@ export const fleetCommand: CommandGroup = {
     },
     {
       name: "plan",
-      summary: "show what publishing a document would change",
-      operands: "FILE",
+      summary: "show what publishing a document (default fleet.yaml) would change",
+      operands: "[FILE]",
       flags: BROKER_FLAGS,
       examples: {
-        "trivet fleet plan fleet.yaml": "lists the changes and the affected sites, and publishes nothing",
+        "trivet fleet plan": "lists the changes and the affected sites, and publishes nothing",
       },
       run: plan,
     },
     {
       name: "publish",
-      summary: "validate, sign and publish a document",
-      operands: "FILE",
+      summary: "validate, sign and publish a document (default fleet.yaml)",
+      operands: "[FILE]",
       flags: [
-        KEY,
+        FLEET_KEY,
         {
           name: "new-key",
           placeholder: "FILE",
@@ -245,18 +234,18 @@ export const fleetCommand: CommandGroup = {
         ...BROKER_FLAGS,
       ],
       examples: {
-        "trivet fleet publish fleet.yaml --key fleet.key": "sends the document to all sites at once",
+        "trivet fleet publish": "sends the document to all sites at once",
       },
       run: exclusively(publish),
     },
     {
       name: "prepare",
       summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
-      operands: "FILE",
-      flags: [KEY, ...STEP_FLAGS, SKIP, ...BROKER_FLAGS],
+      operands: "[FILE]",
+      flags: [FLEET_KEY, ...STEP_FLAGS, SKIP, ...BROKER_FLAGS],
       examples: {
-        "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key":
-          "prepares four steps: site 0007, 10% of the sites, 50%, and all",
+        "trivet fleet prepare --pilots 0007 --steps 10,50":
+          "writes fleet.yaml.rollout with four steps: site 0007, 10% of the sites, 50%, and all",
       },
       run: exclusively(prepare),
     },
@@ -292,17 +281,8 @@ export const fleetCommand: CommandGroup = {
       operands: "FILE...",
       flags: [
         ...ENTRY_FLAGS,
-        {
-          name: "to",
-          placeholder: "DIR",
-          doc: "build the artifact in this directory, such as the one that the web server serves (default: the current one)",
-        },
-        KEY,
-        {
-          name: "artifact-key",
-          placeholder: "FILE",
-          doc: "the key that signs the artifact, unless FILE already is one (.tvt)",
-        },
+        FLEET_KEY,
+        ARTIFACT_KEY,
         {
           name: "window",
           placeholder: "WINDOW",
@@ -315,7 +295,7 @@ export const fleetCommand: CommandGroup = {
         ...BROKER_FLAGS,
       ],
       examples: {
-        "trivet fleet install trivet_0.4.0_all.deb --at https://files.example/ --pilots 0007 --key fleet.key --artifact-key shop.key":
+        "trivet fleet install trivet_0.4.0_all.deb --pilots 0007":
           "updates site 0007 first, and stops if a box has to roll back",
       },
       run: install,
@@ -330,7 +310,7 @@ export const fleetCommand: CommandGroup = {
         JSON_FLAG,
       ],
       examples: {
-        "trivet fleet add menu-31.tvt --at https://files.example/": "edits fleet.yaml, and publishes nothing",
+        "trivet fleet add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
       },
       run: exclusively(add),
     },
@@ -343,12 +323,26 @@ export const fleetCommand: CommandGroup = {
       run: seal,
     },
     {
+      name: "keygen",
+      summary: "create a key, to replace the fleet's or the collector's",
+      operands: "KEY",
+      flags: [JSON_FLAG],
+      examples: {
+        "trivet fleet keygen secrets/new.key": "also writes the public key, secrets/new.key.pem",
+      },
+      async run(args) {
+        const keyId = idOfKey(await makeKey(args.operand));
+        printResult(args, { keyId }, `Wrote ${args.operand}, a signing key. Keep it secret.`);
+      },
+    },
+    {
       name: "rekey",
       summary: "replace a site's key and broker password, for example after a theft",
       operands: "SITE",
       flags: SITE_FLAGS,
       examples: {
-        "trivet fleet rekey 0421": "writes a new 0421.site, and 0421.password if the site uses a password",
+        "trivet fleet rekey 0421":
+          "writes a new secrets/0421.site, and changes the site's password in server/",
       },
       run: exclusively(rekey),
     },

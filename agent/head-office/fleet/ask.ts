@@ -13,7 +13,8 @@ import {
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { FLEET_FILE, knownSite } from "./fleet-file.ts";
-import { operatorKey, publicPem, withBroker } from "./with-broker.ts";
+import { FLEET_KEY } from "./secrets.ts";
+import { publicPem, withBroker } from "./with-broker.ts";
 
 /** How long to wait for the site's response. This must be long enough for `doctor`, the slowest command. */
 const RESPONSE_MS = 60_000;
@@ -21,7 +22,7 @@ const RESPONSE_MS = 60_000;
 /** Runs a read-only command at a site, and prints its output. Rejects with `command-failed` if the command fails there. */
 export async function ask(args: ParsedArguments): Promise<void> {
   const [name = "", ...words] = args.operands;
-  const key = operatorKey(args);
+  const key = FLEET_KEY.read(args);
   return withBroker(args, async (broker, fleet) => {
     const place = { fleet: fleet.fleet, site: knownSite(fleet, name) };
     if (!fleet.operators.includes(publicPem(key)))

@@ -1,15 +1,25 @@
-import { generateKeyPairSync, randomBytes } from "node:crypto";
+import { generateKeyPairSync } from "node:crypto";
 import { existsSync } from "node:fs";
-import { rm, writeFile } from "node:fs/promises";
+import { mkdir } from "node:fs/promises";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
-import { readTextFile } from "../../cli/read-text-file.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { ENROLMENT_BYTES_MAX } from "../../services/fleet/site/fleet-objects.ts";
-import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
-import { parseBrokerFlag, publicPem, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
+import { type Fleet, knownFleet, knownSite, toText, writeFleet } from "./fleet-file.ts";
+import {
+  newPassword,
+  OFFICE_USERS,
+  passwordPath,
+  readPassword,
+  SECRET_MODE,
+  SECRETS,
+  secretPath,
+} from "./secrets.ts";
+import { assertServerPresent, letIn, SERVER } from "./server.ts";
+import { describeSites } from "./site-progress.ts";
+import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
 
-const PASSWORD_BYTES = 24;
+const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 
 /** A site's credentials, held in memory until all input has been validated. */
 interface Credentials {
@@ -18,36 +28,45 @@ interface Credentials {
   readonly entry: Fleet["sites"][string];
   /** The secret files to write, by path. */
   readonly files: Readonly<Record<string, string>>;
-  /** The file with the site's broker password, if it has one. */
+  /** Null if the site logs in to the broker without a password. */
+  readonly password: string | null;
+  /** The file from which the operator must pass the password on to the broker, if there is one. */
   readonly passwordFile: string | undefined;
 }
 
-/** Adds the sites to `fleet.json`, and writes `<site>.site` for each. If any input is bad, it throws before writing anything. */
+/** The file with a site's identity and its login for the broker. */
+function siteFilePath(site: string): string {
+  return secretPath(`${site}.site`);
+}
+
+/** Adds the sites to `fleet.json` and to the server, and writes their credentials. If any input is bad, it throws before writing anything. */
 export async function enrol(args: ParsedArguments): Promise<void> {
-  const fleet = readFleet() ?? newFleet(args);
-  assertSameFleet(fleet, args);
-  assertNewSites(fleet, args.operands);
-  const isGenerated = args.has("generate-password");
-  if (isGenerated && args.has("password-file"))
+  const [fleet, sites] = [knownFleet(), args.operands];
+  assertNewSites(fleet, sites);
+  if (args.has("generate-password") && args.has("password-file"))
     throw new UsageError("Use either --generate-password or --password-file, not both");
   const shared = ["password-file", "client-cert"].find(args.has);
-  if (shared !== undefined && args.operands.length > 1)
+  if (shared !== undefined && sites.length > 1)
     throw new UsageError(
       `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
     );
-  const all = args.operands.map((site) => issue(fleet, site, args, isGenerated));
+  const all = sites.map((site) => issue(fleet, site, args, fleet.hasServer || args.has("generate-password")));
   const existing = all.flatMap(({ files }) => Object.keys(files)).find((path) => existsSync(path));
   if (existing !== undefined)
     throw new UsageError(
       `${existing} already exists, but the site is not in fleet.json. Remove the file first`,
     );
   await save(fleet, all);
+  const name = sites.length > 1 ? "SITE" : args.operand;
   const lines = [
-    ...all.map(({ site }) => `Wrote ${site}.site, the credentials for site ${site}.`),
-    ...(isGenerated ? ["On the broker, add each site as a user, with the password in SITE.password."] : []),
-    `On one box of ${all.length > 1 ? "each" : "the"} site, run trivet fleet join ${all.length > 1 ? "SITE" : args.operand}.site. Then delete the file.`,
+    `Enrolled ${describeSites(sites)}. The credentials are in ${SECRETS}/.`,
+    ...(fleet.hasServer ? [COPY_SERVER] : []),
+    ...(!fleet.hasServer && args.has("generate-password")
+      ? [`On the broker, add each site as a user, with the password in ${passwordPath(name)}.`]
+      : []),
+    `Copy ${siteFilePath(name)} to one box of the site, and run trivet fleet join ${name}.site there.`,
   ];
-  const result = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
+  const result = all.map(({ site, passwordFile }) => ({ site, file: siteFilePath(site), passwordFile }));
   printResult(args, result, lines.join("\n"));
 }
 
@@ -55,6 +74,9 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
   for (const [nth, site] of sites.entries()) {
     if (plainName.parse(site) === undefined)
       throw new UsageError(`${JSON.stringify(site)} is not a valid site id: ${plainName.allowed}`);
+    // A site logs in with its id, so it would get this user's rights.
+    if (OFFICE_USERS.some((user) => user === site))
+      throw new UsageError(`${site} is the name of a broker user of head office. Choose another site id`);
     if (sites.indexOf(site) < nth) throw new UsageError(`Site ${site} is listed twice`);
     if (Object.hasOwn(fleet.sites, site))
       throw new UsageError(
@@ -76,12 +98,12 @@ export async function rekey(args: ParsedArguments): Promise<void> {
     throw new UsageError(
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
-  const isGenerated = flags.includes("password-file") && !args.has("password-file");
-  const credentials = issue(fleet, site, args, isGenerated);
+  const credentials = issue(fleet, site, args, fleet.hasServer || flags.includes("password-file"));
   await save(fleet, [credentials]);
-  const { passwordFile } = credentials;
+  const [file, { passwordFile }] = [siteFilePath(site), credentials];
   const steps = [
-    `Wrote ${site}.site with a new key. Reports signed with the old key are now ignored. Next steps:`,
+    `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
+    ...(fleet.hasServer ? [`- ${COPY_SERVER} Until then, the old password still works.`] : []),
     ...(passwordFile
       ? [
           `- On the broker, change the password of user ${site} to the one in ${passwordFile}. Until then, the old password still works.`,
@@ -90,22 +112,20 @@ export async function rekey(args: ParsedArguments): Promise<void> {
     ...(args.has("client-cert")
       ? ["- On the broker, revoke the old certificate. Until then, it still works."]
       : []),
-    `- On one box of the site, run trivet fleet join ${site}.site. Then delete the file.`,
+    `- Copy the file to one box of the site, and run trivet fleet join ${site}.site there.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printResult(args, { site, file: `${site}.site`, passwordFile }, steps.join("\n"));
+  printResult(args, { site, file, passwordFile }, steps.join("\n"));
 }
 
-/** Creates a site's credentials: a key, and a password if `isGenerated`. Throws a `UsageError` if the connection flags are unusable. */
-function issue(fleet: Fleet, site: string, args: ParsedArguments, isGenerated: boolean): Credentials {
-  const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : readPassword(args);
-  const { broker, login } = parseBrokerFlag(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
-  if (login !== null)
-    throw new UsageError(
-      "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from --password-file",
-    );
-  if ((args.has("client-cert") || args.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
-    throw new UsageError("--client-cert and --broker-ca need a broker with TLS: mqtts:// or wss://");
+/**
+ * Creates a site's key. If the site `needsPassword`, also creates that, unless `--password-file` has one. Throws a `UsageError` if the
+ * connection flags are unusable.
+ */
+function issue(fleet: Fleet, site: string, args: ParsedArguments, needsPassword: boolean): Credentials {
+  const givenFile = args.text("password-file");
+  const password = givenFile === undefined ? (needsPassword ? newPassword() : null) : readPassword(givenFile);
+  const broker = parseSiteBroker(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker, args);
   const authorities = readBrokerCa(args) ?? fleet.authorities;
   const { privateKey: identity, publicKey: key } = generateKeyPairSync("ed25519", {
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
@@ -124,69 +144,25 @@ function issue(fleet: Fleet, site: string, args: ParsedArguments, isGenerated: b
     ...(authorities === fleet.authorities ? [] : ["broker-ca"]),
     ...["client-cert", "proxy"].filter((flag) => args.has(flag)),
   ];
+  const passwordFile = password === null || fleet.hasServer ? undefined : (givenFile ?? passwordPath(site));
+  const isWritten = passwordFile !== undefined && givenFile === undefined;
   return {
     site,
     entry: { key, flags, ...(broker !== fleet.broker && { broker }) },
-    files: { [`${site}.site`]: text, ...(isGenerated && { [`${site}.password`]: `${password}\n` }) },
-    passwordFile: isGenerated ? `${site}.password` : args.text("password-file"),
+    files: { [siteFilePath(site)]: text, ...(isWritten && { [passwordFile]: `${password}\n` }) },
+    password,
+    passwordFile,
   };
 }
 
-/** Writes the sites' credentials before `fleet.json`, so that `fleet.json` never lists a site whose credentials were not written. */
+/** Writes `fleet.json` last, so that it never lists a site that lacks its credentials or cannot log in. */
 async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
+  assertServerPresent(fleet);
+  await mkdir(SECRETS, { recursive: true, mode: 0o700 });
   for (const { files } of all)
-    for (const [path, text] of Object.entries(files)) await writeSecret(path, text);
+    for (const [path, text] of Object.entries(files)) await replaceFileAt(path, text, SECRET_MODE);
+  if (fleet.hasServer)
+    await letIn(new Map(all.flatMap(({ site, password }) => (password === null ? [] : [[site, password]]))));
   const entries = Object.fromEntries(all.map(({ site, entry }) => [site, entry]));
   await writeFleet({ ...fleet, sites: { ...fleet.sites, ...entries } });
-}
-
-/** Throws a `UsageError` if `--fleet` or `--key` is given and differs from what `fleet.json` already has. */
-function assertSameFleet({ fleet, operators }: Fleet, args: ParsedArguments): void {
-  if ((args.text("fleet") ?? fleet) !== fleet)
-    throw new UsageError(
-      `--fleet: fleet.json belongs to the fleet ${fleet}. Use a separate directory for each fleet`,
-    );
-  const key = args.text("key");
-  if (key !== undefined && readPublicPem(key) !== operators.at(-1))
-    throw new UsageError(
-      "--key is not the fleet's current key. To rotate the key, use trivet fleet publish --new-key",
-    );
-}
-
-function newFleet(args: ParsedArguments): Fleet {
-  const [fleet, broker, key] = ["fleet", "broker", "key"].map((flag) => {
-    const value = args.text(flag);
-    if (value === undefined) throw new UsageError(`The first trivet fleet enrol needs --${flag}`);
-    return value;
-  }) as [string, string, string];
-  if (plainName.parse(fleet) === undefined) throw new UsageError(`--fleet: ${plainName.allowed}`);
-  const operators = [readPublicPem(key)];
-  return {
-    fleet,
-    broker: parseBrokerFlag(broker).broker,
-    authorities: readBrokerCa(args),
-    operators,
-    sites: {},
-  };
-}
-
-function readPublicPem(path: string): string {
-  return publicPem(parseTrustedKey(readTextFile(path), path));
-}
-
-function readPassword(args: ParsedArguments): string | null {
-  const path = args.text("password-file");
-  if (path === undefined) return null;
-  const password = readTextFile(path).replace(/\r?\n$/, "");
-  // Reject control characters, and also a byte order mark, which would become part of the password.
-  if (/^[^\p{Cc}\uFEFF]+$/u.test(password)) return password;
-  throw new UsageError(
-    `--password-file: ${path} must contain the password on one line, without a byte order mark`,
-  );
-}
-
-/** Replaces any existing file with a new one that has mode 0600 from the start, so that other users can never read the secret. */
-async function writeSecret(path: string, text: string): Promise<void> {
-  await rm(path, { force: true });
-  await writeFile(path, text, { flag: "wx", mode: 0o600, flush: true });
 }

@@ -7,13 +7,17 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 
-/** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no secrets. */
+/** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no private keys or passwords. */
 export interface Fleet {
   readonly fleet: string;
+  /** True if the broker and the web server run with the files in `server/`, which the commands then keep current. */
+  readonly hasServer: boolean;
   /** The default broker URL of the sites, without a login. */
   readonly broker: string;
   /** The CA certificates for the broker, as PEM. Null selects Node's built-in list. */
   readonly authorities: string | null;
+  /** The URL of the directory from which the sites download software. Null if each command must be told. */
+  readonly updates: string | null;
   /** The public keys that sign documents, as PEM. The last key is current, and the earlier keys are revoked. */
   readonly operators: readonly string[];
   /** Keyed by site id. */
@@ -46,7 +50,7 @@ export function knownFleet(): Fleet {
   const fleet = readFleet();
   if (fleet !== null) return fleet;
   throw new UsageError(
-    `No ${FLEET_FILE} in this directory. Change to the fleet's directory, or create a fleet with trivet fleet enrol`,
+    `No ${FLEET_FILE} in this directory. Change to the fleet's directory, or create a fleet with trivet fleet init`,
   );
 }
 

@@ -1,25 +1,48 @@
 import type { KeyObject } from "node:crypto";
-import { rm } from "node:fs/promises";
+import { existsSync } from "node:fs";
+import { chmod, copyFile, rename, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { isDeepStrictEqual } from "node:util";
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  type ParsedArguments,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
 import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
-import { type FleetDocument, signDocument } from "../../services/fleet/document/fleet-document.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { hashFile } from "../../services/fleet/artifact.ts";
+import {
+  type FleetDocument,
+  openDocument,
+  signDocument,
+} from "../../services/fleet/document/fleet-document.ts";
 import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
+import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./document-file.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
-import { exclusively, knownFleet } from "./fleet-file.ts";
-import { editDocument, parseShares, writeRollout } from "./publish.ts";
-import { assertFinished } from "./rollout.ts";
+import { exclusively, type Fleet, knownFleet, readFleet } from "./fleet-file.ts";
+import { assertKnown, parseShares, writeRollout } from "./publish.ts";
+import { assertFinished, bytesOf, lastStepOf } from "./rollout.ts";
 import { log, parseRunFlags, rollOut } from "./rollout-run.ts";
+import { artifactKeyFlag } from "./secrets.ts";
+import { assertServerPresent, SERVER, UPDATES } from "./server.ts";
 import { nextVersion, readSigners } from "./signers.ts";
-import { operatorKey, parseSitesFlag, withBroker } from "./with-broker.ts";
+import { parseSitesFlag, withBroker } from "./with-broker.ts";
+
+export const ARTIFACT_KEY = artifactKeyFlag("artifact-key");
 
 export const ENTRY_FLAGS: readonly FlagSpec[] = [
   {
     name: "at",
     placeholder: "URL",
-    isRequired: true,
-    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt",
+    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt (default: `updates` in fleet.json)",
+  },
+  {
+    name: "to",
+    placeholder: "DIR",
+    doc: `put the artifact into this directory, which your web server serves (default without --at: ${UPDATES})`,
   },
   {
     name: "attempt",
@@ -30,16 +53,27 @@ export const ENTRY_FLAGS: readonly FlagSpec[] = [
 
 const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
 
+/** Where an artifact is published. */
+interface Destination {
+  /** The URL of the artifact, or of its directory. */
+  readonly url: string;
+  /** The directory that the web server serves. Null if the operator uploads the artifact. */
+  readonly directory: string | null;
+}
+
 /** Adds an artifact to the software listed in a document file. The default file is `fleet.yaml`. */
 export async function add(args: ParsedArguments): Promise<void> {
-  const path = args.text("document") ?? "fleet.yaml";
-  const listed = await listAt(args.operand, args);
+  const path = args.text("document") ?? DOCUMENT_FILE;
+  const { url, directory } = parseDestination(args, readFleet());
+  const listed = await listAt(args.operand, url, args);
+  if (directory !== null) await serve(args.operand, listed, directory);
   await editDocument(path, (document) => withSoftware(document, listed));
   const { manifest, entry } = listed;
+  const upload = directory === null ? ` Upload the artifact to ${withoutLogin(entry.from)}.` : "";
   printResult(
     args,
     entry,
-    `Added ${manifest.name} ${manifest.version} to ${path}. Upload the artifact to ${withoutLogin(entry.from)}, then prepare a rollout.`,
+    `Added ${manifest.name} ${manifest.version} to ${path}.${upload} To roll it out, run trivet fleet prepare.`,
   );
 }
 
@@ -53,55 +87,76 @@ export async function install(args: ParsedArguments): Promise<number> {
   const { key } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
   parseSitesFlag(args, "pilots", fleet);
   parseRunFlags(args, fleet);
-  urlOf("", args);
+  const { url, directory } = parseDestination(args, fleet);
 
   const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
-  const path = isBuilt ? args.operand : await build(args);
-  const listed = await listAt(path, args);
-  log(
-    `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
-  );
+  const path = isBuilt ? args.operand : await build(args, directory ?? ".");
+  const listed = await listAt(path, url, args);
   const file = basename(path).replace(/\.tvt$/, ".rollout");
-  const prepare = async (broker: FleetBroker): Promise<void> => {
-    const before = (await broker.documents([""])).get("") ?? (await publishEmpty(broker, key));
+  const prepare = async (broker: FleetBroker) => {
+    const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, key));
     assertFinished(before);
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
-    const { summary } = await writeRollout(
-      file,
-      { before, after: { ...withSoftware(before, listed), ...settings }, shares },
-      broker,
-      args,
-    );
-    const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
-    log(
-      `${summary}\nIf this command is interrupted, continue with: trivet fleet rollout ${file}${flags.join("")}`,
-    );
+    const after = { ...withSoftware(before, listed), ...settings };
+    const written = await writeRollout(file, { before, after, shares }, broker, args);
+    if (directory !== null) await serve(path, listed, directory);
+    return { before, ...written };
   };
-  await exclusively(() => withBroker(args, prepare))(args).catch(async (error: unknown) => {
-    // Delete the artifact that was just built. Otherwise `trivet channel publish` on this directory would offer it to the sites.
-    if (!isBuilt) await rm(path);
-    throw error;
-  });
-  return rollOut(args, file);
+  const { before, rollout, summary } = await exclusively(() => withBroker(args, prepare))(args).catch(
+    async (error: unknown) => {
+      // Delete the artifact that was just built. Otherwise `trivet channel publish` on this directory would offer it to the sites.
+      if (!isBuilt) await rm(path);
+      throw error;
+    },
+  );
+  const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
+  log(
+    directory === UPDATES
+      ? `${basename(path)} is in ${UPDATES}. If the server is another machine, copy ${SERVER}/ there now.`
+      : `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
+  );
+  log(
+    `${summary}\nIf this command is interrupted, continue with: trivet fleet rollout ${file}${flags.join("")}`,
+  );
+  const code = await rollOut(args, file);
+  const outcome = code === EXIT_CODE.failed ? rollout.undo : lastStepOf(rollout);
+  await exclusively(() => updateDocumentFile(before, openDocument(bytesOf(outcome), [key]).content))(args);
+  return code;
 }
 
-/** Builds and signs an artifact in the directory of `--to`, and resolves with its path. */
-async function build(args: ParsedArguments): Promise<string> {
-  const [directory, { operands }] = [args.text("to"), args];
-  if (!args.has("artifact-key")) throw new UsageError("Pass --artifact-key, to sign the artifact");
-  const description = describeBuild(operands, args);
+/** Builds and signs an artifact in `directory`, and resolves with its path. */
+async function build(args: ParsedArguments, directory: string): Promise<string> {
+  const key = ARTIFACT_KEY.read(args);
+  const description = describeBuild(args.operands, args);
   // The build number keeps this file from overwriting an earlier build of the same version, which sites may still need.
-  const path = join(directory ?? ".", `${description.name}_${description.version}_${description.number}.tvt`);
-  await buildFromFiles(path, operands, description, operatorKey(args, "artifact-key"));
+  const path = join(directory, `${description.name}_${description.version}_${description.number}.tvt`);
+  await buildFromFiles(path, args.operands, description, key);
   return path;
 }
 
-function urlOf(path: string, args: ParsedArguments): string {
-  const at = args.text("at");
-  if (!isWebUrl(at)) throw new UsageError("--at must be an http:// or https:// URL");
-  return new URL(at).pathname.endsWith(".tvt")
-    ? at
-    : `${at.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
+/** Reads `--at` and `--to`. Throws a `UsageError`. */
+function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destination {
+  const url = args.text("at") ?? fleet?.updates ?? null;
+  if (url === null) throw new UsageError("Pass the URL from which the sites download software with --at");
+  if (!isWebUrl(url)) throw new UsageError("--at must be an http:// or https:// URL");
+  if (args.has("to") || args.has("at") || !fleet?.hasServer)
+    return { url, directory: args.text("to") ?? null };
+  assertServerPresent(fleet);
+  return { url, directory: UPDATES };
+}
+
+/** Copies an artifact into the web server's directory. Throws a `UsageError` rather than replace a file that sites may still need. */
+async function serve(path: string, { entry }: Listed, directory: string): Promise<void> {
+  const served = join(directory, basename(path));
+  if (!existsSync(served)) {
+    await copyFile(path, `${served}.new`).catch((error: unknown) => {
+      throw new UsageError(`Cannot copy ${path} to ${directory}: ${messageOf(error)}`);
+    });
+    await rename(`${served}.new`, served);
+  } else if ((await hashFile(served)) !== entry.sha256)
+    throw new UsageError(`${served} is another artifact with the same name. Rename ${path}`);
+  // Our web server runs as another user, so the mode must not depend on the operator's umask.
+  if (directory === UPDATES) await chmod(served, 0o644);
 }
 
 /** Returns the URL without its password and query, which may be secret. */
@@ -110,23 +165,56 @@ function withoutLogin(url: string): string {
   return origin + pathname;
 }
 
-async function listAt(path: string, args: ParsedArguments): Promise<Listed> {
-  const { manifest, entry } = await listArtifact(path, urlOf(path, args));
+async function listAt(path: string, url: string, args: ParsedArguments): Promise<Listed> {
+  const from = new URL(url).pathname.endsWith(".tvt")
+    ? url
+    : `${url.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
+  const { manifest, entry } = await listArtifact(path, from);
   return {
     manifest,
     entry: { ...entry, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
   };
 }
 
-/** Publishes an empty document for a new fleet, because a rollout can only change a document that is already published. */
-async function publishEmpty(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
+/** Publishes a new fleet's `fleet.yaml`, or an empty document without one, because a rollout can only change a published document. */
+async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
   const reports = [...(await broker.reports({})).values()];
   if (reports.some(({ report }) => report?.seen.fleet))
     throw new TrivetError(
       "conflict",
       "The broker has lost the fleet's document, which the sites still have. Publish it again first.",
     );
-  const document = { fleet: broker.fleet.fleet, version: nextVersion(0, 0, false) };
+  const text = existsSync(DOCUMENT_FILE) ? readTextFile(DOCUMENT_FILE) : null;
+  const wanted =
+    text === null ? { fleet: broker.fleet.fleet, version: 0 } : parseDocument(DOCUMENT_FILE, text);
+  assertKnown(DOCUMENT_FILE, wanted, broker.fleet);
+  if (wanted.site !== undefined)
+    throw new UsageError(`${DOCUMENT_FILE} is for one site. Publish a document for the whole fleet first`);
+  const document = { ...wanted, version: nextVersion(wanted.version, 0, false) };
   await broker.publish("", signDocument(document, [key]));
+  if (text !== null) {
+    await recordVersion(DOCUMENT_FILE, text, document.version);
+    log(`Published ${DOCUMENT_FILE}, the fleet's first document.`);
+  }
   return document;
+}
+
+/**
+ * Copies a rollout's changes into `fleet.yaml`, so that the next `publish` does not revert them. The operator's unpublished edits stay. If
+ * one is in a field that the rollout has changed too, the file is left alone, and `publish` will ask for a merge.
+ */
+async function updateDocumentFile(before: FleetDocument, after: FleetDocument): Promise<void> {
+  if (!existsSync(DOCUMENT_FILE)) return;
+  const isAsBefore = (name: string, value: unknown): boolean =>
+    isDeepStrictEqual(value, Object(before)[name]);
+  const changes = Object.entries(after).filter(([name, value]) => !isAsBefore(name, value));
+  await editDocument(DOCUMENT_FILE, (document) => {
+    const [conflict] = changes.find(([name]) => !isAsBefore(name, Object(document)[name])) ?? [];
+    if (conflict) throw new Error(`its \`${conflict}\` differs from the document before the rollout`);
+    return { ...document, ...Object.fromEntries(changes) };
+  }).catch((error: unknown) =>
+    log(
+      `${DOCUMENT_FILE} was not updated: ${messageOf(error)}. Merge the output of trivet fleet get into it.`,
+    ),
+  );
 }

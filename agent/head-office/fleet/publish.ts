@@ -1,41 +1,31 @@
 import { isUtf8 } from "node:buffer";
 import { buffer } from "node:stream/consumers";
-import { isDeepStrictEqual } from "node:util";
-import {
-  CORE_SCHEMA,
-  dump,
-  EVENT_ID,
-  getScalarValue,
-  load,
-  mergeTag,
-  parseEvents,
-  SCALAR_STYLE,
-} from "js-yaml";
 import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { connectToBroker } from "../../services/fleet/broker-stream.ts";
 import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
-import {
-  checkDocument,
-  type FleetDocument,
-  sealValue,
-  signDocument,
-} from "../../services/fleet/document/fleet-document.ts";
+import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
+import { DOCUMENT_FILE, formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./document-file.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
 import { describeChanges, planChange } from "./plan-change.ts";
-import { assertFinished, entriesOf, prepareRollout, type RolloutOptions, withoutRollout } from "./rollout.ts";
+import {
+  assertFinished,
+  entriesOf,
+  lastStepOf,
+  prepareRollout,
+  type Rollout,
+  type RolloutOptions,
+  withoutRollout,
+} from "./rollout.ts";
 import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
 import { parseSitesFlag, publicPem, readConnectionOptions, withBroker } from "./with-broker.ts";
 
-/** The version assumed for a file that has no `version` field. */
-const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
 export async function get(args: ParsedArguments): Promise<void> {
@@ -53,13 +43,15 @@ export async function get(args: ParsedArguments): Promise<void> {
 }
 
 export async function plan(args: ParsedArguments): Promise<void> {
-  const { changes, shown } = await withBroker(args, (broker) => compare(args.operand, broker));
+  const { changes, shown } = await withBroker(args, (broker) =>
+    compare(args.operand || DOCUMENT_FILE, broker),
+  );
   printResult(args, changes, shown);
 }
 
 /** Publishes the document in a file. Resolves with exit code 3 if a site has already refused the new document or failed to apply it. */
 export async function publish(args: ParsedArguments): Promise<number> {
-  const path = args.operand;
+  const path = args.operand || DOCUMENT_FILE;
   return withBroker(args, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker);
     const signers = readSigners(args, fleet, wanted);
@@ -106,7 +98,7 @@ export async function seal(args: ParsedArguments): Promise<void> {
 
 /** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet fleet rollout` can publish them without the key. */
 export async function prepare(args: ParsedArguments): Promise<void> {
-  const path = args.operand;
+  const path = args.operand || DOCUMENT_FILE;
   const shares = parseShares(args);
   return withBroker(args, async (broker) => {
     const { text, wanted, before, shown } = await compare(path, broker);
@@ -117,8 +109,8 @@ export async function prepare(args: ParsedArguments): Promise<void> {
     const file = `${path}.rollout`;
     assertFinished(before);
     assertBased(path, wanted, before);
-    const { version, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
-    await recordVersion(path, text, version);
+    const { rollout, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
+    await recordVersion(path, text, lastStepOf(rollout).version);
     printResult(
       args,
       { file },
@@ -133,13 +125,13 @@ export function parseShares(args: ParsedArguments): readonly number[] {
   throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
 }
 
-/** Signs a rollout and writes it to `file`. Resolves with the version of its last step and a summary for the operator. */
+/** Signs a rollout and writes it to `file`. Resolves with the rollout and a summary for the operator. */
 export async function writeRollout(
   file: string,
   change: Pick<RolloutOptions, "before" | "after" | "shares">,
   broker: FleetBroker,
   args: ParsedArguments,
-): Promise<{ readonly version: number; readonly summary: string }> {
+): Promise<{ readonly rollout: Rollout; readonly summary: string }> {
   const { before, after } = change;
   const signers = readSigners(args, broker.fleet, after);
   const version = nextVersion(after.version, before.version, false);
@@ -154,38 +146,13 @@ export async function writeRollout(
         `The published document has no release of ${name}. An undo removes a workload, but leaves packages installed.`,
     );
   const steps = rollout.steps.map(({ label }) => label).join("; ");
-  return {
-    version: rollout.steps.at(-1)?.version ?? 0,
-    summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n"),
-  };
-}
-
-/** Changes the document in a file. Top-level fields that stay the same keep their comments. */
-export async function editDocument(
-  path: string,
-  change: (document: FleetDocument) => FleetDocument,
-): Promise<void> {
-  const text = readTextFile(path);
-  const before = parseDocument(path, text);
-  const changed = Object.entries(checkDocument(change(before)).content).filter(
-    ([name, value]) => value !== Object(before)[name],
-  );
-  await replaceFileAt(path, withFields(text, Object.fromEntries(changed)));
+  return { rollout, summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n") };
 }
 
 /** Polls the sites to which a document applies, and returns their reports. The sites in `--skip` are left out. */
 async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
   const skipped = parseSitesFlag(args, "skip", broker.fleet);
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
-}
-
-/** Writes the version into the file. Throws `conflict` if the file has been edited since `text` was read. */
-async function recordVersion(path: string, text: string, version: number): Promise<void> {
-  if (readTextFile(path) === text) return replaceFileAt(path, withFields(text, { version }));
-  throw new TrivetError(
-    "conflict",
-    `${path} was edited while this command ran. Version ${version} does not include those edits. Set \`version: ${version}\` in the file.`,
-  );
 }
 
 /** Reads the document in a file and compares it with the published documents. */
@@ -206,7 +173,7 @@ async function compare(path: string, broker: FleetBroker) {
 }
 
 /** Throws if the document is for an unknown fleet or site. No site would accept it, but the broker could retain it over a valid one. */
-function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
+export function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
   if (wanted.fleet !== fleet)
     throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);
   if (wanted.site !== undefined && !Object.hasOwn(sites, wanted.site))
@@ -226,39 +193,6 @@ function assertBased(path: string, { version, site }: FleetDocument, before: Fle
   );
 }
 
-/** Sets top-level fields in YAML text. Edits only their lines, to keep the comments. If that fails, reformats the whole text. */
-function withFields(text: string, fields: object): string {
-  let edited = text.replace(/\n?$/, "\n");
-  for (const [name, value] of Object.entries(fields)) {
-    const [block, lines] = [new RegExp(`^${name}:.*\\n(?:[ -].*\\n)*`, "m"), dump({ [name]: value })];
-    const isFirst = name === "version";
-    edited = block.test(edited)
-      ? edited.replace(block, () => lines)
-      : isFirst
-        ? edited.replace(/^fleet:/m, `${lines}$&`)
-        : edited + lines;
-  }
-  const content = { ...(parseYaml(text) as object), ...fields };
-  if (isYamlOf(content, edited)) return edited;
-  return parseJsonObject(text) ? toText(content) : formatYaml(content);
-}
-
-/** Parses a document. Throws `document-refused` if it is invalid or has unknown fields. (A site only warns about unknown fields.) */
-function parseDocument(path: string, text: string): FleetDocument {
-  let found: unknown;
-  try {
-    found = parseYaml(text);
-  } catch (error) {
-    throw new UsageError(`${path} is invalid. Nothing was published.\n${messageOf(error)}`);
-  }
-  const { content, notes } = checkDocument({ version: UNPUBLISHED, ...(found as object) });
-  if ("rollout" in content)
-    throw new UsageError(`${path}: only a rollout may set \`rollout\`. Start from trivet fleet get`);
-  if (notes.length > 0)
-    throw new TrivetError("document-refused", `${path}: ${notes.join("; ")}. Nothing was published.`);
-  return content;
-}
-
 /**
  * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them. Tests the
  * certificates first by connecting to the broker, as a site does. Resolves with a message for the operator, or "".
@@ -274,56 +208,4 @@ async function followAuthorities(document: FleetDocument, args: ParsedArguments)
   }
   await writeFleet({ ...fleet, authorities });
   return "\nSaved the broker's new CA certificates in fleet.json.";
-}
-
-/** The YAML 1.2 core schema, plus the merge key `<<` from YAML 1.1. */
-const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
-const FAULTS_SHOWN = 20;
-
-/**
- * Parses an operator's YAML. An unquoted number, boolean or null must be spelled exactly as in JSON, because YAML would silently change
- * values such as 00421, 1.10 or +4912345. Throws an `Error` that lists the lines to correct.
- */
-function parseYaml(text: string): unknown {
-  const value = load(text, { schema: SCHEMA });
-  const faults: string[] = [];
-  // An empty scalar has no position, so the position of its key is used.
-  let at = 0;
-  for (const event of parseEvents(text, {})) {
-    if (event.type !== EVENT_ID.SCALAR) continue;
-    at = Math.max(at, event.valueStart);
-    const tag = text.slice(event.tagStart, event.tagEnd);
-    if (tag === "" ? event.style !== SCALAR_STYLE.PLAIN : tag === "!!str") continue;
-    const fault =
-      tag === ""
-        ? findScalarProblem(getScalarValue(text, event))
-        : `the YAML tag ${tag} is not allowed. Remove it, or quote the value`;
-    if (fault !== null) faults.push(`line ${text.slice(0, at).split("\n").length}: ${fault}`);
-  }
-  if (faults.length > 0) throw new Error(faults.slice(0, FAULTS_SHOWN).join("\n"));
-  return value;
-}
-
-function findScalarProblem(source: string): string | null {
-  if (source === "")
-    return "missing value (# starts a comment). Quote the value, or write null to remove the key";
-  const { value, tag } = SCHEMA.resolveImplicitScalarTag(source);
-  const json = JSON.stringify(value);
-  if (typeof value === "string" || tag === mergeTag || json === source) return null;
-  return `${source} would be read as ${json}. Quote it, or write ${json}`;
-}
-
-/** True if `parseYaml` reads `text` as `value`. */
-function isYamlOf(value: unknown, text: string): boolean {
-  try {
-    return isDeepStrictEqual(parseYaml(text), value);
-  } catch {
-    return false;
-  }
-}
-
-/** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
-function formatYaml(value: object): string {
-  const text = dump(value);
-  return isYamlOf(value, text) ? text : toText(value);
 }

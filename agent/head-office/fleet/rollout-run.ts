@@ -11,7 +11,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { type Fleet, knownFleet } from "./fleet-file.ts";
-import { parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
+import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
 import {
   describeProgress,
   describeSites,
@@ -20,7 +20,7 @@ import {
   sentDocument,
   sitesAt,
 } from "./site-progress.ts";
-import { parseSitesFlag, withBroker } from "./with-broker.ts";
+import { parseSitesFlag, withBroker, withBrokerAs } from "./with-broker.ts";
 
 /** Polls are rate-limited, because every site responds to each poll and some are on metered links. */
 const POLL_MS_MIN = 2_000;
@@ -282,10 +282,6 @@ function showProgress(text: string): void {
   new Progress("").show(text.replaceAll("\n  ", "; ").slice(0, process.stderr.columns - 1));
 }
 
-function bytesOf({ document }: RolloutStep): Buffer {
-  return Buffer.from(document, "base64");
-}
-
 function stalled(why: string): TrivetError {
   return new TrivetError(
     "command-failed",
@@ -317,7 +313,7 @@ export async function rollOut(args: ParsedArguments, path = args.operand): Promi
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
-      return await withBroker(args, async (broker) => {
+      return await withBrokerAs("rollout", args, async (broker) => {
         retries = RETRIES_MAX;
         const { isUndone, sites } = await run.run(broker).finally(() => showProgress(""));
         printResult(args, { isUndone, sites }, describeOutcome({ isUndone, sites }));

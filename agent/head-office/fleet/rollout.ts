@@ -2,6 +2,7 @@ import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { SETTINGS } from "../../core/config/settings.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
+import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type DesiredConfig,
@@ -103,6 +104,18 @@ export function prepareRollout({
   return { fleet: before.fleet, base: before.version, software, steps, undo };
 }
 
+/** Returns the step that reaches all sites. */
+export function lastStepOf({ steps }: Rollout): RolloutStep {
+  const last = steps.at(-1);
+  invariant(last !== undefined, "a rollout has at least one step");
+  return last;
+}
+
+/** Returns the step's signed document. */
+export function bytesOf({ document }: RolloutStep): Buffer {
+  return Buffer.from(document, "base64");
+}
+
 /** Throws `conflict` if `published` is a step of an unfinished rollout. A rollout on top of it would keep its pilots' rules for good. */
 export function assertFinished({ rollout }: FleetDocument): void {
   if (rollout === undefined) return;
@@ -110,7 +123,7 @@ export function assertFinished({ rollout }: FleetDocument): void {
     `The rollout ${rollout.file} is unfinished. Nothing was published. End that rollout first:`,
     `- To finish it: trivet fleet rollout ${rollout.file}`,
     `- To revert it: trivet fleet undo ${rollout.file}`,
-    "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml --key KEY",
+    "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml",
   ];
   throw new TrivetError("conflict", lines.join("\n"));
 }

@@ -6,8 +6,8 @@ import type { FleetDocument } from "../../services/fleet/document/fleet-document
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import { type Fleet, keyIdsOf } from "./fleet-file.ts";
+import { FLEET_KEY } from "./secrets.ts";
 import { describeSites } from "./site-progress.ts";
-import { operatorKey } from "./with-broker.ts";
 
 /** Document versions are roughly Unix times in seconds. No real clock exceeds this limit, but an attacker with a stolen key might. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;
@@ -22,7 +22,7 @@ export interface Signers {
 
 /** Reads `--key` and `--new-key`. Throws a `UsageError` if sites would refuse `wanted` with these signatures. */
 export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDocument): Signers {
-  const key = operatorKey(args);
+  const key = FLEET_KEY.read(args);
   const path = args.text("new-key");
   const newKey = path === undefined ? null : parseSigningKey(readTextFile(path), path);
   const idOf = (pem: string): string => idOfKey(parseTrustedKey(pem, "fleet.json"));
@@ -31,7 +31,7 @@ export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDo
   const isRotation = id !== known.at(-1);
   if (isRotation && newKey === null)
     throw new UsageError(
-      "--key is not the fleet's current key (the last entry of `operators` in fleet.json)",
+      `${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key (the last entry of \`operators\` in fleet.json). Pass that key with --key, or move it to ${FLEET_KEY.defaultPath}`,
     );
   if (isRotation && known.includes(id))
     throw new UsageError(

@@ -1,24 +1,37 @@
 import { createPrivateKey, createPublicKey, type KeyObject, X509Certificate } from "node:crypto";
+import { existsSync } from "node:fs";
 import { readAuthorities } from "../../cli/agent-settings.ts";
 import { type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
 import { BROKER_URL_ALLOWED, type BrokerUrl, parseBrokerUrl } from "../../services/fleet/broker-url.ts";
-import { parseSigningKey } from "../../services/fleet/signature.ts";
 import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
+import { type OfficeUser, passwordPath, readPassword } from "./secrets.ts";
 
-export async function withBroker<T>(
+type BrokerAction<T> = (broker: FleetBroker, fleet: Fleet) => Promise<T>;
+
+/** Connects to the broker as the operator, and disconnects when `act` has settled. */
+export function withBroker<T>(args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
+  return withBrokerAs("operator", args, act);
+}
+
+/** Like `withBroker`. It logs in as `user` if `secrets/` has that user's password, unless the broker's URL has another login. */
+export async function withBrokerAs<T>(
+  user: OfficeUser,
   args: ParsedArguments,
-  act: (broker: FleetBroker, fleet: Fleet) => Promise<T>,
+  act: BrokerAction<T>,
 ): Promise<T> {
   const fleet = knownFleet();
   const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = parseBrokerFlag(url);
+  // Send a stored password only to the fleet's own broker, so that a mistyped --broker cannot leak it.
+  const isStored = login === null && address === fleet.broker && existsSync(passwordPath(user));
+  const stored = isStored ? { user, password: readPassword(passwordPath(user)) } : null;
   const authorities = readBrokerCa(args) ?? fleet.authorities;
   const access = { broker: address, authorities, ...readConnectionOptions(args) };
-  const broker = await FleetBroker.open(fleet, access, login);
+  const broker = await FleetBroker.open(fleet, access, login ?? stored);
   return act(broker, fleet).finally(() => broker.close());
 }
 
@@ -27,7 +40,19 @@ export function readBrokerCa(args: ParsedArguments): string | null {
   return path === undefined ? null : readAuthorities(path);
 }
 
-export function parseBrokerFlag(url: string): BrokerUrl {
+/** Returns the normalized URL of a broker for sites. Throws a `UsageError` if it has a login, or lacks the TLS that the flags need. */
+export function parseSiteBroker(url: string, args: ParsedArguments): string {
+  const { broker, login } = parseBrokerFlag(url);
+  if (login !== null)
+    throw new UsageError(
+      "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from trivet fleet enrol --password-file",
+    );
+  if ((args.has("client-cert") || args.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
+    throw new UsageError("--client-cert and --broker-ca need a broker with TLS: mqtts:// or wss://");
+  return broker;
+}
+
+function parseBrokerFlag(url: string): BrokerUrl {
   const found = parseBrokerUrl(url);
   if (found === undefined) throw new UsageError(`--broker: ${BROKER_URL_ALLOWED}`);
   return found;
@@ -69,11 +94,6 @@ function readCertificate(chainPath: string, keyPath: string): BrokerAccess["cert
 export function parseSitesFlag(args: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
   const names = args.list(flag).flatMap((list) => list.split(","));
   return names.filter(Boolean).map((site) => knownSite(fleet, site));
-}
-
-export function operatorKey(args: ParsedArguments, flag = "key"): KeyObject {
-  const path = args.text(flag) ?? "";
-  return parseSigningKey(readTextFile(path), path);
 }
 
 export function publicPem(key: KeyObject): string {

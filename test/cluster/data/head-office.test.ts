@@ -36,10 +36,10 @@ t.test("a site and its head office", async (t) => {
   const [port = 0, metricsPort = 0, ...devicePorts] = await freePorts(5);
   const { certificate, key } = await selfSigned(desk);
   const users = { "0421": "pw", operator: "pw", collector: "pw", spy: "pw" };
-  const files = { "fleet.crt": certificate, "fleet.key": key };
+  const files = { "tls.crt": certificate, "tls.key": key };
   const mosquitto = await Mosquitto.start({
     port,
-    config: "fleet-mosquitto",
+    config: "fleet",
     users,
     files,
     moreRules: "user spy\ntopic readwrite #\n",
@@ -48,24 +48,12 @@ t.test("a site and its head office", async (t) => {
   const as = (user: string) => ["--broker", mosquitto.url.replace("//", `//${user}:pw@`)];
   const fleet = (args: readonly string[], input = "") =>
     runTrivet(["fleet", ...args], { cwd: desk, input, timeoutMs: DEADLINE_MS });
-  for (const name of ["fleet.key", "office.key"]) await fleet(["keygen", name]);
-  const enrol = [
-    "--fleet",
-    "shop",
-    "--key",
-    "fleet.key",
-    "--broker",
-    mosquitto.url,
-    "--broker-ca",
-    "tls.crt",
-    "--password-file",
-    "password",
-  ];
-  for (const site of ["0421", "0007"]) await fleet(["enrol", site, ...enrol]);
-  const [, to = ""] = (await readFile(join(desk, "office.key.pem"), "utf8")).split("\n");
+  await fleet(["init", "shop", "--broker", mosquitto.url, "--broker-ca", "tls.crt"]);
+  for (const site of ["0421", "0007"]) await fleet(["enrol", site, "--password-file", "password"]);
+  const [, to = ""] = (await readFile(join(desk, "secrets/collector.key.pem"), "utf8")).split("\n");
   const publish = async (document: object) => {
     await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...document }));
-    return fleet(["publish", "shop.yaml", "--key", "fleet.key", "--replace", ...as("operator")]);
+    return fleet(["publish", "shop.yaml", "--replace", ...as("operator")]);
   };
   const document = {
     settings: { capture: ["sale"], "stream-limit": 2 * 2 ** 20 },
@@ -81,7 +69,7 @@ t.test("a site and its head office", async (t) => {
 
   const startSite = async (size: number): Promise<TestCluster> => {
     const flags = (name: string, nth: number) => [
-      ...["--site-file", join(desk, "0421.site"), "--device-mqtt", `127.0.0.1:${devicePorts[nth]}`],
+      ...["--site-file", join(desk, "secrets/0421.site"), "--device-mqtt", `127.0.0.1:${devicePorts[nth]}`],
       ...["--backup-dir", join(desk, `backups-${size}-${name}`)],
     ];
     const started = await TestCluster.start(size, flags);
@@ -105,15 +93,7 @@ t.test("a site and its head office", async (t) => {
   let collector: ChildProcess | null = null;
   let collected = "";
   const startCollector = (into = database.url): void => {
-    const flags = [
-      "--key",
-      "office.key",
-      "--into",
-      into,
-      "--metrics",
-      `127.0.0.1:${metricsPort}`,
-      ...as("collector"),
-    ];
+    const flags = ["--into", into, "--metrics", `127.0.0.1:${metricsPort}`, ...as("collector")];
     const [program = "", ...args] = [
       ...KILL_WITH_PARENT,
       process.execPath,
@@ -217,7 +197,7 @@ t.test("a site and its head office", async (t) => {
       ["0007", "bad"],
       ["0421", "good"],
     ] as const) {
-      const { identity } = parseEnrolment(await readFile(join(desk, `${site}.site`), "utf8"));
+      const { identity } = parseEnrolment(await readFile(join(desk, `secrets/${site}.site`), "utf8"));
       const place = { kind: "data", fleet: "shop", site } as const;
       const packet = await encryptMessage(place, [{ id: 1, at: 1, topic, text: "" }], {
         from: identity,
@@ -259,8 +239,7 @@ t.test("a site and its head office", async (t) => {
   });
 
   await t.test("trivet fleet ask", async (t) => {
-    const ask = (...words: readonly string[]) =>
-      fleet(["ask", "0421", ...words, "--key", "fleet.key", ...as("operator")]);
+    const ask = (...words: readonly string[]) => fleet(["ask", "0421", ...words, ...as("operator")]);
     t.match(await ask("status", "--node", "n2"), { code: 0, stdout: /^HA: yes.*^node +n2 /ms });
     t.match(await ask("log", "--node", "n3"), { code: 0, stdout: /Applied the fleet documents/ });
     t.match(await ask("sql", "SELECT count(*) AS sales, x'ff' FROM sale"), {
@@ -288,7 +267,7 @@ t.test("a site and its head office", async (t) => {
         /^model +\S.*\ncpu +\d+ x .*\nmemory +\d.*\ntemperature .*\nbattery .*\nstorage +\/.* GiB free$/m,
     });
     t.match(await ask("doctor"), { code: 0, stdout: /^ok +agent +n\d runs version/ });
-    t.match(await fleet(["ask", "0007", "status", "--key", "fleet.key", ...as("operator")]), {
+    t.match(await fleet(["ask", "0007", "status", ...as("operator")]), {
       code: 1,
       stderr: /is offline/,
     });
@@ -429,9 +408,9 @@ t.test("a site and its head office", async (t) => {
       await until("the site applies it", WAIT_MS, async () => count() > before || null);
     };
     const own = { site: "0421", send: { ...document.send, topics: ["oven"] } };
-    await apply(own, "--key", "fleet.key");
+    await apply(own);
     await fleet(["keygen", "new.key"]);
-    await apply(document, "--key", "fleet.key", "--new-key", "new.key");
+    await apply(document, "--new-key", "new.key");
     const [device] = await RawClient.connect({ port: devicePorts[site.agents.indexOf(box)] ?? 0 });
     device.send(publishOf("oven", "warm", { qos: 0 }), publishOf("oven", "hot"), publishOf("fridge/3", "4"));
     // A sender that followed the fleet's document alone would now send the last message, and skip the other two.

@@ -29,7 +29,14 @@ t.test("documents() misses none on a slow connection, because publish would over
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const fleet: Fleet = {
-    ...{ fleet: "shop", broker: mosquitto.url, authorities: null, sites: {} },
+    ...{
+      fleet: "shop",
+      broker: mosquitto.url,
+      authorities: null,
+      hasServer: false,
+      updates: null,
+      sites: {},
+    },
     operators: [String(publicKey.export({ type: "spki", format: "pem" }))],
   };
   const near = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);
@@ -59,7 +66,7 @@ t.test(
     ];
     const sites = Object.fromEntries(published.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
-      ...{ fleet: "shop", broker: mosquitto.url, authorities: null },
+      ...{ fleet: "shop", broker: mosquitto.url, authorities: null, hasServer: false, updates: null },
       operators: [],
       sites,
     };
@@ -83,9 +90,9 @@ t.test("publish continues from the version in the file if the broker has lost ev
   // The previous publisher's clock was ahead.
   const cwd = t.testdir({ "shop.yaml": "fleet: shop\nversion: 9999999999\n" });
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-  await fleet("keygen", "shop.key");
-  await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "shop.key");
-  const { stdout } = await fleet("publish", "shop.yaml", "--key", "shop.key", "--json");
+  await fleet("init", "shop", "--broker", mosquitto.url);
+  await fleet("enrol", "0421");
+  const { stdout } = await fleet("publish", "shop.yaml", "--json");
   t.match(JSON.parse(stdout), { version: 10_000_000_000 });
 });
 
@@ -103,7 +110,14 @@ t.test("requests fail once the broker is gone, or a rollout would wait forever",
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   const fleet: Fleet = {
-    ...{ fleet: "shop", broker: mosquitto.url, authorities: null, sites: {} },
+    ...{
+      fleet: "shop",
+      broker: mosquitto.url,
+      authorities: null,
+      hasServer: false,
+      updates: null,
+      sites: {},
+    },
     operators: [],
   };
   const operator = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);

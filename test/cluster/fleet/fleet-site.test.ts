@@ -200,9 +200,9 @@ t.test("a site in its fleet", async (t) => {
     const [port = 0] = await freePorts(1);
     const serve = async (by: typeof old) => {
       const { certificate, key } = await issue(directory, "broker", { by, extensions: [SERVER] });
-      const files = { "fleet.crt": certificate, "fleet.key": key };
+      const files = { "tls.crt": certificate, "tls.key": key };
       const mosquitto = await Mosquitto.start({
-        ...{ port, config: "fleet-mosquitto", files, users: { "0421": "pw", operator: "boss" } },
+        ...{ port, config: "fleet", files, users: { "0421": "pw", operator: "boss" } },
       });
       t.teardown(() => mosquitto.end());
       const login = { username: "operator", password: "boss", reconnectPeriod: 0 };

@@ -21,12 +21,12 @@ t.test("trivet fleet publish", async (t) => {
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
   const publish = async (text: string | Buffer): Promise<string> => {
     await writeFile(join(cwd, "fleet.yaml"), text);
-    const { code, stderr } = await fleet("publish", "fleet.yaml", "--key", "fleet.key", "--replace");
+    const { code, stderr } = await fleet("publish", "fleet.yaml", "--replace");
     return code === 0 ? "" : stderr;
   };
   const written = (): Promise<string> => readFile(join(cwd, "fleet.yaml"), "utf8");
-  await fleet("keygen", "fleet.key");
-  await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
+  await fleet("init", "shop", "--broker", mosquitto.url);
+  await fleet("enrol", "0421");
 
   await t.test(
     "does not send a document that no site would accept, because it would replace a good one",
@@ -108,7 +108,7 @@ t.test("trivet fleet publish", async (t) => {
     const client = await connectAsync(mosquitto.url);
     t.teardown(() => client.endAsync());
     const topics = fleetTopics({ fleet: "shop", site: "0421" });
-    let known = parseStoredFleet(await readFile(join(cwd, "0421.site"), "utf8"), {});
+    let known = parseStoredFleet(await readFile(join(cwd, "secrets/0421.site"), "utf8"), {});
     client.on("message", (topic, body) => {
       const { documents, enrolmentText } = admit({ [topic === topics.site ? "site" : "fleet"]: body }, known);
       known = parseStoredFleet(enrolmentText ?? known.enrolmentText, documents, known);
@@ -120,7 +120,7 @@ t.test("trivet fleet publish", async (t) => {
         DEADLINE_MS,
         async () => known.documents[name]?.content.version === version || null,
       );
-    const stolen = parseSigningKey(await readFile(join(cwd, "fleet.key"), "utf8"), "fleet.key");
+    const stolen = parseSigningKey(await readFile(join(cwd, "secrets/fleet.key"), "utf8"), "fleet.key");
     const last = Number.MAX_SAFE_INTEGER;
     const attack = async (): Promise<void> => {
       const send = (topic: string, more: Partial<FleetDocument>) =>
@@ -134,7 +134,7 @@ t.test("trivet fleet publish", async (t) => {
     t.match(await publish("fleet: shop\n"), /highest possible.*\n.*--new-key/);
 
     await fleet("keygen", "new.key");
-    const both = ["--key", "fleet.key", "--new-key", "new.key"];
+    const both = ["--new-key", "new.key"];
     const versionOf = async (...args: readonly string[]): Promise<number> => {
       const { stdout, stderr } = await fleet("publish", ...args, "--json");
       if (stdout === "") throw new Error(stderr);
@@ -147,14 +147,14 @@ t.test("trivet fleet publish", async (t) => {
     await attack();
     await untilTaken("site", await versionOf("site.yaml", "--key", "new.key"));
     await untilTaken("fleet", await versionOf("fleet.yaml", "--key", "new.key"));
-    t.match(await publish("fleet: shop\n"), /--key is not the fleet's current key/);
-    const back = await fleet("publish", "fleet.yaml", "--key", "new.key", "--new-key", "fleet.key");
+    t.match(await publish("fleet: shop\n"), /secrets\/fleet.key is not the fleet's current key/);
+    const back = await fleet("publish", "fleet.yaml", "--key", "new.key", "--new-key", "secrets/fleet.key");
     t.match(back.stderr, /has been revoked/);
   });
 
   await t.test("sites that are enrolled later do not trust the old key", async (t) => {
     await fleet("enrol", "0007");
-    const { operators } = JSON.parse(await readFile(join(cwd, "0007.site"), "utf8"));
+    const { operators } = JSON.parse(await readFile(join(cwd, "secrets/0007.site"), "utf8"));
     t.strictSame(operators, [await readFile(join(cwd, "new.key.pem"), "utf8")]);
   });
 });
@@ -186,17 +186,17 @@ t.test("a document that the broker drops is not reported as published", async (t
       const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
       const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
       const fleet = (verb: string, ...args: readonly string[]) =>
-        runTrivet(["fleet", verb, ...args, ...(verb === "keygen" || verb === "enrol" ? [] : login)], {
+        runTrivet(["fleet", verb, ...args, ...(verb === "init" || verb === "enrol" ? [] : login)], {
           cwd,
         });
-      await fleet("keygen", "fleet.key");
-      await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
-      t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });
+      await fleet("init", "shop", "--broker", mosquitto.url);
+      await fleet("enrol", "0421");
+      t.match(await fleet("publish", "large.yaml"), { code: 1, stderr });
       t.notMatch(await readFile(join(cwd, "large.yaml"), "utf8"), "version");
       if (isReadOnly) return;
-      await fleet("publish", "small.yaml", "--key", "fleet.key");
+      await fleet("publish", "small.yaml");
       await appendFile(join(cwd, "small.yaml"), large);
-      await fleet("prepare", "small.yaml", "--steps", "100", "--key", "fleet.key");
+      await fleet("prepare", "small.yaml", "--steps", "100");
       t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
     });
 });
@@ -205,7 +205,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
-  const PUBLISH = ["publish", "fleet.yaml", "--key", "fleet.key"];
+  const PUBLISH = ["publish", "fleet.yaml"];
   t.jobs = 4;
 
   void t.test("it sends no version that a site will refuse", async (t) => {
@@ -238,7 +238,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
   void t.test("one of two concurrent changes to the same version is rejected", async (t) => {
     const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
     await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
-    const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml", "--key", "fleet.key")]);
+    const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml")]);
     t.strictSame(both.map(({ code }) => code).sort(), [0, 1]);
     t.equal(documents.length, 1);
   });
@@ -252,10 +252,10 @@ t.test("new authorities of the broker do not lock the operator out", async (t) =
   const [port = 0] = await freePorts(1);
   const serve = async (by: typeof old): Promise<Mosquitto> => {
     const { certificate, key } = await issue(cwd, "broker", { by, extensions: [SERVER] });
-    const files = { "fleet.crt": certificate, "fleet.key": key };
+    const files = { "tls.crt": certificate, "tls.key": key };
     const mosquitto = await Mosquitto.start({
       port,
-      config: "fleet-mosquitto",
+      config: "fleet",
       files,
       users: { operator: "boss" },
     });
@@ -267,30 +267,11 @@ t.test("new authorities of the broker do not lock the operator out", async (t) =
   const publish = async (authorities: string, ...more: readonly string[]): Promise<string> => {
     await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", broker: { url, authorities } }));
     const login = ["--broker", url.replace("//", "//operator:boss@")];
-    const { stdout, stderr } = await fleet(
-      "publish",
-      "fleet.yaml",
-      "--key",
-      "fleet.key",
-      "--replace",
-      ...login,
-      ...more,
-    );
+    const { stdout, stderr } = await fleet("publish", "fleet.yaml", "--replace", ...login, ...more);
     return stdout + stderr;
   };
-  await fleet("keygen", "fleet.key");
-  await fleet(
-    "enrol",
-    "0421",
-    "--fleet",
-    "shop",
-    "--broker",
-    url,
-    "--key",
-    "fleet.key",
-    "--broker-ca",
-    `${old.path}.crt`,
-  );
+  await fleet("init", "shop", "--broker", url, "--broker-ca", `${old.path}.crt`);
+  await fleet("enrol", "0421");
 
   t.match(await publish(next.certificate), /broker\/authorities.*fleet.json keeps the old ones/s);
   await mosquitto.end();

@@ -291,28 +291,20 @@ t.test("trivet fleet rollout", async (t) => {
       const { cwd, run, documents } = await start(t, 2, (site, document) =>
         site === "0001" && !isPilotUp ? null : { software: { till: tillAt(site, document) } },
       );
-      const key = ["--key", "fleet.key"];
       const install = async (version: number, ...flags: readonly string[]) => {
         const file = `till_${version}_all.deb`;
         await writeFile(join(cwd, file), file);
-        const build = [
-          "--at",
-          "https://files.example/",
-          "--artifact-key",
-          "fleet.key",
-          "--number",
-          `${version}`,
-        ];
-        return run("install", file, ...build, ...key, ...PILOT, "--soak", "0s", ...flags);
+        const build = ["--at", "https://files.example/", "--number", `${version}`];
+        return run("install", file, ...build, ...PILOT, "--soak", "0s", ...flags);
       };
       await install(2, "--deadline", "1ms");
       isPilotUp = true;
       const refusal = { code: 1, stderr: /is unfinished.*trivet fleet undo till_2_2\.rollout/s };
       t.match(await install(3), refusal);
       await writeFile(join(cwd, "fleet.yaml"), (await run("get")).stdout);
-      t.match(await run("prepare", "fleet.yaml", ...key), refusal);
+      t.match(await run("prepare", "fleet.yaml"), refusal);
       t.equal(documents.length, 1);
-      const ended = way === "undo" ? run("undo", "till_2_2.rollout") : run("publish", "fleet.yaml", ...key);
+      const ended = way === "undo" ? run("undo", "till_2_2.rollout") : run("publish", "fleet.yaml");
       t.match(await ended, { code: 0 });
       t.match(await install(3), { code: 0, stdout: "All sites are updated." });
       t.strictSame(
@@ -359,7 +351,7 @@ t.test("trivet fleet rollout", async (t) => {
     versions.push(...(await prepare("--steps", "100")));
     t.equal((await run(...ROLLOUT, "--soak", "0s")).code, 0);
     t.match(await run("undo", "fleet.yaml.rollout"), { code: 1, stdout: /0 good, 1 failed/ });
-    t.equal((await run("publish", "fleet.yaml", "--key", "fleet.key", "--replace")).code, 0);
+    t.equal((await run("publish", "fleet.yaml", "--replace")).code, 0);
     t.match(await run("undo"), { code: 1, stderr: /another document was published/ });
     t.equal(documents.length, 3);
   });

@@ -1,5 +1,5 @@
 import { createHash, generateKeyPairSync } from "node:crypto";
-import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
@@ -32,8 +32,18 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   const sites = Object.fromEntries(names.map((site) => [site, { key }]));
   const cwd = await mkdtemp(join(tmpdir(), "trivet-desk-"));
   t.teardown(() => rm(cwd, { recursive: true, force: true }));
-  await writeFile(join(cwd, "fleet.key"), operator.privateKey.export({ type: "pkcs8", format: "pem" }));
-  const list = { fleet, broker: url, authorities: null, operators: [operatorPem], sites };
+  await mkdir(join(cwd, "secrets"));
+  for (const name of ["fleet.key", "artifact.key"])
+    await writeFile(join(cwd, "secrets", name), operator.privateKey.export({ type: "pkcs8", format: "pem" }));
+  const list = {
+    fleet,
+    hasServer: false,
+    broker: url,
+    authorities: null,
+    updates: null,
+    operators: [operatorPem],
+    sites,
+  };
   await writeFile(join(cwd, "fleet.json"), JSON.stringify(list));
 
   const client = await connectAsync(url);
@@ -98,7 +108,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     revertToBase: () => retain(base),
     /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, followed by that of the undo. */
     async prepare(...args: readonly string[]): Promise<readonly number[]> {
-      const { code, stderr } = await run("prepare", "fleet.yaml", "--key", "fleet.key", ...args);
+      const { code, stderr } = await run("prepare", "fleet.yaml", ...args);
       if (code !== 0) throw new Error(stderr);
       const { steps, undo } = JSON.parse(await readFile(join(cwd, "fleet.yaml.rollout"), "utf8"));
       return [...steps, undo].map(({ version }) => version);

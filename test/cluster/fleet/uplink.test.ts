@@ -61,8 +61,8 @@ t.test("an uplink reaches its broker", async (t) => {
   const listener = (port: number, ...more: readonly string[]): string =>
     [`listener ${port} 127.0.0.1`, ...more].join("\n");
   const broker = await Mosquitto.start({
-    ...{ port: secure, config: "fleet-mosquitto", users: { "0421": "pw", operator: "boss" } },
-    files: { "fleet.crt": certificate, "fleet.key": key, "tls.crt": certificate, "tls.key": key },
+    ...{ port: secure, config: "fleet", users: { "0421": "pw", operator: "boss" } },
+    files: { "tls.crt": certificate, "tls.key": key },
     more: [
       listener(plain),
       listener(web, "protocol websockets"),

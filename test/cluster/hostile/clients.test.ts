@@ -137,7 +137,11 @@ survives("a WebSocket handshake through a proxy", tunnelled(HTTP), proxied("ws")
 
 function openOperator(host: string): Promise<FleetBroker> {
   const access = { ...DIRECT, broker: `mqtt://${host}` };
-  return FleetBroker.open({ ...PLACE, ...access, operators: [], sites: {} }, access, null);
+  return FleetBroker.open(
+    { ...PLACE, ...access, hasServer: false, updates: null, operators: [], sites: {} },
+    access,
+    null,
+  );
 }
 
 survives(

@@ -100,22 +100,19 @@ async function listen(t: Test, server: Server): Promise<number> {
 /** Creates a fleet with the site 0421 in a new directory, and resolves with that directory. */
 async function enrol(t: Test, { host }: HostileServer): Promise<string> {
   const cwd = t.testdir();
-  await runTrivet(["fleet", "keygen", "fleet.key"], { cwd });
-  await runTrivet(
-    ["fleet", "enrol", "0421", "--fleet", "shop", "--key", "fleet.key", "--broker", `mqtt://${host}`],
-    { cwd },
-  );
+  await runTrivet(["fleet", "init", "shop", "--broker", `mqtt://${host}`], { cwd });
+  await runTrivet(["fleet", "enrol", "0421"], { cwd });
   return cwd;
 }
 
 async function startSite(t: Test, attack: Attack): Promise<AgentProcess> {
   const desk = await enrol(t, await serve(t, [attack]));
-  return startAgent(t, desk, ["--site-file", join(desk, "0421.site")]);
+  return startAgent(t, desk, ["--site-file", join(desk, "secrets/0421.site")]);
 }
 
 async function startCollector(t: Test, broker: HostileServer, into: string): Promise<Victim> {
   const [program = "", ...args] = [...KILL_WITH_PARENT, ...NODE, BUNDLE, "fleet", "collect"];
-  const child = spawn(program, [...args, "--key", "fleet.key", "--into", into], {
+  const child = spawn(program, [...args, "--into", into], {
     cwd: await enrol(t, broker),
   });
   t.teardown(() => void child.kill("SIGKILL"));

@@ -9,8 +9,7 @@ import { LocalSite } from "./local-site.ts";
 t.test("a site without an operator follows a channel", async (t) => {
   const office = await HeadOffice.open(t);
   const [url, file] = [`${office.url}stable.json`, office.path("www/stable.json")];
-  const publish = (...flags: readonly string[]) =>
-    office.run("channel", "publish", "www", "--key", "shop.key", ...flags);
+  const publish = (...flags: readonly string[]) => office.run("channel", "publish", "www", ...flags);
   await writeFile(office.path("app"), "app");
   await office.build("till", "1", "app", "--number", "1");
   await publish();
@@ -39,7 +38,7 @@ t.test("a site without an operator follows a channel", async (t) => {
     await copyFile(office.path("www/beta.json"), file);
     await poll();
     await site.untilShown(/refused: .*is for the channel beta/);
-    await publish("--key", "fleet.key");
+    await publish("--key", "secrets/fleet.key");
     await poll();
     await site.untilShown(/refused: The channel is not signed with a trusted key/, /installed till 2/);
     t.equal((await office.downloads(two)).length, 1, "restarts have downloaded nothing");

@@ -26,7 +26,6 @@ export class HeadOffice {
   /** The URL of `www`, with a final slash. */
   readonly url: string;
   readonly #place: Place;
-  readonly #brokerUrl: string;
   #nginx: ChildProcess | null = null;
 
   static async open(
@@ -37,21 +36,19 @@ export class HeadOffice {
     await mkdir(join(directory, "www"));
     const [web = 0, port = 0] = await freePorts(2);
     const broker = await Mosquitto.start({ ...place, port, users: null });
-    const office = new HeadOffice(directory, `http://${place.address}:${web}/`, broker.url, place);
+    const office = new HeadOffice(directory, `http://${place.address}:${web}/`, place);
     t.teardown(async () => {
       await Promise.all([office.killWebServer(), broker.end()]);
       await rm(directory, { recursive: true });
     });
     await office.startWebServer();
-    await office.run("fleet", "keygen", "fleet.key");
-    await office.run("artifact", "keygen", "shop.key");
+    await office.run("fleet", "init", "shop", "--broker", broker.url, "--updates", office.url);
     return office;
   }
 
-  private constructor(directory: string, url: string, brokerUrl: string, place: Place) {
+  private constructor(directory: string, url: string, place: Place) {
     this.directory = directory;
     this.url = url;
-    this.#brokerUrl = brokerUrl;
     this.#place = place;
   }
 
@@ -82,35 +79,14 @@ export class HeadOffice {
 
   /** Resolves with the path of the site's file. */
   async enrol(site: string): Promise<string> {
-    await this.run(
-      "fleet",
-      "enrol",
-      site,
-      "--fleet",
-      "shop",
-      "--key",
-      "fleet.key",
-      "--broker",
-      this.#brokerUrl,
-    );
-    return this.path(`${site}.site`);
+    await this.run("fleet", "enrol", site);
+    return this.path(`secrets/${site}.site`);
   }
 
   /** Builds and signs `www/NAME-VERSION.tvt`. `args` are the files and further flags. */
   async build(name: string, version: string, ...args: readonly string[]): Promise<SoftwareEntry> {
     const file = `${name}-${version}.tvt`;
-    await this.run(
-      "artifact",
-      "build",
-      `www/${file}`,
-      "--name",
-      name,
-      "--version",
-      version,
-      "--key",
-      "shop.key",
-      ...args,
-    );
+    await this.run("artifact", "build", `www/${file}`, "--name", name, "--version", version, ...args);
     return this.entryOf(file);
   }
 
@@ -124,15 +100,7 @@ export class HeadOffice {
   async publish(document: Partial<FleetDocument>): Promise<number> {
     await writeFile(this.path("fleet.yaml"), JSON.stringify({ fleet: "shop", ...document }));
     // The exit code is 3 if a site already reports a failure.
-    const { output } = await this.attempt(
-      "fleet",
-      "publish",
-      "fleet.yaml",
-      "--key",
-      "fleet.key",
-      "--replace",
-      "--json",
-    );
+    const { output } = await this.attempt("fleet", "publish", "fleet.yaml", "--replace", "--json");
     return JSON.parse(output).version;
   }
 

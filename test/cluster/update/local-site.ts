@@ -30,11 +30,16 @@ export class LocalSite {
   readonly #directory: string;
   readonly #installers: readonly ChildProcess[];
 
-  static async start(t: Test, office: HeadOffice, size: number, args: readonly string[]): Promise<LocalSite> {
+  static async start(
+    t: Test,
+    office: Pick<HeadOffice, "path">,
+    size: number,
+    args: readonly string[],
+  ): Promise<LocalSite> {
     // Socket paths must be short.
     const directory = mkdtempSync(join(tmpdir(), "trivet-site-"));
     const at = (name: string): string => join(directory, name);
-    cpSync(office.path("shop.key.pem"), at("keys/shop.pem"));
+    cpSync(office.path("secrets/artifact.key.pem"), at("keys/shop.pem"));
     for (const name of ["journal", "script"]) appendFileSync(at(name), "");
     const hook = `#!/bin/sh\nBOX=$(basename "$(dirname "$FW_STATE_DIR")")\necho "$BOX $FW_PHASE $FW_NAME $FW_VERSION" >>${at("journal")}\n. ${at("script")}\n`;
     for (const phase of ["check", "install", "verify", "rollback", "cleanup"]) {

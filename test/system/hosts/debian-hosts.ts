@@ -118,6 +118,13 @@ export class DebianHost {
     return stdout;
   }
 
+  /** Downloads packages into the host's apt cache through this machine's network, because the host cannot reach a mirror. */
+  async download(...packages: readonly string[]): Promise<void> {
+    await copyFile("/etc/resolv.conf", join(this.#root, "etc/resolv.conf"));
+    const script = 'apt-get update -qq && apt-get install -qq --download-only --no-install-recommends "$@"';
+    await run("chroot", [this.#root, "sh", "-c", script, "sh", ...packages], { env: { PATH } });
+  }
+
   /** Copies a file from this machine to `path` on the host. */
   async put(file: string, path: string): Promise<void> {
     await copyFile(file, join(this.#root, path));

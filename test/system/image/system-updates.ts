@@ -26,13 +26,13 @@ const POLL_MS = 10_000;
  * is the flashed system under the next number. The broken one has no root file system.
  */
 const MAKE_ARTIFACTS = `trivet() { "$NODE" "$BUNDLE" "$@"; }
-cp "$(ls $SYSTEM | tail -n 1)" www/flashed.tvt; trivet artifact sign www/flashed.tvt --key shop.key
+cp "$(ls $SYSTEM | tail -n 1)" www/flashed.tvt; trivet artifact sign www/flashed.tvt
 tar -xf www/flashed.tvt
 old=$(ls entry_* | tr -dc 0-9) version=$(sed -n 's/.*"version": "\\(.*\\)+.*/\\1/p' manifest.json)
 pack() {
     sed "s/$old/$2/" entry_$old.conf > entry_$2.conf
     ln linux_$old linux_$2; ln initrd_$old initrd_$2
-    trivet artifact build $1.tvt root_$2.gz linux_$2 initrd_$2 entry_$2.conf --kind system --name system --version $version+$2 --number $2 --key shop.key
+    trivet artifact build $1.tvt root_$2.gz linux_$2 initrd_$2 entry_$2.conf --kind system --name system --version $version+$2 --number $2
 }
 new=$((old + 1))
 gunzip -c root_$old.gz | dd of=root conv=sparse bs=1M status=none
@@ -44,7 +44,7 @@ gzip -1 < root > root_$new.gz; rm root; pack good $new
 head -c 1M /dev/zero | gzip > root_$((old + 2)).gz; pack broken $((old + 2))
 mkdir -p tree/DEBIAN tree/usr/share/till; echo 1 > tree/usr/share/till/version
 printf 'Package: till\nVersion: 1\nArchitecture: all\nMaintainer: a <a@localhost>\nDescription: a till\n' > tree/DEBIAN/control
-dpkg-deb --build --root-owner-group tree till_1_all.deb; trivet artifact build till.tvt till_1_all.deb --key shop.key`;
+dpkg-deb --build --root-owner-group tree till_1_all.deb; trivet artifact build till.tvt till_1_all.deb`;
 
 /** Installs a package, and then new systems, on a running box. */
 export async function testSystemUpdates(
@@ -60,7 +60,10 @@ export async function testSystemUpdates(
     SYSTEM: image.replace(/trivet-[^/]+(-\w+)\.img\.xz$/, "system-*$1.tvt"),
   };
   await promisify(execFile)("sh", ["-ec", MAKE_ARTIFACTS], { cwd, env });
-  await box.run("install -D -m 644 /dev/stdin /etc/trivet/artifact-keys/shop.pem", join(cwd, "shop.key.pem"));
+  await box.run(
+    "install -D -m 644 /dev/stdin /etc/trivet/artifact-keys/shop.pem",
+    join(cwd, "secrets/artifact.key.pem"),
+  );
   for (const name of ["till", "www/flashed", "good", "broken"])
     await box.run(`cat > /data/${basename(name)}.tvt`, join(cwd, `${name}.tvt`));
 

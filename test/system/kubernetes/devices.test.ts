@@ -26,15 +26,20 @@ t.test("devices and the operator reach a site that runs Kubernetes", async (t) =
   const fleet = (...args: readonly string[]) => outside(process.execPath, BUNDLE, "fleet", ...args);
   const broker = await Mosquitto.start({ address, enter, port: 1884, users: null });
   t.teardown(() => broker.end());
-  await fleet("keygen", "fleet.key");
-  await fleet("enrol", "0421", "--fleet", "shop", "--key", "fleet.key", "--broker", broker.url);
-  const flags = ["--site-file", join(shop.directory, "0421.site"), "--site-address", `${SITE_ADDRESS}/24`];
+  await fleet("init", "shop", "--broker", broker.url);
+  await fleet("enrol", "0421");
+  const flags = [
+    "--site-file",
+    join(shop.directory, "secrets/0421.site"),
+    "--site-address",
+    `${SITE_ADDRESS}/24`,
+  ];
   for (const box of shop.boxes) box.boot(...flags, "--device-mqtt", "0.0.0.0:1883");
   await one.untilHealthy(3);
   await one.trivet("status", "--wait", "ha", "--timeout", "4m");
 
   await t.test("trivet fleet ask shows pods and their logs", async (t) => {
-    const ask = (...words: readonly string[]) => fleet("ask", "0421", ...words, "--key", "fleet.key");
+    const ask = (...words: readonly string[]) => fleet("ask", "0421", ...words);
     await eventually("the pod is created", () =>
       one.apply(listOf(podOf("till", podSpecOf("echo out of paper; sleep 3600")))),
     );

@@ -20,14 +20,14 @@ t.test("a site whose leader cannot reach the fleet broker connects through anoth
   const desk = t.testdir({});
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd: desk });
   const broker = 3;
-  await fleet("keygen", "shop.key");
   const url = `mqtt://127.77.0.${broker + 1}:${MQTT_PORT}`;
-  const enrolled = await fleet("enrol", "0421", "--fleet", "shop", "--broker", url, "--key", "shop.key");
+  await fleet("init", "shop", "--broker", url);
+  const enrolled = await fleet("enrol", "0421");
   t.equal(enrolled.code, 0, enrolled.stderr);
   const { network, cluster, siteBrokers } = await startVirtualCluster(
     t,
     3,
-    ["--site-file", join(desk, "0421.site")],
+    ["--site-file", join(desk, "secrets/0421.site")],
     // The agents know each other, and need no broker between them.
     { siteBrokerCount: 1, knows: (_, other) => other !== broker },
   );

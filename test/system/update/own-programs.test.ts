@@ -33,11 +33,11 @@ t.test("a box updates the operator's own programs", async (t) => {
     return `${name}_${version}_all.deb`;
   };
   const rollOut = (file: string) => {
-    const flags = "--to www --key fleet.key --artifact-key shop.key --steps 100 --soak 0s".split(" ");
+    const flags = "--to www --steps 100 --soak 0s".split(" ");
     return office.attempt("fleet", "install", file, "--at", office.url, ...flags);
   };
   const installAsRoot = async (file: string): Promise<string> => {
-    await office.run("artifact", "build", `${file}.tvt`, file, "--key", "shop.key");
+    await office.run("artifact", "build", `${file}.tvt`, file);
     await host.put(office.path(`${file}.tvt`), "root/next.tvt");
     return sh(host, "trivet firmware install /root/next.tvt || true");
   };

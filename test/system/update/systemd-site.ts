@@ -35,7 +35,7 @@ export class SystemdSite {
     const files = {
       "etc/credstore/trivet-key": randomBytes(32).toString("hex"),
       "etc/credstore/trivet-site": await readFile(await office.enrol(this.name), "utf8"),
-      "root/shop.key.pem": await readFile(office.path("shop.key.pem"), "utf8"),
+      "root/shop.key.pem": await readFile(office.path("secrets/artifact.key.pem"), "utf8"),
       "etc/default/trivet": `TRIVET_CLUSTER=${this.name}\nTRIVET_BOOTSTRAP_EXPECT=${this.hosts.length}\n`,
     };
     const install = async (host: DebianHost): Promise<void> => {

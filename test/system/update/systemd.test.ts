@@ -8,7 +8,6 @@ import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { repackAgent, shortenVerify } from "./packages.ts";
 import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 
-const KEYS = ["--key", "fleet.key", "--artifact-key", "shop.key"];
 const PILOT = ["--pilots", "0001", "--steps", "100", "--soak", "2s"];
 /** The agent of this package starts, and crashes after a few seconds. */
 const CRASH = `echo ';if (process.argv[2] === "agent") setTimeout(() => process.exit(1), 4000);' >> trivet.mjs`;
@@ -57,11 +56,8 @@ t.test("a fleet of three sites updates its agents", async (t) => {
       "fleet",
       "install",
       repackAgent(office.directory, version, edit),
-      "--at",
-      office.url,
       "--to",
       "www",
-      ...KEYS,
       ...PILOT,
       ...flags,
     );

@@ -10,7 +10,7 @@ t.test("removing a workload does not open the way to an old release", async (t) 
   t.teardown(() => shop.close());
   const office = await HeadOffice.open(t, shop.network.hosts.at(-1));
   const [box] = shop.boxes as [Box];
-  await cp(office.path("shop.key.pem"), office.path("keys/shop.pem"));
+  await cp(office.path("secrets/artifact.key.pem"), office.path("keys/shop.pem"));
   box.boot("--site-file", await office.enrol("0421"), "--artifact-keys", office.path("keys"));
   const build = async (version: string) => {
     const map = { apiVersion: "v1", kind: "ConfigMap", metadata: { name: "menu" }, data: { version } };

@@ -1,0 +1,138 @@
+import { existsSync } from "node:fs";
+import { mkdir, rm, writeFile } from "node:fs/promises";
+import { isIP } from "node:net";
+import { join } from "node:path";
+import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { formatUrl } from "../../platform/listen.ts";
+import { formatKeyLine } from "../../services/fleet/signature.ts";
+import { DOCUMENT_FILE, formatYaml } from "./document-file.ts";
+import { FLEET_FILE, type Fleet, writeFleet } from "./fleet-file.ts";
+import {
+  artifactKeyFlag,
+  COLLECTOR_KEY,
+  FLEET_KEY,
+  makeKey,
+  newPassword,
+  OFFICE_USERS,
+  passwordPath,
+  SECRET_MODE,
+  SECRETS,
+} from "./secrets.ts";
+import { SERVER, writeServer } from "./server.ts";
+import { parseSiteBroker, publicPem, readBrokerCa } from "./with-broker.ts";
+
+/** The flags for an operator who already has servers. */
+const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
+  { name: "broker", placeholder: "MQTT-URL", doc: "instead of --host: an MQTT broker that you already run" },
+  {
+    name: "broker-ca",
+    placeholder: "FILE",
+    doc: "the CA that signs that broker's certificate (PEM; default: the public CAs)",
+  },
+  {
+    name: "updates",
+    placeholder: "URL",
+    doc: "with --broker: the directory on your web server from which the sites download software",
+  },
+];
+
+export const INIT_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "host",
+    placeholder: "HOST",
+    doc: "the DNS name or IP address of the machine that will run the broker and the web server",
+  },
+  ...OWN_SERVER_FLAGS,
+];
+
+type Servers = Pick<Fleet, "broker" | "authorities" | "updates">;
+
+/** Makes the working directory the directory of a new fleet. If it throws, it leaves nothing behind. */
+export async function init(args: ParsedArguments): Promise<void> {
+  const name = args.operand;
+  if (plainName.parse(name) === undefined)
+    throw new UsageError(`${JSON.stringify(name)} is not a valid name for a fleet: ${plainName.allowed}`);
+  const where = parseServerFlags(args);
+  const hasServer = typeof where === "string";
+  const directories = hasServer ? [SECRETS, SERVER] : [SECRETS];
+  const taken = [FLEET_FILE, ...directories].find((path) => existsSync(path));
+  if (taken !== undefined)
+    throw new UsageError(`This directory already has ${taken}. Create each fleet in a directory of its own`);
+  // An operator may have written the document first.
+  const created = existsSync(DOCUMENT_FILE) ? directories : [...directories, DOCUMENT_FILE];
+  try {
+    for (const directory of directories) await makePrivateDirectory(directory);
+    const operators = [publicPem(await makeKey(FLEET_KEY.defaultPath))];
+    await makeKey(artifactKeyFlag().defaultPath);
+    const collector = formatKeyLine(await makeKey(COLLECTOR_KEY.defaultPath));
+    const servers = hasServer ? await writeServer(name, where, await makeLogins()) : where;
+    if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
+    // `fleet.json` comes last, so a directory that has it is complete.
+    await writeFleet({ fleet: name, hasServer, ...servers, operators, sites: {} });
+    printResult(args, { fleet: name, broker: servers.broker }, describeFleet(name, hasServer ? where : null));
+  } catch (error) {
+    for (const path of created) await rm(path, { recursive: true, force: true });
+    throw error;
+  }
+}
+
+/** Returns the host of `--host`, or else the operator's own servers. Throws a `UsageError`. */
+function parseServerFlags(args: ParsedArguments): string | Servers {
+  const [host, broker, updates = null] = ["host", "broker", "updates"].map((name) => args.text(name));
+  if (host === undefined) {
+    if (broker === undefined)
+      throw new UsageError("Pass the name of your server with --host, or an existing broker with --broker");
+    if (updates !== null && !isWebUrl(updates))
+      throw new UsageError("--updates must be an http:// or https:// URL");
+    return { broker: parseSiteBroker(broker, args), authorities: readBrokerCa(args), updates };
+  }
+  const conflict = OWN_SERVER_FLAGS.find(({ name }) => args.has(name));
+  if (conflict)
+    throw new UsageError(`--host creates a new server, so it cannot be used with --${conflict.name}`);
+  if (!(isIP(host) !== 0 || isHostName(host)) || !URL.canParse(formatUrl("https", host, 443)))
+    throw new UsageError("--host must be a DNS name or an IP address, without a scheme or a port");
+  return host;
+}
+
+/** Creates a directory that neither other users nor git can see. */
+async function makePrivateDirectory(path: string): Promise<void> {
+  await mkdir(path, { mode: 0o700 });
+  await writeFile(join(path, ".gitignore"), "*\n");
+}
+
+async function makeLogins(): Promise<ReadonlyMap<string, string>> {
+  const logins = new Map(OFFICE_USERS.map((user) => [user, newPassword()]));
+  for (const [user, password] of logins)
+    await replaceFileAt(passwordPath(user), `${password}\n`, SECRET_MODE);
+  return logins;
+}
+
+function firstDocument(fleet: string, collectorKey: string): string {
+  return `# The configuration of all sites. After a change, run: trivet fleet publish
+${formatYaml({ fleet })}
+# Changes to the tables that you list in \`capture\` go to head office, where \`trivet fleet collect\` receives them.
+# settings: { capture: [sale] }
+send: { topics: ["$rows/#"], to: ${collectorKey} }
+`;
+}
+
+function describeFleet(name: string, host: string | null): string {
+  const server = host === null ? [] : [`  ${SERVER}/      the broker and the web server for ${host}`];
+  const start =
+    host === null
+      ? []
+      : [
+          `Start the server with sudo ${SERVER}/install.sh. If ${host} is another machine, copy ${SERVER}/ there first.`,
+        ];
+  return [
+    `Created the fleet ${name} in this directory:`,
+    `  ${DOCUMENT_FILE}   the configuration of all sites`,
+    `  ${FLEET_FILE}   the list of sites`,
+    `  ${SECRETS}/     keys and passwords: keep them private, and back them up`,
+    ...server,
+    ...start,
+    "To add sites, run trivet fleet enrol SITE...",
+  ].join("\n");
+}

@@ -1,0 +1,52 @@
+#!/bin/sh
+# Makes this machine the server of the fleet @FLEET@: installs Mosquitto and nginx, and runs them with the files in this directory.
+# The directory must stay where it is. Run the script again after you have moved it or edited a file.
+set -eu
+
+directory=$(dirname "$(realpath "$0")")
+services="trivet-broker.service trivet-updates.service"
+
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+
+[ "$(id -u)" = 0 ] || fail "Run this script as root: sudo $0"
+[ -d /run/systemd/system ] && command -v apt-get >/dev/null ||
+    fail "This script needs Debian or Ubuntu with systemd. On other systems, see the first lines of mosquitto.conf and nginx.conf."
+case $directory in
+*[!A-Za-z0-9/._-]*) fail "Move $directory to a path that has only letters, digits, dots, dashes and underscores." ;;
+esac
+
+missing=
+for program in mosquitto nginx; do
+    [ -x "/usr/sbin/$program" ] || missing="$missing $program"
+done
+# shellcheck disable=SC2086
+if [ -n "$missing" ]; then
+    echo "Installing$missing..."
+    # The packages would start servers of their own, with default settings.
+    systemctl --quiet mask --runtime $missing
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null
+    systemctl --quiet unmask --runtime $missing
+    systemctl --quiet disable $missing
+fi
+
+for unit in "$directory"/systemd/*; do
+    sed "s|@DIRECTORY@|$directory|g" "$unit" >"/etc/systemd/system/${unit##*/}"
+done
+systemctl daemon-reload
+for service in $services; do
+    systemctl --quiet enable "$service"
+    systemctl --quiet restart "$service" || true
+done
+
+# nginx does not tell systemd when it listens. If it cannot, it gives up after 2.5 seconds.
+sleep 4
+for service in $services; do
+    systemctl --quiet is-active "$service" && [ "$(systemctl show --property=NRestarts --value "$service")" = 0 ] && continue
+    journalctl --no-pager --lines=10 --unit="$service" >&2
+    fail "$service does not start. Fix the cause above, and run this script again."
+done
+echo "The broker and the web server are running. The sites must be able to reach @HOST@ on the TCP ports @BROKER_PORT@ and @WEB_PORT@."

@@ -1,0 +1,219 @@
+import { execFile, spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
+import { once } from "node:events";
+import { appendFile, mkdir, readdir, readFile, rename, stat, writeFile } from "node:fs/promises";
+import { get } from "node:https";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { connectAsync } from "mqtt";
+import { type Test, t } from "tap";
+import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { pathOf } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { LocalSite, WAIT_MS } from "../update/local-site.ts";
+import { readTree } from "./read-tree.ts";
+
+function desk(cwd: string) {
+  const path = (name: string): string => join(cwd, name);
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd, timeoutMs: WAIT_MS });
+  return {
+    path,
+    trivet,
+    fleet: (...args: readonly string[]) => trivet("fleet", ...args),
+    read: (name: string) => readFile(path(name), "utf8"),
+  };
+}
+
+/** The server's ports are fixed, so each test gets a loopback address of its own. */
+function newHost(): string {
+  return `127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`;
+}
+
+/** Runs a program in `server/` until the test ends. */
+function serve(t: Test, cwd: string, program: string, ...args: readonly string[]) {
+  const [first = "", ...rest] = [...KILL_WITH_PARENT, pathOf(program), ...args];
+  const child = spawn(first, rest, { cwd: join(cwd, "server"), stdio: "ignore" });
+  const exited = once(child, "exit");
+  t.teardown(() => child.kill("SIGKILL") && exited);
+  return child;
+}
+
+async function statusOf(url: string, ca: string): Promise<number> {
+  const [response] = await once(get(url, { ca, agent: false }), "response");
+  return response.resume().statusCode;
+}
+
+t.test("init refuses bad input, and leaves nothing behind", async (t) => {
+  const cwd = t.testdir({ "cut.crt": "-----BEGIN CERTIFICATE-----\n" });
+  const { fleet, path } = desk(cwd);
+  const assertRefused = async (cases: readonly (readonly [string, RegExp])[]): Promise<void> => {
+    const before = await readTree(cwd);
+    for (const [line, stderr] of cases) {
+      const outcome = await fleet(...line.split(" "));
+      t.match(outcome, { stderr }, line);
+      t.not(outcome.code, 0);
+    }
+    t.strictSame(await readTree(cwd), before);
+  };
+  await assertRefused([
+    ["enrol 0421", /create a fleet with trivet fleet init/],
+    ["init my/shop --host office.example", /not a valid name for a fleet/],
+    ["init shop", /--host.*--broker/],
+    ["init shop --host mqtts://office.example", /without a scheme or a port/],
+    ["init shop --host office.example:8883", /without a scheme or a port/],
+    ["init shop --host 192.168.1.300", /--host must be/],
+    ["init shop --host office.example --broker mqtt://other.example", /cannot be used with --broker/],
+    ["init shop --broker mqtts://operator:secret@mqtt.example", /Remove USER:PASSWORD@/],
+    ["init shop --broker mqtts://mqtt.example --updates /var/www", /--updates must be/],
+    ["init shop --broker mqtts://mqtt.example --broker-ca cut.crt", /corrupt certificate/],
+  ]);
+  await mkdir(path("server"));
+  await assertRefused([["init shop --host office.example", /already has server/]]);
+  await writeFile(path("fleet.yaml"), "fleet: shop # mine\n");
+  t.match(await fleet("init", "shop", "--broker", "mqtts://mqtt.example"), { code: 0 });
+  t.equal(await readFile(path("fleet.yaml"), "utf8"), "fleet: shop # mine\n");
+  await assertRefused([["init other --broker mqtts://mqtt.example", /already has fleet.json/]]);
+});
+
+t.test("server/ can be copied to the internet", async (t) => {
+  const cwd = t.testdir();
+  const { fleet, path, read } = desk(cwd);
+  t.match(await fleet("init", "0100", "--host", "office.example"), { code: 0 });
+  t.match(await fleet("enrol", "0421"), { code: 0 });
+  t.match(await read("fleet.yaml"), /^fleet: ["']0100["']$/m, "a name that looks like a number is quoted");
+  const { "0421.site": site = "", ...secrets } = await readTree(path("secrets"));
+  const { password, identity } = JSON.parse(site);
+  const own = Object.keys(secrets).filter((name) => /\.(?:key|password)$/.test(name));
+  const lines = [password, identity, ...own.map((name) => secrets[name])]
+    .flatMap((text) => text.split("\n"))
+    .filter((line) => /^[^-]|^-[^-]/.test(line));
+  const { "tls.key": _, ...server } = await readTree(path("server"));
+  const exposed = [...Object.values(server), await read("fleet.json"), await read("fleet.yaml")].join();
+  t.equal(own.length, 7);
+  t.strictSame(
+    lines.filter((line) => exposed.includes(line)),
+    [],
+  );
+  t.notMatch(exposed, "PRIVATE KEY");
+  for (const name of ["secrets", "server", "server/tls.key", ...own.map((each) => `secrets/${each}`)])
+    t.equal((await stat(path(name))).mode & 0o077, 0, name);
+
+  await rename(path("server"), path("moved"));
+  const before = await readTree(cwd);
+  t.match(await fleet("enrol", "0007"), { code: 2, stderr: /Copy server\/ back/ });
+  t.strictSame(await readTree(cwd), before, "no site is enrolled without a login");
+});
+
+t.test(
+  "a site gets its document and its software from the server, and no command needs a flag",
+  async (t) => {
+    const cwd = t.testdir({ "till_1_all.deb": "1", "till_2_all.deb": "2", "till_3_all.deb": "3" });
+    const office = desk(cwd);
+    const { fleet, trivet, path, read } = office;
+    await fleet("init", "shop", "--host", newHost());
+    const { broker: url, updates, authorities: ca } = JSON.parse(await read("fleet.json"));
+    // Started by root, both servers would change to a user who cannot read the directory.
+    await appendFile(path("server/mosquitto.conf"), "user root\n");
+    const mosquitto = serve(t, cwd, "mosquitto", "-c", "mosquitto.conf");
+    const nginxFlags = [
+      "-e",
+      "stderr",
+      "-p",
+      path("server"),
+      "-c",
+      "nginx.conf",
+      "-g",
+      "master_process off;",
+    ];
+    const nginx = serve(t, cwd, "nginx", ...nginxFlags);
+    const logsIn = async (username: string, password: string): Promise<boolean> => {
+      const client = await connectAsync(url, { ca, username, password, reconnectPeriod: 0 }, false).catch(
+        () => null,
+      );
+      await client?.endAsync();
+      return client !== null;
+    };
+    const passwordOf = async (site: string) => JSON.parse(await read(`secrets/${site}.site`)).password;
+    const operator = (await read("secrets/operator.password")).trim();
+    await until("the broker listens", DEADLINE_MS, async () => (await logsIn("operator", operator)) || null);
+    await until("nginx listens", DEADLINE_MS, () => statusOf(updates, ca).catch(() => null));
+
+    await fleet("enrol", "0421");
+    mosquitto.kill("SIGHUP");
+    const site = await LocalSite.start(t, office, 1, ["--site-file", path("secrets/0421.site")]);
+    await until("the site reports", WAIT_MS, async () => (await fleet("status")).code === 0 || null);
+    const QUICKLY = ["--steps", "100", "--soak", "0s"];
+
+    await t.test("install publishes fleet.yaml first, and keeps it current", async (t) => {
+      await appendFile(path("fleet.yaml"), "apps: { till: { currency: EUR } }\n");
+      const installing = fleet("install", "till_1_all.deb", ...QUICKLY);
+      await site.untilShown(/software\/till/);
+      t.match(await fleet("status"), { stdout: /0421/ });
+      const { code, stdout, stderr } = await installing;
+      t.strictSame({ code, stdout }, { code: 0, stdout: "All sites are updated.\n" }, stderr);
+      t.notMatch(stderr, "Retrying", "status does not disconnect the rollout");
+      t.match(await fleet("plan"), { code: 0, stdout: "0 of 1 site affected" });
+      t.match(await read("fleet.yaml"), /^# The configuration.*currency: EUR.*software:/s);
+    });
+
+    await t.test(
+      "a built artifact is copied to the server, and a failure leaves fleet.yaml usable",
+      async (t) => {
+        await writeFile(path("fleet.yaml"), (await read("fleet.yaml")).replace("EUR", "SEK"));
+        await trivet("artifact", "build", "till.tvt", "till_2_all.deb");
+        site.setScript('[ "$FW_PHASE $FW_VERSION" != "install 2" ]');
+        t.match(await fleet("install", "till.tvt", ...QUICKLY), { code: 1, stdout: /being rolled back/ });
+        t.match(site.journal("till", "2").join(), /install.*rollback/);
+        const { code, stdout } = await fleet("publish", "--json");
+        t.equal(code, 0);
+        t.match(JSON.parse(stdout).changes, {
+          length: 1,
+          0: { what: "apps/till", after: { currency: "SEK" } },
+        });
+
+        await trivet("artifact", "build", "till.tvt", "till_3_all.deb");
+        t.match(await fleet("add", "till.tvt"), { code: 2, stderr: /another artifact with the same name/ });
+      },
+    );
+
+    await t.test("the web server serves only the artifacts, and only at the fleet's path", async (t) => {
+      const { origin } = new URL(updates);
+      t.strictSame((await readdir(path("server/updates"))).length, 2);
+      t.equal(await statusOf(`${updates}till.tvt`, ca), 200);
+      t.equal(await statusOf(updates, ca), 403);
+      for (const other of [`${origin}/till.tvt`, `${origin}/updates/till.tvt`, `${updates}..%2ftls.key`])
+        t.equal(await statusOf(other, ca), 404, other);
+    });
+
+    await t.test("rekey changes one password on the broker", async (t) => {
+      await fleet("enrol", "0007", "0008");
+      const [old, other] = [await passwordOf("0007"), await passwordOf("0008")];
+      t.match(await fleet("rekey", "0007"), { code: 0 });
+      mosquitto.kill("SIGHUP");
+      const password = await passwordOf("0007");
+      await until(
+        "the new password works",
+        DEADLINE_MS,
+        async () => (await logsIn("0007", password)) || null,
+      );
+      t.notOk(await logsIn("0007", old));
+      t.ok(await logsIn("0008", other));
+    });
+
+    await t.test("the command in the docs gives the server a certificate for another name", async (t) => {
+      const docs = await readFile(projectPath("docs/fleet.md"), "utf8");
+      const [command = "false"] = /^openssl req (?:.*\\\n)*.*/m.exec(docs) ?? [];
+      await promisify(execFile)("sh", ["-ec", command], { cwd });
+      nginx.kill("SIGKILL");
+      await once(nginx, "exit");
+      serve(t, cwd, "nginx", ...nginxFlags);
+      const options = { ca, agent: false, servername: "new.example" };
+      const [response] = await until("nginx has the new name", DEADLINE_MS, () =>
+        once(get(`${updates}till.tvt`, options), "response").catch(() => null),
+      );
+      t.equal(response.resume().statusCode, 200);
+    });
+  },
+);

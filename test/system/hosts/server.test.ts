@@ -1,0 +1,72 @@
+import { t } from "tap";
+import { makePackage } from "../../harness/bundle.ts";
+import { eventually } from "../kubernetes/shop.ts";
+import { shortenVerify } from "../update/packages.ts";
+import { sh } from "../update/systemd-site.ts";
+import { type DebianHost, DebianHosts } from "./debian-hosts.ts";
+
+const MAKE_PACKAGE = `mkdir -p -m 755 till till/DEBIAN
+printf 'Package: till\\nVersion: 1\\nArchitecture: all\\nMaintainer: a <a@localhost>\\nDescription: a till\\n' > till/DEBIAN/control
+dpkg-deb --build --root-owner-group till till_1_all.deb`;
+
+t.test("server/install.sh makes a Debian machine the fleet's server", async (t) => {
+  const machines = await DebianHosts.boot(2, "trixie");
+  t.teardown(() => machines.end());
+  const [office, box] = machines.hosts as [DebianHost, DebianHost];
+  const deb = makePackage("deb");
+  for (const host of machines.hosts) await host.put(deb, "root/trivet.deb");
+  await office.download("mosquitto", "nginx");
+  await sh(office, "dpkg-deb --extract /root/trivet.deb /opt/trivet; useradd --create-home ana");
+  /** Runs a script as an operator who lets no other user read anything. */
+  const atDesk = async (script: string): Promise<string> => {
+    const setUp = "umask 077; mkdir -p /home/ana/shop; cd /home/ana/shop; PATH=$PATH:/opt/trivet/usr/bin";
+    return (await office.run("runuser", "--user", "ana", "--", "sh", "-ec", `${setUp}\n${script}`)).trim();
+  };
+  const install = () => sh(office, "/home/ana/shop/server/install.sh");
+  const untilStatus = (wanted: RegExp) =>
+    eventually(`${wanted}`, async () => wanted.test(await atDesk("trivet fleet status || true")) || null);
+  await atDesk(`trivet fleet init shop --host ${office.place.address}`);
+
+  await t.test("it says why it cannot", async (t) => {
+    await t.rejects(atDesk("server/install.sh"), /Run this script as root/);
+    await sh(office, "systemd-run --unit=blocker --socket-property=ListenStream=8443 sleep infinity");
+    await t.rejects(install(), /Address already in use.*trivet-updates.service does not start/s);
+    await sh(office, "systemctl stop blocker.socket");
+  });
+
+  await t.test("it starts our two servers, and not those of the packages", async (t) => {
+    t.match(await install(), /The broker and the web server are running/);
+    await office.shutDown();
+    await office.boot();
+    const ports = await eventually("both servers listen", async () => {
+      const found = new Set((await sh(office, "ss -Hltn")).match(/(?<=:)\d+(?= )/g));
+      return found.size >= 2 ? [...found].sort() : null;
+    });
+    t.strictSame(ports, ["8443", "8883"]);
+  });
+
+  await t.test("a site that is enrolled later logs in, and downloads its software", async (t) => {
+    await atDesk("trivet fleet enrol 0421");
+    await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));
+    await box.write("root/artifact.key.pem", await atDesk("cat secrets/artifact.key.pem"));
+    await sh(box, "apt-get install -y --no-install-recommends /root/trivet.deb");
+    await sh(box, `install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys; ${shortenVerify(2, 60)}`);
+    await untilStatus(/0421 +ok/);
+    await atDesk(MAKE_PACKAGE);
+    t.equal(
+      await atDesk("trivet fleet install till_1_all.deb --steps 100 --soak 0s"),
+      "All sites are updated.",
+    );
+    t.equal(await sh(box, "dpkg-query --show till"), "till\t1");
+  });
+
+  await t.test("rekey ends the connection that has the old password", async (t) => {
+    await atDesk("trivet fleet rekey 0421");
+    await eventually("the site is disconnected", async () => {
+      const { isLinked } = JSON.parse(await sh(box, "trivet status --json")).fleet;
+      return isLinked ? null : true;
+    });
+    await box.write("root/0421.site", await atDesk("cat secrets/0421.site"));
+    t.match(await sh(box, "trivet fleet join /root/0421.site"), "connected to the broker");
+  });
+});
