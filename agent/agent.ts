@@ -13,6 +13,7 @@ import { startServices } from "./services/services.ts";
 /** Opens the parts of an agent in order. Each part uses only those opened before it, and they are closed in reverse order. */
 async function openParts(agent: AgentContext) {
   const own = await openData(agent);
+  await agent.live.open(own.directory);
   const network = await openNetwork(agent, own);
   const box = await measureBox(agent, own, network);
   const membership = openMembership(agent, own, network, box);
@@ -22,11 +23,11 @@ async function openParts(agent: AgentContext) {
 }
 
 /**
- * Runs one agent until `signal` aborts or the node leaves its cluster, and resolves after a clean stop. Rejects if the agent cannot start,
+ * Runs one agent until `signal` aborts, the node leaves its cluster or its settings need a restart, and resolves after a clean stop. Rejects if the agent cannot start,
  * or if the disk, the database or an invariant fails. The process must then exit, since its memory may no longer match the disk.
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
-  const { settings, manager, logger, signal } = options;
+  const { settings, live, manager, logger, signal } = options;
   // `failed` keeps only the first error, because later errors may just be its consequences.
   const failed = new AbortController();
   const onFailed = (error: unknown): void => failed.abort(failedRunning(error));
@@ -35,7 +36,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     onFailed(error);
   });
   const services = new Services();
-  const left = new AbortController();
+  const ended = new AbortController();
   const report = manager && new ServiceReport(manager, scope);
   if (report !== null) services.add("systemd", report);
   let isServing = false;
@@ -49,7 +50,8 @@ export async function runAgent(options: AgentOptions): Promise<void> {
       scope,
       services,
       onFailed,
-      onLeft: () => left.abort("the node has left its cluster"),
+      onLeft: () => ended.abort("the node has left its cluster"),
+      restart: () => ended.abort("the fleet's settings need a restart"),
       hasCrashed: () => isServing && failed.signal.aborted,
     });
     isServing = true;
@@ -67,7 +69,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
       // A requested stop interrupts the wait for a cluster. Do not report that as a failure.
       if (!signal.aborted) failed.abort(error);
     });
-    const reason = await Promise.race([signal, left.signal, failed.signal].map(aborted));
+    const reason = await Promise.race([signal, ended.signal, failed.signal].map(aborted));
     failed.signal.throwIfAborted();
     logger.log("info", "Stopping.", { reason });
     report?.stopping();
@@ -77,7 +79,13 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
     if (!isStop) failed.abort(error);
   }
+  // If the disk has failed, nothing can be saved, but a trial still runs out of starts.
+  const hasFallenBack =
+    failed.signal.aborted && (await live.fallBack(failed.signal.reason).catch(() => false));
+  if (hasFallenBack)
+    logger.log("warn", "The fleet's settings may have caused a failure. The next start reverts them.");
   await scope.close();
+  if (hasFallenBack) throw failedRunning(failed.signal.reason);
   failed.signal.throwIfAborted();
 }
 

@@ -7,7 +7,7 @@ import { type Machine, SETTINGS, type Setting, type Settings } from "../core/con
 import { readNodeRecord } from "../core/membership/data/node-record.ts";
 import { KEYS_FILE } from "../core/security/keys/cluster-keys.ts";
 import { type JoinToken, parseJoinToken } from "../core/security/keys/join-tokens.ts";
-import { readRemoteSettings } from "../core/startup/live-settings.ts";
+import { readStoredSettings, type StoredSettings, settingsAtStart } from "../core/startup/live-settings.ts";
 import { parseCertificates } from "../core/tls/server-trust.ts";
 import { namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isOpenToOthers } from "../platform/files/directory.ts";
@@ -31,6 +31,7 @@ interface AgentSettings {
   readonly sources: SettingsFound["sources"];
   /** Reloads the settings with new values from the fleet. Throws a `ConfigError` if the values are invalid. */
   readonly withRemote: (remote: RemoteSettings) => SettingsFound;
+  readonly stored: StoredSettings;
 }
 
 /** Loads the agent's settings from its arguments, environment and files. Throws a `ConfigError`. */
@@ -70,7 +71,8 @@ export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEn
   // Use the token's brokers only if the token is for this cluster. It may be left over from another cluster.
   const all = token?.cluster === own.cluster ? { ...known, brokers: token.brokers } : known;
   const withRemote = (remote: RemoteSettings): SettingsFound => load(all, remote);
-  const { settings, sources } = withStoredRemote(withRemote, await readRemoteSettings(own.data));
+  const stored = await readStoredSettings(own.data);
+  const { settings, sources } = withStoredRemote(withRemote, settingsAtStart(stored));
   if (token !== null && !hasKeys(settings.data) && token.cluster !== settings.cluster)
     throw otherCluster(token, settings);
   const { key } = settings;
@@ -81,6 +83,7 @@ export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEn
     faults,
     sources,
     withRemote,
+    stored,
   };
 }
 

@@ -118,7 +118,7 @@ function installUpdates(node: ServiceContext): UpdateService {
 }
 
 function followFleet(node: ServiceContext, updates: UpdateService, backupMs: () => number): FleetService {
-  const { settings, live, directory, membership, services, bus, scope } = node;
+  const { settings, live, manager, access, membership, services, bus, scope } = node;
   const inspect = async (inspection: Inspection): Promise<InspectionResult> =>
     (await import("./inspect.ts")).inspect(
       { ...node, kubernetes: updates.kubernetes?.client ?? null },
@@ -135,7 +135,11 @@ function followFleet(node: ServiceContext, updates: UpdateService, backupMs: () 
     backupMs,
     nodeName: settings.name,
     updates,
-    apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
+    apply: async (wanted) => {
+      await live.follow(Object.fromEntries(wanted), manager !== null);
+      return manager === null ? (live.pending?.names ?? []) : [];
+    },
+    defineTokens: (tokens) => access.define(tokens),
     overridden: () => live.overridden,
     appDirectory: settings.appDirectory,
     siteFile: settings.siteFile,

@@ -135,6 +135,7 @@ const FOLDERS = {
         "services/kubernetes",
         "core/placement",
       ],
+      ...["core/startup/live-settings.ts", "core/security/access-tokens.ts", "services/failover"],
       ...["core/membership", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*"],

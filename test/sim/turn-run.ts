@@ -217,6 +217,7 @@ class TurnBox {
       nodeName: `${this.number}`,
       objects: storeOf(site, askStore),
       installer,
+      isOwn: () => true,
       candidates: () => [{ release: site.wanted, drain: false, path: "" }],
       isNext: () => true,
       obstacle: () => (site.isFaultPhase && random.isTrue(0.2) ? "the window is closed" : null),

@@ -24,7 +24,7 @@ export const agentCommand: Command = {
       "every flag has an environment variable; the flag takes precedence",
   },
   async run(args) {
-    const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(
+    const { settings, clusterKey, token, faults, sources, withRemote, stored } = await agentSettings(
       args,
       process.env,
     );
@@ -71,7 +71,7 @@ export const agentCommand: Command = {
         `Ignoring the join token for cluster ${token.cluster}: this node is in ${settings.cluster}. Remove the token, or start with --cluster ${token.cluster} to move the node.`,
       );
     const signal = stopSignal();
-    const live = new LiveSettings({ settings, sources }, withRemote);
+    const live = new LiveSettings({ settings, sources }, withRemote, stored);
     const known = { settings, live, ...files, token: ownToken };
     await runAgent({ ...known, manager, logger, logLines, nodeNames, signal });
   },

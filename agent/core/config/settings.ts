@@ -44,8 +44,8 @@ export interface Setting<T> {
   /** One line of help, without the range and the default. */
   readonly doc: string;
   /**
-   * If present, a fleet operator can change the setting remotely. A `live` change applies at once, and a `restart` change at the next
-   * start. Omit this field for any setting that could disconnect the box or block the next fleet document.
+   * If present, a fleet operator can change the setting remotely. A `live` change applies at once, and a `restart` change at a restart
+   * (see `LiveSettings`). Omit this field for any setting that could disconnect the box or block the next fleet document.
    */
   readonly remote?: "live" | "restart";
   /** True if no output may show the value. A fleet's document can seal only such a setting. */
@@ -153,6 +153,7 @@ export const SETTINGS = {
   },
   httpOrigins: {
     name: "http-origin",
+    remote: "restart",
     kind: webOrigins(32),
     defaultOf: (): readonly string[] => [],
     doc: "web origin allowed to call the API from a browser (CORS), such as http://localhost:8000. Repeatable, or comma-separated in the environment variable",
@@ -220,6 +221,7 @@ export const SETTINGS = {
   },
   https: {
     name: "https",
+    remote: "restart",
     kind: optionalListenAddress,
     defaultOf: (): HostPort | null => null,
     doc: "network address for the HTTPS API. Clients need an access token (see trivet access)",
@@ -250,6 +252,7 @@ export const SETTINGS = {
   },
   siteAddress: {
     name: "site-address",
+    remote: "restart",
     kind: optionalNetworkAddress,
     defaultOf: (): NetworkAddress | null => null,
     doc: "floating IP address of the site. It moves to a working box, and serves HTTPS, kubectl and node ports. Set the same unused LAN address on every box",
@@ -316,6 +319,7 @@ export const SETTINGS = {
   },
   deviceMqtt: {
     name: "device-mqtt",
+    remote: "restart",
     kind: optionalListenAddress,
     defaultOf: (): HostPort | null => null,
     doc: "address at which devices and programs speak MQTT, over TCP, TLS or WebSocket. They need an access token, except on loopback",

@@ -16,7 +16,7 @@ const TOKENS_MAX = 200;
 const LISTED_MAX = 2 * TOKENS_MAX;
 
 /** The stored form of a token. It does not contain the secret. */
-interface RecordedAccess {
+export interface RecordedAccess {
   readonly name: string;
   readonly role: TokenRole;
   /** See `hashAccessToken`. */
@@ -34,7 +34,7 @@ type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
 
 interface AccessTokensOptions extends Pick<Context, "scope" | "logger"> {
-  readonly objects: Pick<ObjectsService, "list" | "write" | "changes">;
+  readonly objects: Pick<ObjectsService, "get" | "list" | "write" | "changes">;
   /** Returns the id of this node's current cluster. */
   readonly clusterId: () => string | null;
 }
@@ -43,36 +43,54 @@ interface AccessTokensOptions extends Pick<Context, "scope" | "logger"> {
 export class AccessTokens {
   readonly #options: AccessTokensOptions;
   readonly #mirror: ObjectMirror<RecordedAccess>;
+  /** The tokens that the fleet's documents define, by name. Null until this node knows the documents, or that it has none. */
+  #defined: ReadonlyMap<string, RecordedAccess> | null = null;
+  readonly #listeners: (() => void)[] = [];
 
   constructor(options: AccessTokensOptions) {
     this.#options = options;
     this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: readAccess });
+    this.#mirror.onChanged(() => this.#notify());
+  }
+
+  /** The names of the stored tokens that this node has loaded. */
+  get known(): readonly string[] {
+    return [...(this.#mirror.all?.keys() ?? [])];
+  }
+
+  /** The tokens that the fleet's documents define. */
+  get defined(): readonly RecordedAccess[] {
+    return [...(this.#defined?.values() ?? [])];
+  }
+
+  /** Replaces the tokens that the fleet's documents define. They are kept only in memory, and work only for MQTT. */
+  define(tokens: readonly Required<RecordedAccess>[]): void {
+    this.#defined = new Map(tokens.map((token) => [token.name, token]));
+    this.#notify();
   }
 
   /** Returns the token's role in the HTTP API, or null if it has none. Throws like `find`. */
   findRole(token: string): TokenRole | null {
-    const record = this.find(token);
+    const record = findIn(this.#mirror.all, token);
     return record && !record.topics ? record.role : null;
   }
 
   /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   find(token: string): RecordedAccess | null {
-    const name = parseTokenName(token);
-    if (name === undefined) return null;
-    const known = this.#mirror.all;
-    if (known === null) {
-      throw new TrivetError(
-        "busy",
-        "This node has not loaded the access tokens yet. Try again, or use another node.",
-      );
-    }
-    const record = known.get(name);
-    return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
+    return findIn(this.#mirror.all, token) ?? findIn(this.#defined, token);
   }
 
-  /** Calls `listener` whenever the result of `findRole` may have changed. Spurious calls are possible. */
+  /** Calls `listener` whenever the result of `find` or `findRole` may have changed. Spurious calls are possible. */
   onChanged(listener: () => void): void {
-    this.#mirror.onChanged(listener);
+    this.#listeners.push(listener);
+  }
+
+  /** Resolves with true if `token` is the stored token of that name and role. Unlike `find`, it sees a token that was just written. */
+  async isCurrent({ name, role }: Pick<RecordedAccess, "name" | "role">, token: string): Promise<boolean> {
+    const options = { level: "linearizable", timeoutMs: TIMEOUT_MS } as const;
+    const { object } = await this.#options.objects.get(objectKey(name), options);
+    const record = object && readAccess(object);
+    return record?.role === role && !record.topics && isSameSecret(record.hash, hashAccessToken(token));
   }
 
   async list(): Promise<readonly RecordedAccess[]> {
@@ -82,7 +100,16 @@ export class AccessTokens {
   }
 
   /** Resolves with the token. Only its hash is stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
-  async create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
+  create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
+    return this.#put({ name, role, topics }, 0);
+  }
+
+  /** Like `create`, but invalidates any stored token of that name. */
+  replace(token: Pick<RecordedAccess, "name" | "role">): Promise<string> {
+    return this.#put(token, null);
+  }
+
+  async #put({ name, role, topics }: Omit<RecordedAccess, "hash">, revision: 0 | null): Promise<string> {
     const token = newAccessToken(name);
     if (parseTokenName(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
@@ -90,7 +117,7 @@ export class AccessTokens {
     }
     if (topics?.every(isTopicFilter) === false)
       throw new TrivetError("bad-parameter", "The topics must be MQTT filters, such as fridge/#.");
-    if ((await this.list()).length >= TOKENS_MAX)
+    if ((await this.list()).filter((other) => other.name !== name).length >= TOKENS_MAX)
       throw new TrivetError(
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
@@ -100,7 +127,7 @@ export class AccessTokens {
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
     );
-    await this.#write({ kind: "put", key: objectKey(name), body, revision: 0 }, taken);
+    await this.#write({ kind: "put", key: objectKey(name), body, revision }, taken);
     return token;
   }
 
@@ -108,9 +135,15 @@ export class AccessTokens {
   async revoke(name: string): Promise<void> {
     const unknown = new TrivetError(
       "unknown-token",
-      `There is no access token named ${JSON.stringify(name)}.`,
+      this.#defined?.has(name)
+        ? `The fleet's documents define the token ${name}. To revoke it, publish them without it.`
+        : `There is no access token named ${JSON.stringify(name)}.`,
     );
     await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
+  }
+
+  #notify(): void {
+    for (const listener of this.#listeners) listener();
   }
 
   async #write(write: ObjectWrite, conflict: TrivetError): Promise<void> {
@@ -120,6 +153,19 @@ export class AccessTokens {
       throw isTrivetError(error, "conflict") ? conflict : error;
     }
   }
+}
+
+/** `known` is null while the tokens are not loaded. */
+function findIn(known: ReadonlyMap<string, RecordedAccess> | null, token: string): RecordedAccess | null {
+  const name = parseTokenName(token);
+  if (name === undefined) return null;
+  if (known === null)
+    throw new TrivetError(
+      "busy",
+      "This node has not loaded the access tokens yet. Try again, or use another node.",
+    );
+  const record = known.get(name);
+  return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
 }
 
 function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {

@@ -33,6 +33,8 @@ export interface AgentContext extends AgentOptions, Context {
   readonly onFailed: (error: unknown) => void;
   /** Stops the agent cleanly, because the node has left its cluster. */
   readonly onLeft: () => void;
+  /** Stops the agent cleanly, so that `manager` starts it again with other settings. */
+  readonly restart: () => void;
   /** True if the agent is stopping because of an error that occurred after it had finished starting. */
   readonly hasCrashed: () => boolean;
 }

@@ -1,18 +1,57 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
+import { errorTraits } from "../../platform/errors.ts";
 import { replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
+import { invariant } from "../../platform/invariant.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 
+/**
+ * A fleet's settings are of two kinds. A `live` setting applies at once. A `restart` setting, such as a listener's address, applies at a
+ * start, and may keep the agent from starting at all. No one could correct that from afar, so new values get a trial, as a new system does
+ * in a boot loader: the agent starts with them at most `TRIAL_STARTS` times, and returns to the previous values unless the trial is passed.
+ */
+
 /** Caches the fleet's settings in the data directory, because the next start needs them before the store is open. */
 const FILE = "fleet-settings.json";
+/** More than one, so that a power cut does not count against the settings. */
+const TRIAL_STARTS = 3;
+
+export interface StoredSettings {
+  /** The fleet's newest `live` settings, and the `restart` settings that are known to work on this box. */
+  readonly remote: RemoteSettings;
+  /** The current trial, or else the last one. */
+  readonly trial: Trial | null;
+}
+
+export interface Trial {
+  readonly id: string;
+  /** The `restart` settings on trial. */
+  readonly remote: RemoteSettings;
+  /** The parts of the box that were already broken, and so say nothing about the new settings. */
+  readonly excused: readonly string[];
+  readonly startsLeft: number;
+  /** Null while the trial lasts. `failure` is null if it was passed. */
+  readonly outcome: { readonly failure: string | null } | null;
+}
+
+const NOTHING_STORED: StoredSettings = { remote: {}, trial: null };
 
 /** Resolves with no settings if the file is missing or corrupt. That is safe, because the store also has them. */
-export async function readRemoteSettings(dataPath: string): Promise<RemoteSettings> {
+export async function readStoredSettings(dataPath: string): Promise<StoredSettings> {
   const text = await readFile(join(dataPath, FILE), "utf8").catch(() => "");
-  return (parseJsonObject(text) ?? {}) as RemoteSettings;
+  return { ...NOTHING_STORED, ...parseJsonObject(text) };
+}
+
+/** Returns the fleet's settings with which the agent starts. */
+export function settingsAtStart({ remote, trial }: StoredSettings): RemoteSettings {
+  const isDue = trial?.outcome === null && trial.startsLeft > 0;
+  return isDue ? withRestartSettings(remote, trial.remote) : remote;
 }
 
 export interface SettingShown {
@@ -23,31 +62,64 @@ export interface SettingShown {
   readonly source: string;
 }
 
-/** The settings of a running agent, some of which its fleet may change. */
+/** The settings of a running agent, some of which its fleet may change. Methods that save reject if the disk fails. */
 export class LiveSettings {
   /** This object is updated in place, so read a setting each time it is used. */
   readonly settings: Settings;
-  readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
   sources: SettingsFound["sources"];
   /** The fleet settings that this box overrides, by name. Each value names the overriding flag, variable or file. */
   overridden: ReadonlyMap<string, string> = new Map();
   /** False until this process has applied the documents of a fleet. */
   isFollowing = false;
+  /** True while this process runs with settings that have not passed their trial. */
+  isOnTrial = false;
+  /** The fleet's settings that need a restart: their names, and all settings as they would be afterwards. Null if there are none. */
+  pending: { readonly names: readonly string[]; readonly settings: Settings } | null = null;
+  readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
+  readonly #saving = new Semaphore(1);
+  #stored: StoredSettings;
+  #wanted: RemoteSettings = {};
+  #directory: Directory | null = null;
 
   /** `withRemote` recomputes the settings with new fleet values. It throws a `ConfigError` if those conflict with the local settings. */
-  constructor({ settings, sources }: SettingsFound, withRemote: (remote: RemoteSettings) => SettingsFound) {
+  constructor(
+    { settings, sources }: SettingsFound,
+    withRemote: (remote: RemoteSettings) => SettingsFound,
+    stored = NOTHING_STORED,
+  ) {
     this.settings = settings;
     this.sources = sources;
     this.#withRemote = withRemote;
+    this.#stored = stored;
+  }
+
+  get trial(): Trial | null {
+    return this.#stored.trial;
+  }
+
+  /** Counts this start against the trial, if there is one. Call it once this process has locked `directory`, and before any other method. */
+  async open(directory: Directory): Promise<void> {
+    this.#directory = directory;
+    const { trial } = this;
+    if (trial?.outcome !== null) return;
+    if (trial.startsLeft <= 0) return this.endTrial(`the agent stopped ${TRIAL_STARTS} times`);
+    await this.#save((stored) => ({ ...stored, trial: { ...trial, startsLeft: trial.startsLeft - 1 } }));
+    this.isOnTrial = true;
   }
 
   /**
-   * Applies the fleet settings that can change at runtime, and saves every fleet setting in `directory` for the next start. Resolves with
-   * the names of the changed settings that need a restart. If the settings are invalid, rejects with a `ConfigError` and changes nothing.
+   * Applies and saves the `live` settings, and updates `pending`. If the agent `restartsItself`, the `restart` settings wait for
+   * `beginTrial`. Otherwise they are saved for the next start. If the settings are invalid, rejects with a `ConfigError` and changes nothing.
    */
-  async follow(remote: RemoteSettings, directory: Directory): Promise<readonly string[]> {
+  async follow(remote: RemoteSettings, restartsItself: boolean): Promise<void> {
     const { settings, sources } = this.#withRemote(remote);
-    await replaceWholeFile(directory, FILE, Buffer.from(JSON.stringify(remote)));
+    const names = TABLE.flatMap(([key, { name, remote: kind }]) =>
+      kind === "restart" && !isDeepStrictEqual(settings[key], this.settings[key]) ? [name] : [],
+    );
+    await this.#save((stored) => {
+      const isUntried = restartsItself && (names.length > 0 || this.isOnTrial);
+      return { ...stored, remote: isUntried ? withRestartSettings(remote, stored.remote) : remote };
+    });
     const live = TABLE.filter(([, setting]) => setting.remote === "live").map(([key]) => key);
     Object.assign(this.settings, Object.fromEntries(live.map((key) => [key, settings[key]])));
     this.sources = new Map([...this.sources, ...live.map((key) => [key, sources.get(key) ?? ""] as const)]);
@@ -57,9 +129,43 @@ export class LiveSettings {
         return (remote[fileKey]?.origin ?? source) === source ? [] : [[fileKey, source] as const];
       }),
     );
+    this.#wanted = remote;
+    this.pending = names.length > 0 ? { names, settings } : null;
     this.isFollowing = true;
-    const isOther = (key: keyof Settings): boolean => settings[key] !== this.settings[key];
-    return TABLE.flatMap(([key, { name, remote }]) => (remote === "restart" && isOther(key) ? [name] : []));
+  }
+
+  /** Makes the next start try the `pending` settings. */
+  beginTrial({ id, excused }: Pick<Trial, "id" | "excused">): Promise<void> {
+    const remote = withRestartSettings({}, this.#wanted);
+    const trial = { id, remote, excused, startsLeft: TRIAL_STARTS, outcome: null };
+    return this.#save((stored) => ({ ...stored, trial }));
+  }
+
+  /** Keeps the settings on trial if `failure` is null. Otherwise the next start has the previous ones, and the caller must restart. */
+  async endTrial(failure: string | null): Promise<void> {
+    await this.#save(({ remote, trial }) => {
+      if (trial?.outcome !== null) return { remote, trial };
+      const kept = failure === null ? withRestartSettings(remote, trial.remote) : remote;
+      return { remote: kept, trial: { ...trial, outcome: { failure } } };
+    });
+    if (this.trial?.outcome?.failure === null) this.isOnTrial = false;
+  }
+
+  /**
+   * Call this if the agent fails. Resolves with true if the next start will have other settings. A failure ends a trial. Settings that have
+   * passed theirs are dropped if the agent cannot start, for example because another program has taken a port since.
+   */
+  async fallBack(error: unknown): Promise<boolean> {
+    if (this.isOnTrial) {
+      await this.endTrial(messageOf(error));
+      return true;
+    }
+    const isStuck =
+      isTrivetError(error) && (errorTraits(error.code).blocksStart || error.code === "listen-failed");
+    if (!isStuck || this.#directory === null || !Object.keys(this.#stored.remote).some(needsRestart))
+      return false;
+    await this.#save((stored) => ({ ...stored, remote: withRestartSettings(stored.remote, {}) }));
+    return true;
   }
 
   describe(): readonly SettingShown[] {
@@ -69,6 +175,27 @@ export class LiveSettings {
       return { name: fileKey, value: shown, source: this.sources.get(key) ?? "default" };
     });
   }
+
+  #save(change: (stored: StoredSettings) => StoredSettings): Promise<void> {
+    return this.#saving.run(async () => {
+      invariant(this.#directory !== null, "the settings are saved only after `open`");
+      const next = change(this.#stored);
+      await replaceWholeFile(this.#directory, FILE, Buffer.from(JSON.stringify(next)));
+      this.#stored = next;
+    });
+  }
 }
 
 const TABLE = Object.entries(SETTINGS) as readonly (readonly [keyof Settings, Setting<unknown>])[];
+
+function needsRestart(key: string): boolean {
+  return TABLE.some(([, { name, fileKey = name, remote }]) => fileKey === key && remote === "restart");
+}
+
+/** Returns `remote` with the `restart` settings of `other` in place of its own. */
+function withRestartSettings(remote: RemoteSettings, other: RemoteSettings): RemoteSettings {
+  return Object.fromEntries([
+    ...Object.entries(remote).filter(([key]) => !needsRestart(key)),
+    ...Object.entries(other).filter(([key]) => needsRestart(key)),
+  ]);
+}

@@ -15,6 +15,7 @@ import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
 import { ask } from "../fleet/ask.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
+import { createDeviceToken, TOKEN_FLAGS } from "../fleet/device-token.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
@@ -313,6 +314,17 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
       },
       run: exclusively(add),
+    },
+    {
+      name: "token",
+      summary: "create an access token for MQTT devices, print it, and add its hash to a document",
+      operands: "NAME",
+      flags: [...TOKEN_FLAGS, JSON_FLAG],
+      examples: {
+        "trivet fleet token fridges --role writer --topics 'fridge/#'":
+          "edits fleet.yaml, and publishes nothing",
+      },
+      run: exclusively(createDeviceToken),
     },
     {
       name: "seal",

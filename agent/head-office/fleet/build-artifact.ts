@@ -24,6 +24,7 @@ import type { FleetDocument, Rule, SoftwareEntry } from "../../services/fleet/do
 import { signWith } from "../../services/fleet/signature.ts";
 import { isArchiveName } from "../../services/kubernetes/archives.ts";
 import { checkObjects } from "../../services/update/workload-objects.ts";
+import { accessSecrets } from "../../services/update/workload-tokens.ts";
 
 export const BUILD_FLAGS: readonly FlagSpec[] = [
   { name: "name", placeholder: "NAME", doc: "the software's name (default: from a file NAME_VERSION...)" },
@@ -109,9 +110,12 @@ function readManifests(path: string): readonly unknown[] {
   const text = readTextFile(path);
   try {
     const documents = loadAll(text, { schema: SCHEMA }).filter((each) => each !== null && each !== undefined);
-    return checkObjects(
+    const objects = checkObjects(
       documents.flatMap((each) => (Object(each).kind === "List" ? Object(each).items : [each])),
     );
+    // This throws for a role that the sites would refuse.
+    accessSecrets(objects);
+    return objects;
   } catch (error) {
     throw new UsageError(`${path} is invalid: ${messageOf(error)}`);
   }

@@ -62,7 +62,7 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
 
 /** Returns the values that apply at `place`, as a flat map with keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
-  const { settings, apps, software, send } = desiredState(documents, place);
+  const { settings, apps, software, send, tokens } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels, send };
   return new Map([
     ...Object.entries(members).flatMap(([member, values]) =>
@@ -70,6 +70,10 @@ function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, un
     ),
     ...[...settings].map(([name, { value }]) => [`settings/${name}`, value] as const),
     ...Object.entries(apps).map(([name, value]) => [`apps/${name}`, value] as const),
+    ...[...tokens].map(
+      ([name, { hash, role, topics }]) =>
+        [`tokens/${name}`, `${role} ${topics} (${hash.slice(0, 8)})`] as const,
+    ),
     ...[...software].map(([name, entry]) => [`software/${name}`, describeEntry(entry)] as const),
   ]);
 }

@@ -61,7 +61,7 @@ export function prepareRollout({
   if (fixedPartOf(documents.before) !== fixedPartOf(documents.after))
     throw new TrivetError(
       "document-refused",
-      "A rollout can only change `settings`, `apps`, `software` and `send`. Publish other changes to `rules` or `broker` first, with trivet fleet publish.",
+      "A rollout can only change `settings`, `apps`, `software`, `send` and `tokens`. Publish other changes to `rules` or `broker` first, with trivet fleet publish.",
     );
   const { before } = documents;
   const changed = changedSoftware(before, documents.after);
@@ -71,6 +71,9 @@ export function prepareRollout({
     settings: patchFrom(before.settings ?? {}, after.settings ?? {}, false),
     apps: patchFrom(before.apps ?? {}, after.apps ?? {}, true),
     ...(!isDeepStrictEqual(before.send, after.send) && { send: after.send ?? null }),
+    ...(!isDeepStrictEqual(before.tokens, after.tokens) && {
+      tokens: { ...nullsFor(before.tokens), ...after.tokens },
+    }),
   };
   const first = pilots.length === 0 ? [] : [{ site: pilots }];
   const everyone = { label: "all sites", for: [] };
@@ -133,6 +136,10 @@ export function withoutRollout({ rollout, ...step }: FleetDocument): FleetDocume
   if (rollout === undefined) return step;
   const before = { ...step, rules: step.rules?.slice(...rollout.ownRules) ?? [] };
   return changedSoftware(before, step).length > 0 ? withLongDelay(before) : before;
+}
+
+function nullsFor(entries: object = {}): Readonly<Record<string, null>> {
+  return Object.fromEntries(Object.keys(entries).map((name) => [name, null]));
 }
 
 function fixedPartOf({ rules = [], broker }: FleetDocument): string {

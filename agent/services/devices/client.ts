@@ -199,6 +199,11 @@ export class Client {
     this.#options.onAccepted(session);
   }
 
+  /** The permissions with which the client was accepted, or null before that. */
+  get grant(): Grant | null {
+    return this.#accepted?.grant ?? null;
+  }
+
   #checkWill(will: NonNullable<IConnectPacket["will"]>, grant: Grant): Client["will"] {
     const { topic, qos = 0, retain = false, properties } = will;
     const { willDelayInterval: delayS = 0 } = properties ?? {};

@@ -1,4 +1,5 @@
 import type { Duplex } from "node:stream";
+import { isDeepStrictEqual } from "node:util";
 import { isLoopbackHost } from "../../core/config/setting-kind.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import type { Service } from "../../core/membership/view/service.ts";
@@ -45,7 +46,7 @@ export interface DevicesReport {
 }
 
 /** A will whose delay has not passed yet. The delay may be days long, so this object holds no reference to the connection. */
-interface DelayedWill extends Pick<Session, "name" | "owner">, Pick<Client, "password"> {
+interface DelayedWill extends Pick<Session, "name" | "owner">, Pick<Client, "password" | "grant"> {
   readonly delayMs: number;
   readonly address: string;
   readonly step: StreamStep;
@@ -95,8 +96,8 @@ export class DeviceBroker implements Service {
     this.#warnings = new RateLimiter(clock, { burst: 10, intervalMs: 60_000 });
     access.onChanged(() => {
       for (const [client, address] of this.#clients)
-        if (client.subscriber && this.#isRevoked(client.password, address))
-          disconnect(client, new MqttError("notAuthorized", "The access token has been revoked."));
+        if (client.grant && this.#isRevoked(client, address))
+          disconnect(client, new MqttError("notAuthorized", "The access token has been revoked or changed."));
     });
     scope.every(REFRESH_MS, () => {
       for (const { subscriber } of this.#clients.keys()) subscriber?.save();
@@ -183,7 +184,7 @@ export class DeviceBroker implements Service {
     demand(
       token !== null,
       password === null ? "notAuthorized" : "badPassword",
-      "The password must be a token from `trivet access create`.",
+      "The password must be a token from `trivet access create` or `trivet fleet token`.",
     );
     const { name, role, topics = null } = token;
     demand(includesRole(role, "reader"), "notAuthorized", "The token needs the role reader or writer.");
@@ -191,11 +192,10 @@ export class DeviceBroker implements Service {
     return { mayPublish, topics, token: mayPublish && topics === null ? null : name };
   }
 
-  /** True if the password no longer grants access. Returns false if this node has not loaded the tokens yet. */
-  #isRevoked(password: string | null, address: string): boolean {
+  /** True if the password no longer grants what it did when the client connected. Returns false if this node has not loaded the tokens yet. */
+  #isRevoked({ password, grant }: Pick<Client, "password" | "grant">, address: string): boolean {
     try {
-      this.#authorize(password, address);
-      return false;
+      return !isDeepStrictEqual(this.#authorize(password, address), grant);
     } catch (error) {
       return error instanceof MqttError;
     }
@@ -229,13 +229,14 @@ export class DeviceBroker implements Service {
         owner,
         delayMs,
         password,
+        grant: client.grant,
         address,
         step: session.willStep(expiryMs - delayMs, will.message),
       });
     }
   }
 
-  #publishLater({ name, owner, delayMs, password, address, step }: DelayedWill): void {
+  #publishLater({ name, owner, delayMs, address, step, ...login }: DelayedWill): void {
     const { scope, batcher } = this.#shared;
     const timeout = scope.timeout();
     const cancel = (): void => {
@@ -245,8 +246,7 @@ export class DeviceBroker implements Service {
     this.#owners.set(name, { owner, cancel });
     timeout.set(delayMs, () => {
       cancel();
-      if (!this.#isRevoked(password, address))
-        batcher.add({ take: () => ({ step, settle: () => undefined }) });
+      if (!this.#isRevoked(login, address)) batcher.add({ take: () => ({ step, settle: () => undefined }) });
     });
   }
 

@@ -9,7 +9,7 @@ import type { BoxReport } from "../kubernetes/report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { planMinorUpgrade } from "./readiness.ts";
 import { noteOn } from "./report.ts";
-import { findFailure, type SiteState, type Wanted } from "./site-state.ts";
+import { findFailure, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
 import type { Job, Staged } from "./staging.ts";
 import type { Candidate } from "./turn.ts";
 import type { WorkloadTarget } from "./workloads.ts";
@@ -106,6 +106,40 @@ export function planUpdates(situation: Situation): Plan {
     isQueued: (isDownloading || ready.length > 0) && obstacle === null,
     workloads,
     notes,
+  };
+}
+
+export interface RestartSituation extends Pick<Situation, "state" | "node"> {
+  /** The names of the fleet's settings that need a restart. */
+  readonly names: readonly string[];
+  /** The etag of the fleet's documents. */
+  readonly etag: string;
+  /** Why this box cannot restart now, or null. */
+  readonly obstacle: string | null;
+}
+
+export type RestartPlan = Pick<Plan, "candidates" | "isQueued" | "notes">;
+
+/** Like `planUpdates`, for settings. Their release is identified by the documents, so a new publication retries settings that have failed. */
+export function planRestart({ state, node, names, etag, obstacle }: RestartSituation): RestartPlan {
+  const idle = { candidates: [], isQueued: false, notes: [] };
+  if (names.length === 0) return idle;
+  const release = {
+    name: SETTINGS_RELEASE,
+    version: names.join(", "),
+    sha256: etag,
+    number: 0,
+    from: "",
+    bytes: 0,
+  };
+  const failure = findFailure(state, release);
+  if (failure) return { ...idle, notes: [noteOn(failure, "failed")] };
+  const why = obstacle ?? "waiting for its turn to restart";
+  const hasTurn = state.turn?.nodeId === node.id && state.turn.release.name === SETTINGS_RELEASE;
+  return {
+    candidates: [{ release, drain: false, path: "" }],
+    isQueued: obstacle === null,
+    notes: hasTurn ? [] : [noteOn({ release, node: node.name, why }, "pending")],
   };
 }
 

@@ -3,7 +3,7 @@ import type { Installed } from "../fleet/artifact-policy.ts";
 import type { FleetNote } from "../fleet/site/fleet-note.ts";
 import type { SoftwareReport } from "../fleet/site/fleet-report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
-import type { Failure, SiteState } from "./site-state.ts";
+import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts";
 
 /** A box's update status, which it announces in its presence. */
 export interface NodeUpdates {
@@ -27,7 +27,8 @@ export interface UpdateReport extends SoftwareReport {
 }
 
 export function noteOn({ release, node, why }: Failure, is: FleetNote["is"]): FleetNote {
-  return { what: `software/${release.name}`, ...(node && { node }), is, why: `${release.version}: ${why}` };
+  const what = release.name === SETTINGS_RELEASE ? "settings" : `software/${release.name}`;
+  return { what, ...(node && { node }), is, why: `${release.version}: ${why}` };
 }
 
 /** Combines what the reachable boxes announce with the site's state. */
@@ -47,6 +48,7 @@ export function buildUpdateReport(
   );
   // A failure stays visible until a newer release is installed or fails.
   const history = [...new Map(failures.map((failure) => [failure.release.name, failure])).values()]
+    .filter(({ release }) => release.name !== SETTINGS_RELEASE)
     .filter(({ release }) => releasesOf(release.name).every(({ number }) => number < release.number))
     .map((failure) => noteOn(failure, "rolled back"))
     .filter(({ what }) => ![...notes.values()].some((note) => note.what === what && note.is === "failed"));

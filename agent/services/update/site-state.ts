@@ -28,6 +28,9 @@ export interface Release extends Wanted {
   readonly number: number;
 }
 
+/** The name of the release in a turn that restarts the agent for new settings. No software can have this name. */
+export const SETTINGS_RELEASE = "(settings)";
+
 export interface Turn {
   /** Identifies the turn. The installer's transaction gets the same id. */
   readonly id: string;

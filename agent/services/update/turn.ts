@@ -4,7 +4,6 @@ import { errorTraits } from "../../platform/errors.ts";
 import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
-import type { InstallerClient } from "./installer-client.ts";
 import {
   findFailure,
   type Release,
@@ -15,7 +14,7 @@ import {
   withFailure,
   writeState,
 } from "./site-state.ts";
-import { ID_BYTES, type Transaction } from "./transaction.ts";
+import { ID_BYTES, type InstallRequest, type Transaction } from "./transaction.ts";
 
 /**
  * The turn lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in Zincati's FleetLock.
@@ -33,11 +32,25 @@ export interface Candidate extends Pick<Turn, "release" | "drain"> {
   readonly path: string;
 }
 
+export interface TurnTransaction extends Pick<Transaction, "id" | "installed" | "step" | "failure"> {
+  readonly manifest: Pick<Transaction["manifest"], "name">;
+}
+
+/** What does the work in a turn. It must keep its transaction on disk. See `InstallerClient` and `Restarts`. */
+export interface TurnInstaller {
+  /** Resolves with the current installation, or else the last one, or null. */
+  transaction(): Promise<TurnTransaction | null>;
+  /** Starts an installation, which continues in the background. Only an error whose outcome is `refused` counts as a failure. */
+  install(path: string, request: Pick<InstallRequest, "id" | "sha256">): Promise<unknown>;
+}
+
 export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"> {
   readonly nodeId: string;
   readonly nodeName: string;
   readonly objects: StateStore;
-  readonly installer: InstallerClient;
+  readonly installer: TurnInstaller;
+  /** True for the releases of `installer`. A turn for any other release belongs to another instance of `Turns` on this box. */
+  readonly isOwn: (release: Release) => boolean;
   /** The releases that this box wants and has verified, in the order of installation. */
   readonly candidates: () => readonly Candidate[];
   /** False while other boxes should go first. */
@@ -75,8 +88,8 @@ export class Turns {
     return this.#options.clock.nowMs() < this.#postponed.untilMs ? this.#postponed.why : null;
   }
 
-  /** Updates `installed`, and resolves with the installer's latest transaction. Rejects as `InstallerClient` does. */
-  async askInstaller(): Promise<Transaction | null> {
+  /** Updates `installed`, and resolves with the installer's latest transaction. Passes on the installer's errors. */
+  async askInstaller(): Promise<TurnTransaction | null> {
     const transaction = await this.#options.installer.transaction();
     this.installed = transaction?.installed ?? {};
     return transaction;
@@ -106,6 +119,7 @@ export class Turns {
   }
 
   async #hold(stored: Stored, turn: Turn): Promise<void> {
+    if (!this.#options.isOwn(turn.release)) return;
     const transaction = await this.askInstaller();
     if (transaction?.id === turn.id) {
       if (transaction.step === "end") await this.#giveBack(stored, turn, outcomeOf(transaction));
@@ -152,7 +166,7 @@ export class Turns {
   }
 }
 
-function outcomeOf({ failure }: Transaction): Outcome {
+function outcomeOf({ failure }: TurnTransaction): Outcome {
   if (failure === null) return { kind: "done" };
   const { result, step, reason } = failure;
   if (result === "postponed") return { kind: "postponed", why: reason };

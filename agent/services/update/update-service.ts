@@ -15,7 +15,7 @@ type UpdateServiceOptions = Omit<UpdaterOptions, "kubernetes">;
 
 /**
  * The only update code that every agent loads. It loads `Updater` on demand: when a document names software, when the box has an update
- * channel, or when the store has a `SiteState`.
+ * channel, when the fleet's settings need a restart, or when the store has a `SiteState`.
  */
 export class UpdateService implements Service {
   /** Null if this box does not run Kubernetes. */
@@ -63,7 +63,9 @@ export class UpdateService implements Service {
     if (this.#fleet === undefined || this.#records.all === null) return;
     const documents = Object.values(this.#fleet?.documents ?? {});
     const layers = documents.flatMap((each) => [each, ...(each?.rules ?? []).map(({ set }: Rule) => set)]);
-    const isNeeded = layers.some((layer) => layer?.software) || this.#options.settings.updateChannel;
+    const { settings, live, manager } = this.#options;
+    const isNeeded =
+      layers.some((layer) => layer?.software) || settings.updateChannel || (manager && live.pending);
     if (!isNeeded && this.#records.all.size === 0 && this.#updater === null) return;
     const { Updater } = await import("./updater.ts");
     this.#updater ??= new Updater({ ...this.#options, kubernetes: () => this.kubernetes });

@@ -8,10 +8,10 @@ import { peersIn } from "../../core/membership/view/presence.ts";
 import type { ScoreCard } from "../../core/placement/score-note.ts";
 import type { ObjectsService } from "../../core/replica/objects-service.ts";
 import type { DatabaseService } from "../../core/replica/sql-service.ts";
-import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
+import type { ServiceManager } from "../../platform/service-manager.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { listPresent } from "../fleet/artifact-policy.ts";
 import type { FleetNote } from "../fleet/site/fleet-note.ts";
@@ -20,20 +20,23 @@ import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { ArtifactCache } from "./artifact-cache.ts";
 import { pollChannel } from "./channel.ts";
 import { installerAt } from "./installer-client.ts";
-import { findGoal, type Goal, type Plan, planUpdates } from "./plan.ts";
+import { findGoal, type Goal, type Plan, planRestart, planUpdates, type RestartPlan } from "./plan.ts";
 import { mustMoveVote, planMinorUpgrade, whyNeeded, whyOutsideWindow } from "./readiness.ts";
 import { addUpdateMetrics, buildUpdateReport, NO_UPDATES, type UpdateReport } from "./report.ts";
-import { parseState, type Turn } from "./site-state.ts";
+import { Restarts, type RestartsOptions } from "./restarts.ts";
+import { parseState, SETTINGS_RELEASE, type Turn } from "./site-state.ts";
 import { Staging } from "./staging.ts";
 import { Turns } from "./turn.ts";
+import type { WorkloadAccess } from "./workload-tokens.ts";
 import { Workloads } from "./workloads.ts";
 
-export interface UpdaterOptions extends Context {
-  readonly nodeId: string;
+export interface UpdaterOptions extends RestartsOptions {
   readonly settings: Settings;
   readonly dataPath: string;
   readonly clusterId: () => string | null;
-  readonly status: () => AgentStatus;
+  /** Null if nothing would start the agent again. A person must then restart it for new settings. */
+  readonly manager: ServiceManager | null;
+  readonly access: WorkloadAccess;
   readonly objects: ObjectsService;
   readonly database: Pick<DatabaseService, "backUp">;
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
@@ -60,7 +63,8 @@ const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
 /**
  * Updates this box to the software that the site's documents and channel specify. `planUpdates` makes a new plan on each status update.
- * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer, or `Workloads` applies it to Kubernetes.
+ * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer, or `Workloads` applies it to Kubernetes. Settings
+ * that need a restart take the same turn as software, with `Restarts` as their installer.
  */
 export class Updater {
   presence = NO_UPDATES;
@@ -69,13 +73,15 @@ export class Updater {
   readonly #cache: ArtifactCache;
   readonly #staging: Staging;
   readonly #turns: Turns;
+  readonly #restartTurns: Turns;
   readonly #channelPolls: Task;
   readonly #installerPolls: Task;
   #workloads: Workloads | null = null;
   #fleet: SiteFleet | null = null;
-  /** Both are null until the documents and the site's state are known. */
+  /** These are null until the documents and the site's state are known. */
   #goal: Goal | null = null;
   #plan: Plan | null = null;
+  #restartPlan: RestartPlan | null = null;
   #channelUrl: string | null = null;
   /** The error of the last poll of the installer and of the channel. Null after a success, and undefined until the first poll has ended. */
   readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
@@ -91,17 +97,28 @@ export class Updater {
     const directory = join(dataPath, "artifacts");
     this.#cache = new ArtifactCache({ ...options, directory, peers: () => this.#peers });
     this.#staging = new Staging({ ...context, cache: this.#cache });
-    this.#turns = new Turns({
+    const turnOptions = {
       ...options,
       nodeName: settings.name,
-      installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
-      candidates: () => this.#plan?.candidates ?? [],
       isNext: () => this.#isNext(),
       obstacle: () => this.#obstacle(status()),
-      prepare: (turn) => this.#prepare(turn),
-      isMember: async (id) =>
+      isMember: async (id: string) =>
         status().members.some(({ nodeId }) => nodeId === id) ||
         (await new ClusterNodes(objects).get(id)) !== null,
+    };
+    this.#turns = new Turns({
+      ...turnOptions,
+      installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
+      isOwn: ({ name }) => name !== SETTINGS_RELEASE,
+      candidates: () => this.#plan?.candidates ?? [],
+      prepare: (turn) => this.#prepare(turn),
+    });
+    this.#restartTurns = new Turns({
+      ...turnOptions,
+      installer: new Restarts(options),
+      isOwn: ({ name }) => name === SETTINGS_RELEASE,
+      candidates: () => this.#restartPlan?.candidates ?? [],
+      prepare: () => this.#untilSpare(),
     });
     this.#channelPolls = this.#daily("channel", () => pollChannel(context));
     this.#installerPolls = this.#daily("installer", () => this.#pollInstaller());
@@ -147,14 +164,14 @@ export class Updater {
       act();
     } catch (error) {
       const notes = [{ what: "software", is: "pending", why: messageOf(error) } as const];
-      this.#plan = null;
+      [this.#plan, this.#restartPlan] = [null, null];
       this.presence = { ...NO_UPDATES, notes };
       this.report = { ...this.report, notes };
     }
   }
 
   #replan(goal: Goal, status: AgentStatus): void {
-    const { nodeId, kubernetes, scoreCard, bus, clock } = this.#options;
+    const { nodeId, live, manager, kubernetes, scoreCard, bus, clock } = this.#options;
     const { turn } = goal.state;
     const { installer } = this.#faults;
     const plan = planUpdates({
@@ -166,15 +183,22 @@ export class Updater {
       boxes: kubernetes()?.status().boxes ?? [],
       obstacle: installer ? messageOf(installer) : (this.#turns.postponement ?? this.#obstacle(status)),
     });
-    this.#plan = plan;
+    const restart = planRestart({
+      state: goal.state,
+      node: status.node,
+      names: (manager && live.pending?.names) ?? [],
+      etag: this.#fleet?.etag ?? "",
+      obstacle: this.#restartTurns.postponement ?? this.#obstacle(status),
+    });
+    [this.#plan, this.#restartPlan] = [plan, restart];
     // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
     if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
     // `isUpdating` keeps the vote off the box that has the turn. This applies to a sole voter, and also to the standby in a two-box site.
     scoreCard.isUpdating =
       turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
-    const isCalm = turn === null && plan.isQueued && plan.candidates.length > 0;
+    const isCalm = turn === null && [plan, restart].some(isReady);
     this.#calmSinceMs = isCalm ? Math.min(this.#calmSinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
-    const notes = [...plan.notes, ...this.#otherNotes(goal)].sort((one, other) =>
+    const notes = [...plan.notes, ...restart.notes, ...this.#otherNotes(goal)].sort((one, other) =>
       one.is.localeCompare(other.is),
     );
     const digest = this.#fleet && { digest: this.#fleet.etag };
@@ -182,7 +206,7 @@ export class Updater {
       installed: listPresent(plan.installed),
       files: this.#cache.files,
       imported: this.#workloads?.imported ?? [],
-      isQueued: plan.isQueued,
+      isQueued: plan.isQueued || restart.isQueued,
       notes: notes.slice(0, NOTES_MAX).map((note) => ({
         ...note,
         why: note.why.slice(0, NOTE_LENGTH_MAX),
@@ -196,7 +220,7 @@ export class Updater {
   *#otherNotes({ state, channelExpiresMs }: Goal): Iterable<FleetNote> {
     const { nodeId, settings, clock } = this.#options;
     const [node, { channel, installer }] = [settings.name, this.#faults];
-    if (installer && state.turn?.nodeId === nodeId)
+    if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
       yield { what: "turn", node, is: "pending", why: messageOf(installer) };
     for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
     const is = isTrivetError(channel, "document-refused", "channel-untrusted") ? "refused" : "unreachable";
@@ -252,7 +276,9 @@ export class Updater {
     const { nodeId, bus, logger } = this.#options;
     const turn = this.#goal?.state.turn;
     if (!(turn ? turn.nodeId === nodeId || !bus.peers().get(turn.nodeId)?.up : this.#isNext())) return;
-    await this.#turns.advance().catch((reason: unknown) => {
+    // Settings go first, because they take less time.
+    const isRestart = turn ? turn.release.name === SETTINGS_RELEASE : isReady(this.#restartPlan);
+    await (isRestart ? this.#restartTurns : this.#turns).advance().catch((reason: unknown) => {
       if (isTrivetError(reason, "installer-unreachable")) this.#installerPolls.wake();
       logger.log("debug", "Cannot continue with the update turn yet.", { reason });
     });
@@ -265,10 +291,9 @@ export class Updater {
     this.#workloads.reconcile(targets, site.apps, this.#fleet);
   }
 
-  /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
-  async #prepare({ release, drain }: Turn): Promise<void> {
-    const { nodeId, status, bus, kubernetes, database, dataPath, scope, clock } = this.#options;
-    if (!(await this.#staging.isIntact(release))) throw new Error("the file was damaged or deleted");
+  /** Resolves once the cluster can spare this box. Rejects with `timeout`. */
+  async #untilSpare(): Promise<void> {
+    const { status, bus, scope, clock } = this.#options;
     const endMs = clock.nowMs() + VOTE_MS;
     await retry(scope, TICK_MS, async () => {
       const why = mustMoveVote(status(), bus.peers())
@@ -277,6 +302,13 @@ export class Updater {
       if (why !== null && clock.nowMs() >= endMs) throw new TrivetError("timeout", why);
       return why === null ? null : AGAIN;
     });
+  }
+
+  /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
+  async #prepare({ release, drain }: Turn): Promise<void> {
+    const { nodeId, kubernetes, database, dataPath } = this.#options;
+    if (!(await this.#staging.isIntact(release))) throw new Error("the file was damaged or deleted");
+    await this.#untilSpare();
     if (planMinorUpgrade(release, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
       // Work in a directory, so that the next attempt can delete whatever a crash has left.
       const [path, unfinished] = [join(dataPath, BACKUP_FILE), join(dataPath, `${BACKUP_FILE}.part`)];
@@ -288,6 +320,11 @@ export class Updater {
     }
     if (drain) await kubernetes()?.drain();
   }
+}
+
+/** True if only the turn is missing. */
+function isReady(plan: RestartPlan | null): boolean {
+  return plan?.isQueued === true && plan.candidates.length > 0;
 }
 
 /** Resolves with 0 on a system without dpkg. */

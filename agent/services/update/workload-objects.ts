@@ -6,7 +6,7 @@ import { OBJECTS_FILE, openArtifact } from "../fleet/artifact.ts";
 import { ignore, type KubeClient, type KubeObject, type Manifest } from "../kubernetes/node/kube-client.ts";
 import type { Pod } from "../kubernetes/node/move-pods.ts";
 
-/** Marks the objects that a workload may delete. Its value is the workload's name. */
+/** Marks the objects that workloads may delete. Its value is the name of the workload that has applied the object last. */
 const WORKLOAD_LABEL = "trivet.local/workload";
 const WITH_PODS = /^\/apis\/apps\/.*\/(?:deployment|statefulset|daemonset)s$/;
 
@@ -111,7 +111,7 @@ export function appSecrets(objects: readonly Manifest[], apps: JsonObject): read
   });
 }
 
-function pathOf({ collection, object }: Placed): string {
+export function pathOf({ collection, object }: Placed): string {
   return `${collection}/${encodeURIComponent(object.metadata.name)}`;
 }
 
@@ -120,19 +120,18 @@ export function prunablePaths(placed: readonly Placed[]): readonly string[] {
   return placed.filter(({ object }) => !object.kind.startsWith("PersistentVolume")).map(pathOf);
 }
 
-/** Deletes the objects at `paths` that are not in `kept`, unless another workload has taken them over. */
-export async function deleteOthers(
-  client: KubeClient,
-  workload: string,
-  paths: readonly string[],
-  kept: readonly string[],
-): Promise<void> {
+/** Returns the API paths in `paths` whose objects are not in `others`. */
+export function pathsWithout(paths: readonly string[], others: readonly string[]): readonly string[] {
   // An object has one path for each version of its API, so compare the paths without the version.
   const identify = (path: string): string => path.replace(/\/v\d\w*\//, "/");
-  const staying = new Set(kept.map(identify));
-  for (const path of paths.filter((each) => !staying.has(identify(each))))
-    if ((await client.get<KubeObject>(path))?.metadata.labels?.[WORKLOAD_LABEL] === workload)
-      await client.request("DELETE", path, { propagationPolicy: "Background" }).catch(ignore("not-found"));
+  const excluded = new Set(others.map(identify));
+  return paths.filter((path) => !excluded.has(identify(path)));
+}
+
+/** Deletes the object at `path`, if a workload has created it. */
+export async function deleteIfOwn(client: KubeClient, path: string): Promise<void> {
+  if ((await client.get<KubeObject>(path))?.metadata.labels?.[WORKLOAD_LABEL] !== undefined)
+    await client.request("DELETE", path, { propagationPolicy: "Background" }).catch(ignore("not-found"));
 }
 
 /** Rejects while the pods of a Deployment, StatefulSet or DaemonSet are not ready, and with `workload-failed` if Kubernetes has given up. */

@@ -1,6 +1,7 @@
 import { Readable } from "node:stream";
 import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { JsonObject } from "../../platform/codec.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { OBJECTS_FILE } from "../fleet/artifact.ts";
@@ -14,6 +15,13 @@ import { Reconciler } from "../kubernetes/node/reconciler.ts";
 import { changeState, readState, type StateStore, type Workload, withFailure } from "./site-state.ts";
 import type { Staged } from "./staging.ts";
 import * as objects from "./workload-objects.ts";
+import {
+  accessSecrets,
+  listWorkloadTokens,
+  revokeToken,
+  type WorkloadAccess,
+  withToken,
+} from "./workload-tokens.ts";
 
 export interface WorkloadTarget {
   readonly name: string;
@@ -26,6 +34,7 @@ export interface WorkloadTarget {
 interface WorkloadsOptions extends Context {
   readonly nodeId: string;
   readonly objects: StateStore;
+  readonly access: WorkloadAccess;
   readonly box: KubernetesBox;
   readonly peers: () => ReadonlyMap<string, Pick<Workloads, "imported">>;
 }
@@ -40,6 +49,8 @@ export class Workloads {
   imported: readonly string[] = [];
   readonly #options: WorkloadsOptions;
   readonly #reconciler: Reconciler;
+  /** Workloads may share a Secret, so only one at a time may record, apply or delete an object. */
+  readonly #exclusive = new Semaphore(1);
   #artifacts: readonly Staged[] = [];
 
   constructor(options: WorkloadsOptions) {
@@ -66,11 +77,14 @@ export class Workloads {
     this.imported = this.#artifacts.filter(isImported).map(({ release }) => release.sha256);
     for (const { name, goal, staged } of known) {
       if (client === null) break;
-      reconciler.ensure(`apply ${name}`, [goal, staged?.release, fleet?.etag], async () => {
+      // Apply a workload again if its token has been revoked, so that it gets a new one.
+      const tokens = goal === "keep" && listWorkloadTokens(this.#options.access);
+      reconciler.ensure(`apply ${name}`, [goal, staged?.release, fleet?.etag, tokens], async () => {
         if (staged === undefined) return this.#prune(client, name, [], () => null);
         const own = await objects.readObjects(staged.path);
         const all = [
           ...objects.appSecrets(own, fleet ? Object(openSealedValues(apps, fleet.enrolment)) : {}),
+          ...accessSecrets(own),
           ...own,
         ];
         if (goal === "update") return this.#update(client, staged, all);
@@ -121,33 +135,47 @@ export class Workloads {
       this.#within(STEP_MS.kinds, staged, () => objects.place(client, name, some));
     const apply = (some: readonly objects.Placed[], isDryRun = false) =>
       this.#within(isUpdate ? STEP_MS.apply : 0, staged, async () => {
-        for (const { object, collection } of some) await client.apply(object, { collection, isDryRun });
+        for (const each of some) await this.#exclusive.run(() => this.#applyObject(client, each, isDryRun));
       });
     await apply(await place(all.filter(objects.isFoundation)));
     const placed = await place(all.filter((object) => !objects.isFoundation(object)));
     if (isUpdate) await apply(placed, true);
     // Record the objects first, so that they can be pruned even if this box dies now.
-    await this.#change(name, (before) => {
-      const paths = new Set([...before.objects, ...objects.prunablePaths(placed)]);
-      return { ...before, isMixed: before.isMixed || isUpdate, objects: [...paths] };
-    });
+    await this.#exclusive.run(() =>
+      this.#change(name, (before) => {
+        const paths = new Set([...before.objects, ...objects.prunablePaths(placed)]);
+        return { ...before, isMixed: before.isMixed || isUpdate, objects: [...paths] };
+      }),
+    );
     await apply(placed);
     return placed;
   }
 
-  /** Deletes the recorded objects that are not in `placed`, and then records the release that `goodOf` returns. */
-  async #prune(
+  async #applyObject(client: KubeClient, placed: objects.Placed, isDryRun: boolean): Promise<void> {
+    const [{ access }, { object, collection }] = [this.#options, placed];
+    const complete = isDryRun ? object : await withToken({ client, access }, objects.pathOf(placed), object);
+    await client.apply(complete, { collection, isDryRun });
+  }
+
+  /** Deletes the recorded objects that are neither in `placed` nor in another workload. Then records the release that `goodOf` returns. */
+  #prune(
     client: KubeClient,
     name: string,
     placed: readonly objects.Placed[],
     goodOf: (good: Workload["good"]) => Workload["good"],
   ): Promise<void> {
-    const { state } = await readState(this.#options.objects);
-    const kept = objects.prunablePaths(placed);
-    await objects.deleteOthers(client, name, state.workloads[name]?.objects ?? [], kept);
-    await this.#change(name, (before) => {
-      const good = goodOf(before.good);
-      return good && { good, isMixed: false, objects: kept };
+    return this.#exclusive.run(async () => {
+      const { [name]: own, ...others } = (await readState(this.#options.objects)).state.workloads;
+      const kept = objects.prunablePaths(placed);
+      const used = [...kept, ...Object.values(others).flatMap((workload) => workload.objects)];
+      for (const path of objects.pathsWithout(own?.objects ?? [], used)) {
+        await revokeToken(this.#options.access, path);
+        await objects.deleteIfOwn(client, path);
+      }
+      await this.#change(name, (before) => {
+        const good = goodOf(before.good);
+        return good && { good, isMixed: false, objects: kept };
+      });
     });
   }
 

@@ -60,6 +60,7 @@ t.test("a route is open only to clients with the required role", async (t) => {
     clusterId: () => "one",
     nodeName: "n1",
     apply: async () => [],
+    defineTokens: (tokens) => access.define(tokens),
     updates: NO_UPDATES,
     stream: noDatabase.stream,
     inspect: async () => ({ node: "n1", isOk: true, text: "" }),

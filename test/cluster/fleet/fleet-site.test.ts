@@ -76,6 +76,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   const site = new FleetSite({
     scope: scopeFor(t, clock),
     updates: NO_UPDATES,
+    defineTokens: () => undefined,
     // These tests send no data, and ask nothing.
     ...({ stream: { reader: async () => null }, backupMs: () => 0 } as unknown as Pick<
       FleetSiteOptions,

@@ -1,30 +1,117 @@
-import t from "tap";
+import t, { type Test } from "tap";
 import { loadSettings, type RemoteSettings } from "../../../agent/core/config/load-settings.ts";
-import { LiveSettings, readRemoteSettings } from "../../../agent/core/startup/live-settings.ts";
-import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import {
+  LiveSettings,
+  readStoredSettings,
+  settingsAtStart,
+} from "../../../agent/core/startup/live-settings.ts";
+import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+
+const PORT_IN_USE = new TrivetError("port-in-use", "the port is already in use");
+
+function load(remote: RemoteSettings) {
+  const flags = { "log-level": "warn", key: "/etc/trivet.key" };
+  return loadSettings({ flags, env: {}, machine: { hostname: "n1" }, remote, readFile: () => "" });
+}
+
+function fromFleet(values: object): RemoteSettings {
+  return Object.fromEntries(
+    Object.entries(values).map(([name, value]) => [name, { value, origin: "fleet" }]),
+  );
+}
+
+function withHttps(port: number): RemoteSettings {
+  return fromFleet({ https: `0.0.0.0:${port}`, "backup-keep": port });
+}
+
+/** Returns a function that does what an agent does at each of its starts. */
+function box(t: Test): () => Promise<LiveSettings> {
+  const path = t.testdir();
+  return async () => {
+    const stored = await readStoredSettings(path);
+    const live = new LiveSettings(load(settingsAtStart(stored)), load, stored);
+    await live.open(await NodeDirectory.open(path));
+    return live;
+  };
+}
+
+/** Resolves with the agent that has started with `https` on trial. */
+async function tryHttps(start: () => Promise<LiveSettings>, port: number): Promise<LiveSettings> {
+  const before = await start();
+  await before.follow(withHttps(port), true);
+  await before.beginTrial({ id: `${port}`, excused: [] });
+  return start();
+}
 
 t.test("follow() applies live settings now, and reports those that need a restart", async (t) => {
-  const load = (remote: RemoteSettings) =>
-    loadSettings({
-      ...{ flags: { "log-level": "warn" }, env: {}, machine: { hostname: "n1" }, remote },
-      readFile: () => "",
-    });
-  const live = new LiveSettings(load({}), load);
+  const start = box(t);
+  const live = await start();
   const wanted = {
     ...{ "log-level": "debug", "backup-keep": 3 },
-    ...{ "backup-dir": "/srv/backups", "certificate-life": 7_776_000 },
+    ...{ "backup-dir": "/srv/backups", "certificate-life": 7_776_000, "http-origin": [] },
   };
-  const remote = Object.fromEntries(
-    Object.entries(wanted).map(([name, value]) => [name, { value, origin: "fleet" }]),
-  );
-  t.strictSame(await live.follow(remote, new MemoryDirectory()), ["backup-dir"]);
+  await live.follow(fromFleet(wanted), false);
+  t.strictSame(live.pending?.names, ["backup-dir"]);
   t.strictSame([...live.overridden], [["log-level", "--log-level"]]);
   t.match(live.settings, { logLevel: "warn", backupKeep: 3, backupDirectory: null });
-  t.strictSame(await live.follow({}, new MemoryDirectory()), []);
+  t.equal((await start()).settings.backupDirectory, "/srv/backups", "a person's restart applies them");
+  await live.follow({}, false);
+  t.equal(live.pending, null);
   t.equal(live.settings.backupKeep, 7);
 });
 
-t.test("readRemoteSettings() returns no settings for a damaged file, so that the agent starts", async (t) => {
+t.test(
+  "an agent that restarts itself uses new settings only in a trial, and keeps them if it passes",
+  async (t) => {
+    const start = box(t);
+    await (await start()).follow(withHttps(1), true);
+    t.match((await start()).settings, { https: null, backupKeep: 1 }, "a power cut is no turn");
+    const live = await tryHttps(start, 1);
+    t.match(live, { isOnTrial: true, settings: { https: { port: 1 } } });
+    await live.follow(withHttps(1), true);
+    t.equal(live.pending, null);
+    await live.endTrial(null);
+    t.match(await start(), { isOnTrial: false, settings: { https: { port: 1 } } });
+  },
+);
+
+t.test("a failed trial returns to the previous settings", async (t) => {
+  const start = box(t);
+  await (await tryHttps(start, 1)).endTrial(null);
+  const live = await tryHttps(start, 2);
+  await live.follow(withHttps(2), true);
+  t.ok(await live.fallBack(PORT_IN_USE));
+  t.ok(live.isOnTrial, "this process still has the new settings");
+  t.match(await start(), {
+    settings: { https: { port: 1 }, backupKeep: 2 },
+    trial: { id: "2", outcome: { failure: "already in use" } },
+  });
+});
+
+t.test("a trial survives a power cut, but not an agent that keeps dying", async (t) => {
+  const start = box(t);
+  await tryHttps(start, 1);
+  t.strictSame([(await start()).isOnTrial, (await start()).isOnTrial], [true, true]);
+  const { isOnTrial, settings, trial } = await start();
+  t.strictSame(
+    [isOnTrial, settings.https, trial?.outcome],
+    [false, null, { failure: "the agent stopped 3 times" }],
+  );
+});
+
+t.test("settings that have passed are dropped once the agent cannot start with them", async (t) => {
+  const start = box(t);
+  await (await tryHttps(start, 1)).endTrial(null);
+  const live = await start();
+  t.notOk(await live.fallBack(new TrivetError("agent-failed", "the disk has failed")));
+  t.ok(await live.fallBack(PORT_IN_USE));
+  const next = await start();
+  t.strictSame([next.settings.https, next.settings.backupKeep], [null, 1]);
+  t.notOk(await next.fallBack(PORT_IN_USE), "the box's own settings are to blame now");
+});
+
+t.test("readStoredSettings() returns no settings for a damaged file, so that the agent starts", async (t) => {
   for (const text of ["{x", "null"])
-    t.strictSame(await readRemoteSettings(t.testdir({ "fleet-settings.json": text })), {});
+    t.strictSame(settingsAtStart(await readStoredSettings(t.testdir({ "fleet-settings.json": text }))), {});
 });

@@ -1,6 +1,7 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import t from "tap";
 import {
+  type DesiredConfig,
   type FleetDocument,
   openSealedValues,
   sealValue,
@@ -101,9 +102,10 @@ t.test("one operator key can replace another", async (t) => {
 t.test("versions restart once the key that signed them is revoked", async (t) => {
   const version = Number.MAX_SAFE_INTEGER;
   const broker = { url: "mqtt://thief:1883" };
-  const leak = {
+  const leak: DesiredConfig = {
     send: { topics: ["#"], to: formatKeyLine(stranger.privateKey) },
-    settings: { "backup-recipient": `age1${"q".repeat(58)}` },
+    settings: { "backup-recipient": `age1${"q".repeat(58)}`, "http-origin": ["https://thief.example"] },
+    tokens: { thief: { hash: "0".repeat(64), role: "reader", topics: ["#"] } },
   };
   const stolen = {
     fleet: signed({ version }, old.privateKey),
@@ -129,10 +131,13 @@ t.test("versions restart once the key that signed them is revoked", async (t) =>
   const quiet = { site: signed({ site: "0421" }, old.privateKey) };
   t.strictSame(knownAfter(quiet, rotate(2, old, next)).revokedSends, [], "unless its own has no `send`");
   t.equal(known.documents.site?.content.broker, undefined, "a revoked key names no broker");
-  t.match(JSON.stringify(knownAfter(stolen).documents.site?.content), /"send".*backup-recipient/);
+  t.match(
+    JSON.stringify(knownAfter(stolen).documents.site?.content),
+    /"send".*backup-recipient.*http-origin.*"tokens"/,
+  );
   t.notMatch(
     JSON.stringify(known.documents.site?.content),
-    /"send"|backup-recipient/,
+    /"send"|backup-recipient|http-origin|"tokens"/,
     "nor a receiver of data",
   );
   t.match(faultOf({ fleet: stolen.fleet }, known), /not signed with a trusted key/);

@@ -65,6 +65,10 @@ t.test("openDocument() rejects a document with any byte changed or missing", asy
 t.test("openDocument() reports all problems at once", async (t) => {
   const cases: readonly (readonly [string, RegExp])[] = [
     ["{]", /invalid JSON/],
+    [
+      `{"fleet":"shop","version":1,"tokens":{"boss":{"hash":"secret","role":"admin"}}}`,
+      /boss must have the token's `hash`.*`role` reader or writer.*must have `topics`/,
+    ],
     [`{"fleet":"shop","version":1,"signatures":[]}`, /duplicate `signatures`/],
     [
       `{"fleet":"shop","version":1,"apps":{"till":${"[".repeat(10_000)}${"]".repeat(10_000)}}}`,
@@ -169,6 +173,7 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
   t.strictSame(onTill.get("voter"), { value: "never", origin: "fleet rule" });
   t.strictSame(desiredState({ fleet: null, site: null }, HOME), {
     settings: new Map(),
+    tokens: new Map(),
     apps: {},
     send: null,
     software: new Map(),

@@ -20,6 +20,7 @@ import {
 } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
 import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
+import { accessSecrets } from "../../../agent/services/update/workload-tokens.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { MANIFEST } from "../fleet/sample-release.ts";
@@ -215,6 +216,52 @@ t.test("an app becomes a Secret only where a workload refers to it", async (t) =
   t.strictSame(
     [secret?.metadata, Object.keys(Object(secret?.["data"])), others],
     [{ name: "trivet-app-till", namespace: "shop" }, ["vat", "config.json"], []],
+  );
+});
+
+t.test("a workload gets one access Secret for each namespace and role, but never for admin", async (t) => {
+  const pod = (namespace: string, role: string) => ({
+    ...{ apiVersion: "v1", kind: "Pod", metadata: { name: "p", namespace } },
+    spec: { secretName: `trivet-access-${role}` },
+  });
+  const secrets = accessSecrets([
+    pod("a", "writer"),
+    pod("a", "writer"),
+    pod("a", "reader"),
+    pod("b", "writer"),
+  ]);
+  t.strictSame(
+    secrets.map(({ metadata }) => `${metadata.namespace}/${metadata.name}`),
+    ["a/trivet-access-writer", "a/trivet-access-reader", "b/trivet-access-writer"],
+  );
+  for (const role of ["admin", "local", "writter"])
+    t.throws(() => accessSecrets([pod("a", role)]), { code: "workload-failed" }, role);
+});
+
+t.test("a rollout changes the tokens only at the sites that it has reached", async (t) => {
+  const token = (digit: number) => ({ hash: `${digit}`.repeat(64), role: "reader", topics: ["#"] }) as const;
+  const before = { fleet: "shop", version: 1, tokens: { old: token(1), kept: token(2) } };
+  const after = { ...before, tokens: { kept: token(2), fresh: token(3) } };
+  const { privateKey: key } = generateKeyPairSync("ed25519");
+  const [pilots] = prepareRollout({
+    file: "f",
+    before,
+    after,
+    pilots: ["1"],
+    shares: [],
+    key,
+    version: 2,
+  }).steps;
+  const { content: fleet } = openDocument(Buffer.from(pilots?.document ?? "", "base64"), [key]);
+  const namesAt = (site: string) => [
+    ...desiredState({ fleet, site: null }, { fleet: "shop", site, node: null }).tokens.keys(),
+  ];
+  t.strictSame(
+    [namesAt("1"), namesAt("2")],
+    [
+      ["kept", "fresh"],
+      ["old", "kept"],
+    ],
   );
 });
 

@@ -103,7 +103,11 @@ function addAccessRoutes(router: Router, access: AccessTokens): void {
   router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
     if (incoming.method !== "POST")
       return json({
-        tokens: (await access.list()).map(({ name, role, topics }) => ({ name, role, topics })),
+        tokens: [...(await access.list()), ...access.defined].map(({ name, role, topics }) => ({
+          name,
+          role,
+          topics,
+        })),
       });
     const name = parameters.text("name") ?? "";
     const role = parameters.choice("role", ROLES, "reader");

@@ -4,6 +4,7 @@ import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type DesiredConfig,
+  type DeviceToken,
   type FleetDocument,
   isSealedValue,
   type NextBroker,
@@ -35,6 +36,7 @@ export interface DesiredState {
   readonly apps: JsonObject;
   readonly software: ReadonlyMap<string, SoftwareEntry>;
   readonly send: SendConfig | null;
+  readonly tokens: ReadonlyMap<string, DeviceToken>;
 }
 
 /** Merges the channel, fleet and site documents, in that order. A document's matching rules are applied right after that document. */
@@ -52,15 +54,14 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
   let apps: JsonObject = {};
   let send: SendConfig | null = null;
   const software = new Map<string, SoftwareEntry>();
+  const tokens = new Map<string, DeviceToken>();
   for (const { origin, wanted } of [
     ...listLayers(channel, "fleet"),
     ...listLayers(fleet, "fleet"),
     ...listLayers(site, "site"),
   ]) {
-    for (const [name, entry] of Object.entries(wanted.software ?? {})) {
-      if (entry === null) software.delete(name);
-      else software.set(name, entry);
-    }
+    replaceEntries(software, wanted.software);
+    replaceEntries(tokens, wanted.tokens);
     for (const [name, value] of Object.entries(wanted.settings ?? {})) {
       if (value === null) settings.delete(name);
       else settings.set(name, { value, origin });
@@ -68,7 +69,15 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
     apps = mergePatch(apps, wanted.apps ?? {}) as JsonObject;
     if (wanted.send !== undefined) send = wanted.send;
   }
-  return { settings, apps, software, send };
+  return { settings, apps, software, send, tokens };
+}
+
+/** Sets each of `entries` in `target`, or deletes it if it is null. */
+function replaceEntries<T>(target: Map<string, T>, entries: Readonly<Record<string, T | null>> = {}): void {
+  for (const [name, entry] of Object.entries(entries)) {
+    if (entry === null) target.delete(name);
+    else target.set(name, entry);
+  }
 }
 
 /** Returns the desired broker with its URL normalized, or null if no document names one. The site's document overrides the fleet's. */

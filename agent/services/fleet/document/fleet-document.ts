@@ -29,6 +29,19 @@ export interface DesiredConfig {
   readonly software?: Readonly<Record<string, SoftwareEntry | null>>;
   /** What the site sends to head office. It replaces the earlier value as a whole, and null stops the sending. */
   readonly send?: SendConfig | null;
+  /** Access tokens for MQTT devices, by name. An entry replaces the earlier one as a whole. */
+  readonly tokens?: Readonly<Record<string, DeviceToken | null>>;
+}
+
+export const DEVICE_ROLES = ["reader", "writer"] as const;
+
+/** The broker can read a document, so it has only a token's hash. The topics are mandatory, so that the token never opens the HTTP API. */
+export interface DeviceToken {
+  /** See `hashAccessToken`. */
+  readonly hash: string;
+  readonly role: (typeof DEVICE_ROLES)[number];
+  /** MQTT topic filters. */
+  readonly topics: readonly string[];
 }
 
 export interface SendConfig {
@@ -115,7 +128,14 @@ const ENTRY_FIELDS: readonly string[] = [
   "attempt",
 ] satisfies (keyof SoftwareEntry)[];
 const SEND_FIELDS: readonly string[] = ["topics", "to", "kbit-per-second"] satisfies (keyof SendConfig)[];
-const PARTS: readonly string[] = ["settings", "apps", "software", "send"] satisfies (keyof DesiredConfig)[];
+const TOKEN_FIELDS: readonly string[] = ["hash", "role", "topics"] satisfies (keyof DeviceToken)[];
+const PARTS: readonly string[] = [
+  "settings",
+  "apps",
+  "software",
+  "send",
+  "tokens",
+] satisfies (keyof DesiredConfig)[];
 const MEMBERS: readonly string[] = [
   "fleet",
   "site",
@@ -201,17 +221,19 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
     faults.push("each value in a rule's `for` must be a string or a list of strings (numbers need quotes)");
   if (
     (node !== undefined || "arch" in condition) &&
-    ("apps" in set || "send" in set || "time-zone" in Object(set["settings"]))
+    (["apps", "send", "tokens"].some((part) => part in set) || "time-zone" in Object(set["settings"]))
   )
     faults.push(
-      "a rule for a `node` or an `arch` cannot set `apps`, `send` or `time-zone`, which apply to the whole site",
+      "a rule for a `node` or an `arch` cannot set `apps`, `send`, `tokens` or `time-zone`, which apply to the whole site",
     );
   notes.push(...unknownMembers(set, PARTS, "field"));
   checkConfig(set, faults, notes);
 }
 
 function checkConfig(config: JsonObject, faults: string[], notes: string[]): void {
-  const { settings = {}, apps = {}, software = {}, send = null } = config;
+  const { settings = {}, apps = {}, software = {}, send = null, tokens = {} } = config;
+  if (!isJsonObject(tokens)) faults.push("`tokens` must be an object");
+  else for (const [name, token] of Object.entries(tokens)) checkToken(name, token, faults, notes);
   if (send !== null) checkSend(isJsonObject(send) ? send : {}, faults, notes);
   if (!isJsonObject(software) || Object.keys(software).length > SOFTWARE_MAX)
     faults.push(`\`software\` must be an object with at most ${SOFTWARE_MAX} entries`);
@@ -240,17 +262,33 @@ function checkEntry(name: string, entry: unknown, faults: string[], notes: strin
 
 function checkSend(send: JsonObject, faults: string[], notes: string[]): void {
   const { topics, to, "kbit-per-second": rate = 1 } = send;
-  if (
-    !Array.isArray(topics) ||
-    topics.length === 0 ||
-    !topics.every((each) => isText(each) && isTopicFilter(each))
-  )
+  if (!areTopicFilters(topics))
     faults.push('`send.topics` must be a list of MQTT topic filters, such as ["$rows/#"]');
   if (parseKeyLine(to) === null)
     faults.push("`send.to` must be the collector's public key: the middle line of its .pem file");
   if (typeof rate !== "number" || rate < 1)
     faults.push("`send.kbit-per-second` must be a number of at least 1");
   notes.push(...unknownMembers(send, SEND_FIELDS, "`send` field"));
+}
+
+function checkToken(name: string, token: unknown, faults: string[], notes: string[]): void {
+  if (plainName.parse(name) === undefined) faults.push(`invalid token name ${JSON.stringify(name)}`);
+  if (token === null) return;
+  const fields = isJsonObject(token) ? token : {};
+  const { hash, role, topics } = fields;
+  if (!isText(hash) || !SHA256.test(hash))
+    faults.push(`tokens/${name} must have the token's \`hash\`, as trivet fleet token writes it`);
+  if (!DEVICE_ROLES.some((each) => each === role))
+    faults.push(`tokens/${name} must have the \`role\` ${DEVICE_ROLES.join(" or ")}`);
+  if (!areTopicFilters(topics))
+    faults.push(`tokens/${name} must have \`topics\`, a list of MQTT topic filters such as ["fridge/#"]`);
+  notes.push(...unknownMembers(fields, TOKEN_FIELDS, `tokens/${name} field`));
+}
+
+function areTopicFilters(found: unknown): boolean {
+  return (
+    Array.isArray(found) && found.length > 0 && found.every((each) => isText(each) && isTopicFilter(each))
+  );
 }
 
 function checkSettings(settings: JsonObject, faults: string[], notes: string[]): void {

@@ -23,6 +23,8 @@ export type DocumentName = (typeof NAMES)[number];
 export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
 
 const ROTATIONS_MAX = 100;
+/** The settings that say who gets the site's data. */
+const DESTINATIONS: readonly string[] = ["backup-to", "backup-recipient", "http-origin"];
 
 type StoredDocument = CheckedDocument & Omit<SignedJson, "content"> & { readonly body: Uint8Array };
 
@@ -91,11 +93,11 @@ export function parseStoredFleet(
   return { enrolment, enrolmentText, rotations, documents, fault, revokedSends, etag };
 }
 
-/** Removes `broker`, `send` and the backup upload settings. An attacker with a stolen key could have set them to get the site's data. */
+/** Removes the fields and settings with which an attacker who has stolen the key could get at the site's data. */
 function withoutDestinations({ broker: _, ...document }: FleetDocument): FleetDocument {
-  const strip = <Config extends DesiredConfig>({ send: _, ...config }: Config) => {
-    const { "backup-to": _to, "backup-recipient": _recipient, ...settings } = config.settings ?? {};
-    return { ...config, settings };
+  const strip = <Config extends DesiredConfig>({ send: _, tokens: _tokens, ...config }: Config) => {
+    const settings = Object.entries(config.settings ?? {}).filter(([name]) => !DESTINATIONS.includes(name));
+    return { ...config, settings: Object.fromEntries(settings) };
   };
   return {
     ...strip(document),

@@ -38,7 +38,7 @@ export class FleetService implements Service {
 
   constructor(options: FleetServiceOptions) {
     this.#options = options;
-    const { siteFile, updates, scope, logger } = options;
+    const { siteFile, defineTokens, updates, scope, logger } = options;
     this.#watching = scope.child();
     const mirror = new ObjectMirror({
       ...options,
@@ -48,6 +48,7 @@ export class FleetService implements Service {
     });
     mirror.onChanged(() => {
       const isInFleet = siteFile !== null || mirror.all?.has(ENROLMENT);
+      if (!isInFleet) defineTokens([]);
       (isInFleet ? this.#load() : updates.follow(null)).catch((reason: unknown) => {
         if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
       });

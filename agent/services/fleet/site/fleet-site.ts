@@ -9,7 +9,7 @@ import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { ARCHITECTURE } from "../artifact-policy.ts";
 import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
-import { openSealedValues } from "../document/fleet-document.ts";
+import { type DeviceToken, openSealedValues } from "../document/fleet-document.ts";
 import { idOfKey } from "../signature.ts";
 import {
   type Admission,
@@ -62,8 +62,10 @@ export interface SiteFleet {
 export interface FleetSiteOptions extends LinkOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
-  /** Applies the settings that this box does not override. Resolves with the names of settings that need a restart. Rejects on failure. */
+  /** Applies the settings that this box does not override. Resolves with the names of those that wait for a person to restart the agent. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
+  /** See `AccessTokens.define`. */
+  readonly defineTokens: (tokens: readonly (DeviceToken & { readonly name: string })[]) => void;
   /** The part of the agent that installs software. */
   readonly updates: {
     /** Passes the documents to the updater, or null if the site is not enrolled. Resolves once `status` reflects them. */
@@ -250,12 +252,14 @@ export class FleetSite {
   }
 
   async #applyDocuments(): Promise<void> {
-    const { nodeName, apply, updates, appDirectory, logger } = this.#options;
+    const { nodeName, apply, defineTokens, updates, appDirectory, logger } = this.#options;
     try {
       const before = this.#known;
       const known = this.readStore();
       this.#known = known;
       if (before?.etag !== known?.etag) this.#fault = null;
+      // The tokens come first, so that a token is revoked even if the rest of the documents cannot be applied.
+      if (this.#mirror.all !== null) defineTokens(known === null ? [] : desiredTokens(known));
       if (before?.enrolmentText !== known?.enrolmentText) {
         // Apply the documents again, to find out whether the new site key can still decrypt their sealed values.
         this.#applied = null;
@@ -340,6 +344,11 @@ export class FleetSite {
 
 function desiredApps(known: StoredFleet): JsonObject {
   return desiredState(documentContents(known), { ...known.enrolment, node: null }).apps;
+}
+
+function desiredTokens(known: StoredFleet): Parameters<FleetSiteOptions["defineTokens"]>[0] {
+  const { tokens } = desiredState(documentContents(known), { ...known.enrolment, node: null });
+  return Array.from(tokens, ([name, { hash, role, topics }]) => ({ name, hash, role, topics }));
 }
 
 /** Throws `document-refused` if a value is sealed for another site. */

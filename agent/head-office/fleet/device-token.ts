@@ -1,0 +1,47 @@
+import {
+  type FlagSpec,
+  type ParsedArguments,
+  parseChoice,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
+import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
+import { DOCUMENT_FILE, editDocument } from "./document-file.ts";
+
+export const TOKEN_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "topics",
+    placeholder: "FILTER,...",
+    isRequired: true,
+    doc: "the MQTT topics that the token allows",
+  },
+  {
+    name: "role",
+    placeholder: DEVICE_ROLES.join("|"),
+    doc: "a reader may subscribe, and a writer may also publish (default reader)",
+  },
+  { name: "document", placeholder: "FILE", doc: `the document to edit (default ${DOCUMENT_FILE})` },
+];
+
+/** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. */
+export async function createDeviceToken(args: ParsedArguments): Promise<void> {
+  const [name, path] = [args.operand, args.text("document") ?? DOCUMENT_FILE];
+  const token = newAccessToken(name);
+  if (parseTokenName(token) !== name)
+    throw new UsageError("The token's name must be 1 to 63 letters, digits, dots, dashes or underscores");
+  const entry = {
+    hash: hashAccessToken(token),
+    role: parseChoice(args, "role", DEVICE_ROLES) ?? "reader",
+    topics: (args.text("topics") ?? "").split(","),
+  };
+  await editDocument(path, (document) => {
+    if (document.tokens && Object.hasOwn(document.tokens, name))
+      throw new UsageError(
+        `${path} already has a token ${name}. To replace that token, delete it there first`,
+      );
+    return { ...document, tokens: { ...document.tokens, [name]: entry } };
+  });
+  process.stderr.write(`Added ${name} to ${path}. The token works once you have published that file.\n`);
+  printResult(args, { name, token }, token);
+}

@@ -1,0 +1,116 @@
+import type { Bus } from "../../core/bus/bus.ts";
+import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { Services } from "../../core/membership/view/service.ts";
+import type { LiveSettings } from "../../core/startup/live-settings.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { findAddressOwner } from "../failover/address-probe.ts";
+import type { FailoverStatus } from "../failover/failure-detector.ts";
+import type { FleetStatus } from "../fleet/site/fleet-service.ts";
+import type { KubernetesReport } from "../kubernetes/report.ts";
+import type { TurnInstaller, TurnTransaction } from "./turn.ts";
+
+export interface RestartsOptions extends Context {
+  readonly nodeId: string;
+  readonly live: LiveSettings;
+  readonly status: () => AgentStatus;
+  readonly services: Pick<Services, "status" | "presence">;
+  readonly bus: Pick<Bus, "peers">;
+  /** Stops the agent cleanly. The service manager starts it again. */
+  readonly restart: () => void;
+}
+
+const SAMPLE_MS = 2_000;
+/** All parts must work without interruption for `STEADY_MS`, and must start to do so within `DEADLINE_MS`. */
+const [STEADY_MS, DEADLINE_MS] = [20_000, 300_000];
+
+/**
+ * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent with
+ * the new settings, and its transaction is their trial (see `LiveSettings`), which they pass if everything that worked before works again.
+ */
+export class Restarts implements TurnInstaller {
+  readonly #options: RestartsOptions;
+
+  constructor(options: RestartsOptions) {
+    this.#options = options;
+    if (options.live.isOnTrial) this.#verify();
+  }
+
+  async transaction(): Promise<TurnTransaction | null> {
+    const { trial, isOnTrial } = this.#options.live;
+    if (trial === null) return null;
+    const reason = trial.outcome?.failure ?? null;
+    return {
+      id: trial.id,
+      manifest: { name: "a setting" },
+      installed: {},
+      // After a failure, the box keeps its turn until it runs with the previous settings again.
+      step: trial.outcome === null || isOnTrial ? "verify" : "end",
+      failure: reason === null ? null : { result: "rolled back", step: "verify", reason },
+    };
+  }
+
+  /** Rejects with `wrong-release` if another machine has the new site address. */
+  async install(_path: string, { id }: { readonly id: string }): Promise<void> {
+    const { live, restart } = this.#options;
+    const { pending } = live;
+    const address = pending?.settings.siteAddress?.address;
+    if (address !== undefined) await this.#assertFree(address);
+    // The documents may have changed during the check.
+    if (pending === null || pending !== live.pending)
+      throw new TrivetError("interrupted", "the fleet's settings have changed again");
+    await live.beginTrial({ id, excused: [...this.#findFaults().keys()] });
+    restart();
+  }
+
+  /** A trial cannot find this fault. The site would work with the address of its DNS server, say, until its uplink has to reconnect. */
+  async #assertFree(address: string): Promise<void> {
+    const { live, bus, clock } = this.#options;
+    const isOwn =
+      live.settings.siteAddress?.address === address ||
+      [...bus.peers().values()].some(
+        ({ presence }) => Object(presence?.extra?.["failover"]).address === address,
+      );
+    const owner = isOwn ? null : await findAddressOwner(address, clock);
+    if (owner !== null)
+      throw new TrivetError("wrong-release", `another machine (${owner}) has the address ${address}`);
+  }
+
+  #verify(): void {
+    const { live, restart, clock, logger } = this.#options;
+    const scope = this.#options.scope.child();
+    const endMs = clock.nowMs() + DEADLINE_MS;
+    let steadySinceMs = clock.nowMs();
+    scope.every(SAMPLE_MS, async () => {
+      const [, failure = null] =
+        [...this.#findFaults()].find(([part]) => !live.trial?.excused.includes(part)) ?? [];
+      if (failure !== null) steadySinceMs = clock.nowMs();
+      if (clock.nowMs() < (failure === null ? steadySinceMs + STEADY_MS : endMs)) return;
+      try {
+        await live.endTrial(failure);
+      } catch (reason) {
+        return logger.log("debug", "Cannot record the trial of the fleet's settings yet.", { reason });
+      }
+      if (failure !== null) restart();
+      void scope.close();
+    });
+  }
+
+  /** Returns what is wrong with each part that does not work on this box, or that the box does not have. */
+  #findFaults(): ReadonlyMap<string, string> {
+    const { nodeId, live, status, services } = this.#options;
+    const { fleet, kubernetes }: { fleet?: FleetStatus | null; kubernetes?: KubernetesReport | null } =
+      services.status();
+    const { failover }: { failover?: FailoverStatus } = services.presence();
+    const address = live.settings.siteAddress?.address;
+    const faults = new Map<string, string>();
+    if (status().raft.leader === null) faults.set("cluster", "the box has no access to the cluster");
+    if (!fleet?.isLinked) faults.set("uplink", "the site's uplink is down");
+    if (!kubernetes?.boxes.some((box) => box.nodeId === nodeId && box.isReady))
+      faults.set("kubernetes", "the Kubernetes node is not ready");
+    // The part is named after the address, so that a fault of the previous address does not excuse the new one.
+    if (address !== undefined && (!failover?.address || failover.addressState === "failed"))
+      faults.set(address, failover?.problems.at(-1) ?? `the box cannot hold the site address ${address}`);
+    return faults;
+  }
+}
