@@ -79,9 +79,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
     if (!isStop) failed.abort(error);
   }
-  // If the disk has failed, nothing can be saved, but a trial still runs out of starts.
-  const hasFallenBack =
-    failed.signal.aborted && (await live.fallBack(failed.signal.reason).catch(() => false));
+  const hasFallenBack = failed.signal.aborted && (await live.fallBack(failed.signal.reason));
   if (hasFallenBack)
     logger.log("warn", "The fleet's settings may have caused a failure. The next start reverts them.");
   await scope.close();

@@ -78,6 +78,10 @@
 # time zone, such as "02:00-05:00 Europe/Vienna", or "always". (TRIVET_UPDATE_WINDOW)
 #update-window:
 
+# Raise this number in a fleet's document to try settings again that a box has reverted after its
+# restart. The value must be a whole number of attempts from 1 to 1000000. (TRIVET_RESTART_ATTEMPT)
+#restart-attempt: 1
+
 # Limit per second for downloading updates. The value must be a whole number of bytes from 1024 to
 # 1073741824. (TRIVET_UPDATE_RATE)
 #update-rate: 1048576

@@ -24,9 +24,19 @@ const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
   EACCES: ["port-not-permitted", "this user is not allowed to bind the port"],
 };
 
+export class ListenError extends TrivetError {
+  /** The command-line option that sets the listener's address. */
+  readonly flag: string;
+
+  constructor(code: ErrorCode, message: string, options: { readonly cause: unknown; readonly flag: string }) {
+    super(code, message, options);
+    this.flag = options.flag;
+  }
+}
+
 /**
- * Starts listening, and resolves with the bound port. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or
- * `listen-failed`. `flag` is the command-line option that the error message suggests changing.
+ * Starts listening, and resolves with the bound port. Rejects with a `ListenError`: `port-in-use`, `address-unavailable`,
+ * `port-not-permitted` or `listen-failed`. `flag` is the command-line option that the error message suggests changing.
  */
 export async function listenOn(
   server: Server,
@@ -38,7 +48,7 @@ export async function listenOn(
   } catch (cause) {
     const [code, reason] = REASONS[errorCode(cause) ?? ""] ?? ["listen-failed", messageOf(cause)];
     const message = `Cannot listen on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
-    throw new TrivetError(code, message, { cause });
+    throw new ListenError(code, message, { cause, flag });
   }
   return (server.address() as AddressInfo).port;
 }

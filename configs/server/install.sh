@@ -18,6 +18,10 @@ case $directory in
 *[!A-Za-z0-9/._-]*) fail "Move $directory to a path that has only letters, digits, dots, dashes and underscores." ;;
 esac
 
+installed=/etc/systemd/system/trivet-broker.service
+[ ! -e $installed ] || grep -qxF "$(grep ^Description= "$directory/systemd/trivet-broker.service")" $installed ||
+    fail "This machine is the server of another fleet. To replace that one, delete $installed first."
+
 missing=
 for program in mosquitto nginx; do
     [ -x "/usr/sbin/$program" ] || missing="$missing $program"
@@ -27,10 +31,11 @@ if [ -n "$missing" ]; then
     echo "Installing$missing..."
     # The packages would start servers of their own, with default settings.
     systemctl --quiet mask --runtime $missing
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null
+    status=0
+    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null; } || status=$?
     systemctl --quiet unmask --runtime $missing
-    systemctl --quiet disable $missing
+    for program in $missing; do systemctl --quiet disable "$program" || true; done
+    [ $status = 0 ] || fail "Cannot install$missing. Fix the cause above, and run this script again."
 fi
 
 for unit in "$directory"/systemd/*; do

@@ -11,7 +11,7 @@ export async function observeAgent(apis: readonly ApiAddress[]): Promise<readonl
     .then(parseStatus)
     .catch(() => null);
   if (status === null) return [];
-  const { node, raft, unready, fleet, update, kubernetes } = status;
+  const { node, raft, unready, fleet, update, kubernetes, devices } = status;
   const canQuery = await getApi(apis, "/db/query?level=linearizable&q=SELECT%201", TIMEOUT_MS).then(
     ({ text }) => text.includes('"values"'),
     () => false,
@@ -24,6 +24,9 @@ export async function observeAgent(apis: readonly ApiAddress[]): Promise<readonl
     // Include the member ID, so that the lists from before and after an update differ if the box lost its data and rejoined.
     [`the replica ${node.memberId}`]: hasReplica,
     "the Kubernetes node": kubernetes?.boxes.some(({ nodeId, isReady }) => nodeId === node.id && isReady),
+    // An agent starts without a listener that the fleet has set if it cannot open it.
+    "the HTTPS listener": node.https !== null,
+    "the broker for devices": devices !== undefined,
     "the site's uplink": fleet?.isLinked,
     "the agent's access to the installer": update?.hasInstaller,
   });

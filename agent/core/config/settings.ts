@@ -200,6 +200,13 @@ export const SETTINGS = {
     defaultOf: (): string | null => null,
     doc: "daily time window in which an update may start. Without a zone, it uses --time-zone or the box's zone. If not set, updates start at any time",
   },
+  restartAttempt: {
+    name: "restart-attempt",
+    remote: "live",
+    kind: integer({ min: 1, max: 1_000_000, unit: "attempts" }),
+    defaultOf: () => 1,
+    doc: "raise this number in a fleet's document to try settings again that a box has reverted after its restart",
+  },
   updateBytesPerS: {
     name: "update-rate",
     remote: "live",

@@ -1,13 +1,14 @@
+import { createHash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
-import { errorTraits } from "../../platform/errors.ts";
 import { replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { ListenError } from "../../platform/listen.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
 import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 
@@ -27,6 +28,18 @@ export interface StoredSettings {
   readonly remote: RemoteSettings;
   /** The current trial, or else the last one. */
   readonly trial: Trial | null;
+  /** False until the box has had all settings of a fleet in effect. */
+  readonly isSetUp: boolean;
+}
+
+/** The fleet's settings that need a restart. */
+export interface PendingSettings {
+  readonly names: readonly string[];
+  /** All settings as they would be after the restart. */
+  readonly settings: Settings;
+  /** All of the fleet's `restart` settings, and a hash of their values that is equal on all boxes with the same values. */
+  readonly remote: RemoteSettings;
+  readonly sha256: string;
 }
 
 export interface Trial {
@@ -40,7 +53,7 @@ export interface Trial {
   readonly outcome: { readonly failure: string | null } | null;
 }
 
-const NOTHING_STORED: StoredSettings = { remote: {}, trial: null };
+const NOTHING_STORED: StoredSettings = { remote: {}, trial: null, isSetUp: false };
 
 /** Resolves with no settings if the file is missing or corrupt. That is safe, because the store also has them. */
 export async function readStoredSettings(dataPath: string): Promise<StoredSettings> {
@@ -73,12 +86,11 @@ export class LiveSettings {
   isFollowing = false;
   /** True while this process runs with settings that have not passed their trial. */
   isOnTrial = false;
-  /** The fleet's settings that need a restart: their names, and all settings as they would be afterwards. Null if there are none. */
-  pending: { readonly names: readonly string[]; readonly settings: Settings } | null = null;
+  /** Null if no setting needs a restart. */
+  pending: PendingSettings | null = null;
   readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
   readonly #saving = new Semaphore(1);
   #stored: StoredSettings;
-  #wanted: RemoteSettings = {};
   #directory: Directory | null = null;
 
   /** `withRemote` recomputes the settings with new fleet values. It throws a `ConfigError` if those conflict with the local settings. */
@@ -95,6 +107,11 @@ export class LiveSettings {
 
   get trial(): Trial | null {
     return this.#stored.trial;
+  }
+
+  /** See `StoredSettings`. */
+  get isSetUp(): boolean {
+    return this.#stored.isSetUp;
   }
 
   /** Counts this start against the trial, if there is one. Call it once this process has locked `directory`, and before any other method. */
@@ -118,7 +135,8 @@ export class LiveSettings {
     );
     await this.#save((stored) => {
       const isUntried = restartsItself && (names.length > 0 || this.isOnTrial);
-      return { ...stored, remote: isUntried ? withRestartSettings(remote, stored.remote) : remote };
+      if (isUntried) return { ...stored, remote: withRestartSettings(remote, stored.remote) };
+      return { ...stored, remote, isSetUp: stored.isSetUp || Object.keys(remote).length > 0 };
     });
     const live = TABLE.filter(([, setting]) => setting.remote === "live").map(([key]) => key);
     Object.assign(this.settings, Object.fromEntries(live.map((key) => [key, settings[key]])));
@@ -129,42 +147,42 @@ export class LiveSettings {
         return (remote[fileKey]?.origin ?? source) === source ? [] : [[fileKey, source] as const];
       }),
     );
-    this.#wanted = remote;
-    this.pending = names.length > 0 ? { names, settings } : null;
+    this.pending = names.length > 0 ? { names, settings, ...hashRestartSettings(remote) } : null;
     this.isFollowing = true;
   }
 
-  /** Makes the next start try the `pending` settings. */
-  beginTrial({ id, excused }: Pick<Trial, "id" | "excused">): Promise<void> {
-    const remote = withRestartSettings({}, this.#wanted);
+  /** Makes the next start try the `remote` settings of `pending`. */
+  beginTrial({ id, remote, excused }: Pick<Trial, "id" | "remote" | "excused">): Promise<void> {
     const trial = { id, remote, excused, startsLeft: TRIAL_STARTS, outcome: null };
     return this.#save((stored) => ({ ...stored, trial }));
   }
 
   /** Keeps the settings on trial if `failure` is null. Otherwise the next start has the previous ones, and the caller must restart. */
   async endTrial(failure: string | null): Promise<void> {
-    await this.#save(({ remote, trial }) => {
-      if (trial?.outcome !== null) return { remote, trial };
-      const kept = failure === null ? withRestartSettings(remote, trial.remote) : remote;
-      return { remote: kept, trial: { ...trial, outcome: { failure } } };
+    await this.#save((stored) => {
+      if (stored.trial?.outcome !== null) return stored;
+      const trial = { ...stored.trial, outcome: { failure } };
+      if (failure !== null) return { ...stored, trial };
+      return { remote: withRestartSettings(stored.remote, trial.remote), trial, isSetUp: true };
     });
     if (this.trial?.outcome?.failure === null) this.isOnTrial = false;
   }
 
   /**
-   * Call this if the agent fails. Resolves with true if the next start will have other settings. A failure ends a trial. Settings that have
-   * passed theirs are dropped if the agent cannot start, for example because another program has taken a port since.
+   * Call this if the agent fails. Resolves with true if the next start may have other settings, and never rejects. A failure ends a trial.
+   * A listener that has passed its trial is dropped if it cannot listen any more, for example because another program has taken its port.
    */
   async fallBack(error: unknown): Promise<boolean> {
-    if (this.isOnTrial) {
-      await this.endTrial(messageOf(error));
-      return true;
-    }
-    const isStuck =
-      isTrivetError(error) && (errorTraits(error.code).blocksStart || error.code === "listen-failed");
-    if (!isStuck || this.#directory === null || !Object.keys(this.#stored.remote).some(needsRestart))
-      return false;
-    await this.#save((stored) => ({ ...stored, remote: withRestartSettings(stored.remote, {}) }));
+    const [key, setting] =
+      TABLE.find(([, { name }]) => error instanceof ListenError && error.flag === `--${name}`) ?? [];
+    const name = setting?.fileKey ?? setting?.name ?? "";
+    const isFleets = key !== undefined && this.sources.get(key) === this.#stored.remote[name]?.origin;
+    if (!this.isOnTrial && !isFleets) return false;
+    const saving = this.isOnTrial
+      ? this.endTrial(messageOf(error))
+      : this.#save(({ remote: { [name]: _, ...remote }, ...stored }) => ({ ...stored, remote }));
+    // If the disk has failed too, the next start tries again.
+    await saving.catch(() => undefined);
     return true;
   }
 
@@ -190,6 +208,14 @@ const TABLE = Object.entries(SETTINGS) as readonly (readonly [keyof Settings, Se
 
 function needsRestart(key: string): boolean {
   return TABLE.some(([, { name, fileKey = name, remote }]) => fileKey === key && remote === "restart");
+}
+
+function hashRestartSettings(all: RemoteSettings): Pick<PendingSettings, "remote" | "sha256"> {
+  const remote = withRestartSettings({}, all);
+  const values = Object.keys(remote)
+    .sort()
+    .map((name) => [name, remote[name]?.value]);
+  return { remote, sha256: createHash("sha256").update(JSON.stringify(values)).digest("hex") };
 }
 
 /** Returns `remote` with the `restart` settings of `other` in place of its own. */

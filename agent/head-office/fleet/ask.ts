@@ -26,7 +26,9 @@ export async function ask(args: ParsedArguments): Promise<void> {
   return withBroker(args, async (broker, fleet) => {
     const place = { fleet: fleet.fleet, site: knownSite(fleet, name) };
     if (!fleet.operators.includes(publicPem(key)))
-      throw new UsageError(`--key is not a key of the fleet in ${FLEET_FILE}`);
+      throw new UsageError(
+        `${args.text("key") ?? FLEET_KEY.defaultPath} is not a key of the fleet in ${FLEET_FILE}`,
+      );
     const siteKey = publicKeyOf(parseTrustedKey(fleet.sites[name]?.key ?? "", FLEET_FILE));
     const once = generateKeyPairSync("ed25519");
     const content = {

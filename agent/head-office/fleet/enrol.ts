@@ -15,7 +15,7 @@ import {
   SECRETS,
   secretPath,
 } from "./secrets.ts";
-import { assertServerPresent, letIn, SERVER } from "./server.ts";
+import { assertServerPresent, letIn, listPrivilegedUsers, SERVER } from "./server.ts";
 import { describeSites } from "./site-progress.ts";
 import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
 
@@ -71,11 +71,13 @@ export async function enrol(args: ParsedArguments): Promise<void> {
 }
 
 function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
+  assertServerPresent(fleet);
+  const users: readonly string[] = fleet.hasServer ? listPrivilegedUsers() : OFFICE_USERS;
   for (const [nth, site] of sites.entries()) {
     if (plainName.parse(site) === undefined)
       throw new UsageError(`${JSON.stringify(site)} is not a valid site id: ${plainName.allowed}`);
     // A site logs in with its id, so it would get this user's rights.
-    if (OFFICE_USERS.some((user) => user === site))
+    if (users.includes(site))
       throw new UsageError(`${site} is the name of a broker user of head office. Choose another site id`);
     if (sites.indexOf(site) < nth) throw new UsageError(`Site ${site} is listed twice`);
     if (Object.hasOwn(fleet.sites, site))

@@ -6,6 +6,7 @@ import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "..
 import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
+import { withoutBrackets } from "../../platform/text.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml } from "./document-file.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "./fleet-file.ts";
@@ -93,7 +94,8 @@ function parseServerFlags(args: ParsedArguments): string | Servers {
     throw new UsageError(`--host creates a new server, so it cannot be used with --${conflict.name}`);
   if (!(isIP(host) !== 0 || isHostName(host)) || !URL.canParse(formatUrl("https", host, 443)))
     throw new UsageError("--host must be a DNS name or an IP address, without a scheme or a port");
-  return host;
+  // Sites spell the host as URLs do.
+  return withoutBrackets(new URL(formatUrl("https", host, 443)).hostname);
 }
 
 /** Creates a directory that neither other users nor git can see. */

@@ -139,8 +139,8 @@ function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destinati
   const url = args.text("at") ?? fleet?.updates ?? null;
   if (url === null) throw new UsageError("Pass the URL from which the sites download software with --at");
   if (!isWebUrl(url)) throw new UsageError("--at must be an http:// or https:// URL");
-  if (args.has("to") || args.has("at") || !fleet?.hasServer)
-    return { url, directory: args.text("to") ?? null };
+  if (args.has("at") || !fleet?.hasServer) return { url, directory: args.text("to") ?? null };
+  if (args.has("to")) throw new UsageError("Pass the URL of the directory in --to with --at");
   assertServerPresent(fleet);
   return { url, directory: UPDATES };
 }

@@ -114,7 +114,7 @@ export async function prepare(args: ParsedArguments): Promise<void> {
     printResult(
       args,
       { file },
-      `${shown}\n${summary}\nTo start, run trivet fleet rollout ${file} on any machine.`,
+      `${shown}\n${summary}\nTo start, run trivet fleet rollout ${file}, here or on a machine without the key.`,
     );
   });
 }

@@ -167,9 +167,7 @@ class RolloutRun {
       if (!isHeld && nowMs >= soakEndMs) return sites;
       const slow = sitesAt(sites, "updating", "waiting");
       if (isHeld && slow.length > 0 && nowMs - beganMs >= SOFTWARE_MS + soakMs)
-        throw stalled(
-          `${describeSites(slow)} did not install the software within ${describeTime(SOFTWARE_MS)}`,
-        );
+        throw stalled(`${describeSites(slow)} did not finish updating within ${describeTime(SOFTWARE_MS)}`);
       const pollMs = Math.min(soakMs / POLLS_PER_SOAK, isHeld ? deadlineMs / POLLS_PER_DEADLINE : soakMs);
       const leftMs = isHeld ? Number.POSITIVE_INFINITY : soakEndMs - nowMs;
       await delay(Math.min(Math.max(POLL_MS_MIN, pollMs), leftMs));

@@ -101,6 +101,14 @@ export function assertServerPresent({ hasServer }: Fleet): void {
   );
 }
 
+/** Returns the users to whom the broker's access list gives rights of their own. Throws a `UsageError` if the list is missing. */
+export function listPrivilegedUsers(): readonly string[] {
+  return Array.from(
+    readTextFile(`${SERVER}/mosquitto.acl`).matchAll(/^user +(\S+)/gm),
+    ([, user = ""]) => user,
+  );
+}
+
 /** Adds users to the broker's password file, or replaces their passwords. */
 export function letIn(logins: Logins): Promise<void> {
   return replaceFileAt(PASSWORDS, withLogins(readTextFile(PASSWORDS), logins));

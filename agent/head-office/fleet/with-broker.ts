@@ -27,7 +27,8 @@ export async function withBrokerAs<T>(
   const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = parseBrokerFlag(url);
   // Send a stored password only to the fleet's own broker, so that a mistyped --broker cannot leak it.
-  const isStored = login === null && address === fleet.broker && existsSync(passwordPath(user));
+  const isStored =
+    login === null && address === parseBrokerUrl(fleet.broker)?.broker && existsSync(passwordPath(user));
   const stored = isStored ? { user, password: readPassword(passwordPath(user)) } : null;
   const authorities = readBrokerCa(args) ?? fleet.authorities;
   const access = { broker: address, authorities, ...readConnectionOptions(args) };

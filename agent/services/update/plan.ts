@@ -1,4 +1,5 @@
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { PendingSettings } from "../../core/startup/live-settings.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
@@ -110,30 +111,35 @@ export function planUpdates(situation: Situation): Plan {
 }
 
 export interface RestartSituation extends Pick<Situation, "state" | "node"> {
-  /** The names of the fleet's settings that need a restart. */
-  readonly names: readonly string[];
-  /** The etag of the fleet's documents. */
-  readonly etag: string;
+  /** Null if no setting needs a restart. */
+  readonly pending: Pick<PendingSettings, "names" | "sha256"> | null;
+  /** The setting `restart-attempt`. */
+  readonly attempt: number;
   /** Why this box cannot restart now, or null. */
   readonly obstacle: string | null;
 }
 
 export type RestartPlan = Pick<Plan, "candidates" | "isQueued" | "notes">;
 
-/** Like `planUpdates`, for settings. Their release is identified by the documents, so a new publication retries settings that have failed. */
-export function planRestart({ state, node, names, etag, obstacle }: RestartSituation): RestartPlan {
+/** Like `planUpdates`, for settings. Their values stand in for a release's file, so only other values or a new attempt follow a failure. */
+export function planRestart({ state, node, pending, attempt, obstacle }: RestartSituation): RestartPlan {
   const idle = { candidates: [], isQueued: false, notes: [] };
-  if (names.length === 0) return idle;
+  if (pending === null) return idle;
+  const { names, sha256 } = pending;
   const release = {
     name: SETTINGS_RELEASE,
     version: names.join(", "),
-    sha256: etag,
+    sha256,
+    attempt,
     number: 0,
     from: "",
     bytes: 0,
   };
   const failure = findFailure(state, release);
-  if (failure) return { ...idle, notes: [noteOn(failure, "failed")] };
+  if (failure) {
+    const why = `${failure.why.replace(/\.$/, "")}. To try again, set restart-attempt: ${attempt + 1}`;
+    return { ...idle, notes: [noteOn({ ...failure, why }, "failed")] };
+  }
   const why = obstacle ?? "waiting for its turn to restart";
   const hasTurn = state.turn?.nodeId === node.id && state.turn.release.name === SETTINGS_RELEASE;
   return {

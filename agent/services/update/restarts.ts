@@ -8,6 +8,7 @@ import { findAddressOwner } from "../failover/address-probe.ts";
 import type { FailoverStatus } from "../failover/failure-detector.ts";
 import type { FleetStatus } from "../fleet/site/fleet-service.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
+import type { InstallRequest } from "./transaction.ts";
 import type { TurnInstaller, TurnTransaction } from "./turn.ts";
 
 export interface RestartsOptions extends Context {
@@ -26,14 +27,13 @@ const [STEADY_MS, DEADLINE_MS] = [20_000, 300_000];
 
 /**
  * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent with
- * the new settings, and its transaction is their trial (see `LiveSettings`), which they pass if everything that worked before works again.
+ * the new settings, and its transaction is their trial (see `LiveSettings`), which `verifyTrial` decides.
  */
 export class Restarts implements TurnInstaller {
   readonly #options: RestartsOptions;
 
   constructor(options: RestartsOptions) {
     this.#options = options;
-    if (options.live.isOnTrial) this.#verify();
   }
 
   async transaction(): Promise<TurnTransaction | null> {
@@ -51,15 +51,18 @@ export class Restarts implements TurnInstaller {
   }
 
   /** Rejects with `wrong-release` if another machine has the new site address. */
-  async install(_path: string, { id }: { readonly id: string }): Promise<void> {
+  async install(_path: string, { id, sha256 }: Pick<InstallRequest, "id" | "sha256">): Promise<void> {
     const { live, restart } = this.#options;
-    const { pending } = live;
-    const address = pending?.settings.siteAddress?.address;
+    const address = live.pending?.settings.siteAddress?.address;
     if (address !== undefined) await this.#assertFree(address);
-    // The documents may have changed during the check.
-    if (pending === null || pending !== live.pending)
+    // The documents may have changed since the turn began.
+    if (live.pending?.sha256 !== sha256)
       throw new TrivetError("interrupted", "the fleet's settings have changed again");
-    await live.beginTrial({ id, excused: [...this.#findFaults().keys()] });
+    await live.beginTrial({
+      id,
+      remote: live.pending.remote,
+      excused: [...findFaults(this.#options).keys()],
+    });
     restart();
   }
 
@@ -75,42 +78,43 @@ export class Restarts implements TurnInstaller {
     if (owner !== null)
       throw new TrivetError("wrong-release", `another machine (${owner}) has the address ${address}`);
   }
+}
 
-  #verify(): void {
-    const { live, restart, clock, logger } = this.#options;
-    const scope = this.#options.scope.child();
-    const endMs = clock.nowMs() + DEADLINE_MS;
-    let steadySinceMs = clock.nowMs();
-    scope.every(SAMPLE_MS, async () => {
-      const [, failure = null] =
-        [...this.#findFaults()].find(([part]) => !live.trial?.excused.includes(part)) ?? [];
-      if (failure !== null) steadySinceMs = clock.nowMs();
-      if (clock.nowMs() < (failure === null ? steadySinceMs + STEADY_MS : endMs)) return;
-      try {
-        await live.endTrial(failure);
-      } catch (reason) {
-        return logger.log("debug", "Cannot record the trial of the fleet's settings yet.", { reason });
-      }
-      if (failure !== null) restart();
-      void scope.close();
-    });
-  }
+/** Ends the trial: the settings pass if everything that worked before works again. It needs no store, which the box may be unable to reach. */
+export function verifyTrial(options: RestartsOptions): void {
+  const { live, restart, clock, logger } = options;
+  const scope = options.scope.child();
+  const endMs = clock.nowMs() + DEADLINE_MS;
+  let steadySinceMs = clock.nowMs();
+  scope.every(SAMPLE_MS, async () => {
+    const [, failure = null] =
+      [...findFaults(options)].find(([part]) => !live.trial?.excused.includes(part)) ?? [];
+    if (failure !== null) steadySinceMs = clock.nowMs();
+    if (clock.nowMs() < (failure === null ? steadySinceMs + STEADY_MS : endMs)) return;
+    try {
+      await live.endTrial(failure);
+    } catch (reason) {
+      return logger.log("debug", "Cannot record the trial of the fleet's settings yet.", { reason });
+    }
+    if (failure !== null) restart();
+    void scope.close();
+  });
+}
 
-  /** Returns what is wrong with each part that does not work on this box, or that the box does not have. */
-  #findFaults(): ReadonlyMap<string, string> {
-    const { nodeId, live, status, services } = this.#options;
-    const { fleet, kubernetes }: { fleet?: FleetStatus | null; kubernetes?: KubernetesReport | null } =
-      services.status();
-    const { failover }: { failover?: FailoverStatus } = services.presence();
-    const address = live.settings.siteAddress?.address;
-    const faults = new Map<string, string>();
-    if (status().raft.leader === null) faults.set("cluster", "the box has no access to the cluster");
-    if (!fleet?.isLinked) faults.set("uplink", "the site's uplink is down");
-    if (!kubernetes?.boxes.some((box) => box.nodeId === nodeId && box.isReady))
-      faults.set("kubernetes", "the Kubernetes node is not ready");
-    // The part is named after the address, so that a fault of the previous address does not excuse the new one.
-    if (address !== undefined && (!failover?.address || failover.addressState === "failed"))
-      faults.set(address, failover?.problems.at(-1) ?? `the box cannot hold the site address ${address}`);
-    return faults;
-  }
+/** Returns what is wrong with each part that does not work on this box, or that the box does not have. */
+function findFaults(options: RestartsOptions): ReadonlyMap<string, string> {
+  const { nodeId, live, status, services } = options;
+  const { fleet, kubernetes }: { fleet?: FleetStatus | null; kubernetes?: KubernetesReport | null } =
+    services.status();
+  const { failover }: { failover?: FailoverStatus } = services.presence();
+  const address = live.settings.siteAddress?.address;
+  const faults = new Map<string, string>();
+  if (status().raft.leader === null) faults.set("cluster", "the box has no access to the cluster");
+  if (!fleet?.isLinked) faults.set("uplink", "the site's uplink is down");
+  if (!kubernetes?.boxes.some((box) => box.nodeId === nodeId && box.isReady))
+    faults.set("kubernetes", "the Kubernetes node is not ready");
+  // The part is named after the address, so that a fault of the previous address does not excuse the new one.
+  if (address !== undefined && (!failover?.address || failover.addressState === "failed"))
+    faults.set(address, failover?.problems.at(-1) ?? `the box cannot hold the site address ${address}`);
+  return faults;
 }

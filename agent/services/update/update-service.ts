@@ -30,6 +30,8 @@ export class UpdateService implements Service {
     this.#options = options;
     this.#records = new ObjectMirror({ ...options, ...OBJECTS, read: ({ body }) => body });
     this.#records.onChanged(() => options.scope.spawn(this.#refresh()));
+    if (options.live.isOnTrial)
+      options.scope.spawn(import("./restarts.ts").then(({ verifyTrial }) => verifyTrial(options)));
   }
 
   /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */

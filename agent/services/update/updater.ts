@@ -101,7 +101,6 @@ export class Updater {
       ...options,
       nodeName: settings.name,
       isNext: () => this.#isNext(),
-      obstacle: () => this.#obstacle(status()),
       isMember: async (id: string) =>
         status().members.some(({ nodeId }) => nodeId === id) ||
         (await new ClusterNodes(objects).get(id)) !== null,
@@ -111,6 +110,7 @@ export class Updater {
       installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
       isOwn: ({ name }) => name !== SETTINGS_RELEASE,
       candidates: () => this.#plan?.candidates ?? [],
+      obstacle: () => this.#obstacle(status()),
       prepare: (turn) => this.#prepare(turn),
     });
     this.#restartTurns = new Turns({
@@ -118,7 +118,8 @@ export class Updater {
       installer: new Restarts(options),
       isOwn: ({ name }) => name === SETTINGS_RELEASE,
       candidates: () => this.#restartPlan?.candidates ?? [],
-      prepare: () => this.#untilSpare(),
+      obstacle: () => this.#restartObstacle(status()),
+      prepare: () => this.#prepareRestart(),
     });
     this.#channelPolls = this.#daily("channel", () => pollChannel(context));
     this.#installerPolls = this.#daily("installer", () => this.#pollInstaller());
@@ -171,7 +172,7 @@ export class Updater {
   }
 
   #replan(goal: Goal, status: AgentStatus): void {
-    const { nodeId, live, manager, kubernetes, scoreCard, bus, clock } = this.#options;
+    const { nodeId, settings, live, manager, kubernetes, scoreCard, bus, clock } = this.#options;
     const { turn } = goal.state;
     const { installer } = this.#faults;
     const plan = planUpdates({
@@ -186,9 +187,9 @@ export class Updater {
     const restart = planRestart({
       state: goal.state,
       node: status.node,
-      names: (manager && live.pending?.names) ?? [],
-      etag: this.#fleet?.etag ?? "",
-      obstacle: this.#restartTurns.postponement ?? this.#obstacle(status),
+      pending: manager && live.pending,
+      attempt: settings.restartAttempt,
+      obstacle: this.#restartTurns.postponement ?? this.#restartObstacle(status),
     });
     [this.#plan, this.#restartPlan] = [plan, restart];
     // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
@@ -242,6 +243,12 @@ export class Updater {
   #obstacle(status: AgentStatus): string | null {
     const { settings, bus, clock } = this.#options;
     return whyOutsideWindow(settings, clock.wallMs()) ?? whyNeeded(status, bus.peers());
+  }
+
+  /** A new box ignores the update window, or a site that opens in the morning would have no address until the night. */
+  #restartObstacle(status: AgentStatus): string | null {
+    const { live, bus } = this.#options;
+    return live.isSetUp ? this.#obstacle(status) : whyNeeded(status, bus.peers());
   }
 
   /** True if this box may take the turn now. The leader goes last, so that leadership has to move only once. */
@@ -302,6 +309,14 @@ export class Updater {
       if (why !== null && clock.nowMs() >= endMs) throw new TrivetError("timeout", why);
       return why === null ? null : AGAIN;
     });
+  }
+
+  /** See `TurnOptions`. The installer would take a restart of the agent for a fault of what root is installing. */
+  async #prepareRestart(): Promise<void> {
+    await this.#untilSpare();
+    const transaction = await this.#turns.askInstaller().catch(() => null);
+    if (transaction && transaction.step !== "end")
+      throw new Error(`${transaction.manifest.name} is being installed by hand`);
   }
 
   /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */

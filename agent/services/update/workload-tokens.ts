@@ -10,7 +10,7 @@ import { ignore, type KubeClient, type Manifest } from "../kubernetes/node/kube-
 
 /** An admin can take over the site, whereas a workload should be able to do no more than a program on a box. */
 const WORKLOAD_ROLES = ROLES.filter((role) => role !== "admin");
-const REFERENCE = /"trivet-access-([^"]*)"/g;
+const REFERENCE = new RegExp(`"trivet-access-(${ROLES.join("|")})"`, "g");
 const SECRET_PATH = /^\/api\/v1\/namespaces\/([^/]+)\/secrets\/trivet-access-(\w+)$/;
 const TOKEN_PREFIX = "workload.";
 /** A token's name may have 63 characters, and so may a namespace. */
@@ -18,13 +18,13 @@ const NAMESPACE_LENGTH_MAX = 40;
 
 export type WorkloadAccess = Pick<AccessTokens, "known" | "isCurrent" | "replace" | "revoke">;
 
-/** Returns the access Secrets that the objects refer to, without their tokens. Throws `workload-failed` for a role that they cannot have. */
+/** Returns the access Secrets that the objects refer to, without their tokens. Throws `workload-failed` for the role `admin`. */
 export function accessSecrets(objects: readonly Manifest[]): readonly Manifest[] {
   const secrets = new Map<string, Manifest>();
   for (const object of objects)
     for (const [, role] of JSON.stringify(object).matchAll(REFERENCE)) {
       const [name, { namespace = "default" }] = [`trivet-access-${role}`, object.metadata];
-      if (!WORKLOAD_ROLES.some((each) => each === role))
+      if (role === "admin")
         throw new TrivetError(
           "workload-failed",
           `${object.kind} ${object.metadata.name} refers to ${name}, but a workload's role must be one of ${WORKLOAD_ROLES.join(", ")}`,

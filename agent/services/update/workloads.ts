@@ -84,7 +84,6 @@ export class Workloads {
         const own = await objects.readObjects(staged.path);
         const all = [
           ...objects.appSecrets(own, fleet ? Object(openSealedValues(apps, fleet.enrolment)) : {}),
-          ...accessSecrets(own),
           ...own,
         ];
         if (goal === "update") return this.#update(client, staged, all);
@@ -129,8 +128,9 @@ export class Workloads {
    * Applies the objects, starting with namespaces and custom resource definitions. An update checks the other objects with a Kubernetes
    * dry run, and applies them only if the API server accepts them all.
    */
-  async #apply(client: KubeClient, staged: Staged, all: readonly Manifest[], isUpdate: boolean) {
+  async #apply(client: KubeClient, staged: Staged, own: readonly Manifest[], isUpdate: boolean) {
     const { name } = staged.release;
+    const all = [...accessSecrets(own), ...own];
     const place = (some: readonly Manifest[]) =>
       this.#within(STEP_MS.kinds, staged, () => objects.place(client, name, some));
     const apply = (some: readonly objects.Placed[], isDryRun = false) =>

@@ -100,6 +100,9 @@ t.test("server/ can be copied to the internet", async (t) => {
   for (const name of ["secrets", "server", "server/tls.key", ...own.map((each) => `secrets/${each}`)])
     t.equal((await stat(path(name))).mode & 0o077, 0, name);
 
+  await appendFile(path("server/mosquitto.acl"), "user ana\ntopic readwrite trivet/1/fleet/#\n");
+  t.match(await fleet("enrol", "ana"), { code: 2, stderr: /ana is the name of a broker user/ });
+  t.match(await fleet("install", "till_1.yaml", "--to", "www"), { code: 2, stderr: /with --at/ });
   await rename(path("server"), path("moved"));
   const before = await readTree(cwd);
   t.match(await fleet("enrol", "0007"), { code: 2, stderr: /Copy server\/ back/ });

@@ -36,6 +36,8 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
 
   await t.test("it starts our two servers, and not those of the packages", async (t) => {
     t.match(await install(), /The broker and the web server are running/);
+    await atDesk("mkdir ../other; cd ../other; trivet fleet init other --host other.example");
+    await t.rejects(sh(office, "/home/ana/other/server/install.sh"), /the server of another fleet/);
     await office.shutDown();
     await office.boot();
     const ports = await eventually("both servers listen", async () => {
@@ -62,10 +64,9 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
 
   await t.test("rekey ends the connection that has the old password", async (t) => {
     await atDesk("trivet fleet rekey 0421");
-    await eventually("the site is disconnected", async () => {
-      const { isLinked } = JSON.parse(await sh(box, "trivet status --json")).fleet;
-      return isLinked ? null : true;
-    });
+    await eventually("the site is locked out", async () =>
+      /Not authorized/.test(await sh(box, "trivet fleet show || true")),
+    );
     await box.write("root/0421.site", await atDesk("cat secrets/0421.site"));
     t.match(await sh(box, "trivet fleet join /root/0421.site"), "connected to the broker");
   });

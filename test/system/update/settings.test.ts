@@ -1,3 +1,4 @@
+import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import { HeadOffice } from "../../cluster/update/head-office.ts";
@@ -21,7 +22,6 @@ t.test("a fleet's settings that need a restart", async (t) => {
   const site = new SystemdSite("0421", hosts);
   t.teardown(() => site.end());
   await site.install(office, [makePackage("deb")]);
-  await site.startSelling();
   /** Publishes the settings, and resolves with the site's notes once it has reached `state` and no box has the turn. */
   const publish = async (settings: object, state: string): Promise<string> => {
     const version = await office.publish({ settings: { ...SETTINGS, ...settings } });
@@ -47,13 +47,25 @@ t.test("a fleet's settings that need a restart", async (t) => {
 
   await t.test("wait for the update window", async (t) => {
     const at = (hours: number) => new Date(Date.now() + hours * 3_600_000).toISOString().slice(11, 16);
-    const notes = await publish({ "update-window": `${at(2)}-${at(3)} UTC` }, "waiting");
+    const window = { "update-window": `${at(2)}-${at(3)} UTC` };
+    // A box without any of the fleet's settings would not wait.
+    const version = await office.publish({ settings: window });
+    await site.untilAll(
+      "the window applies",
+      ({ fleet }) => fleet?.seen.fleet === version && fleet.state === "applied",
+    );
+    const notes = await publish(window, "waiting");
     t.match(notes, /settings on shop-\d pending: http-origin, https, .*: waiting for the update window/);
+    // Without the window, a box would take the turn after ten seconds.
+    await delay(20_000);
     t.strictSame(await restarts(), [[], [], []]);
   });
 
   await t.test("take effect box by box", async (t) => {
-    t.equal(await publish({}, "applied"), "");
+    const applying = publish({}, "applied");
+    const first = await site.untilOne("a box is on trial", ({ node }) => node.https !== null);
+    await sh(first, "systemctl kill --kill-whom=main --signal=KILL trivet");
+    t.equal(await applying, "", "a crash during a trial does not fail it");
     const times = (await restarts()).flat().sort();
     t.equal(times.length, 3);
     t.ok(
@@ -66,12 +78,17 @@ t.test("a fleet's settings that need a restart", async (t) => {
     t.equal((await desk.run("node", "-e", probe)).trim(), "401");
   });
 
+  await site.startSelling();
+
   await t.test("are reverted on a box that cannot start with them, and the turns stop", async (t) => {
     for (const host of hosts) await block(host, 8443);
     const notes = await publish({ https: "0.0.0.0:8443" }, "failed");
     t.match(notes, /^settings on shop-\d failed: https: rolled back .*already in use[^\n]*$/);
     t.equal((await restarts()).flat().length, 4);
     t.strictSame(await listening(4443), [true, true, true]);
+    await publish({ https: "0.0.0.0:8443", "log-level": "info" }, "failed");
+    await delay(20_000);
+    t.equal((await restarts()).flat().length, 4, "another change does not try them again");
     t.match((await office.attempt("fleet", "status")).output, "already in use");
   });
 
@@ -102,8 +119,9 @@ t.test("a fleet's settings that need a restart", async (t) => {
       await site.untilAll("the box reports why", ({ fleet, update }) =>
         Boolean(!update?.turn && fleet?.notes.some(({ why }) => /1883.*already in use/.test(why))),
       );
+      t.strictSame(await listening(4443), [true, true, true], "the other listener stays");
       await sh(host, "systemctl stop blocker.socket");
-      t.equal(await publish({}, "applied"), "");
+      t.equal(await publish({ "restart-attempt": 2 }, "applied"), "");
       t.strictSame(await listening(1883), [true, true, true]);
     },
   );

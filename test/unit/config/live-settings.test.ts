@@ -6,9 +6,12 @@ import {
   settingsAtStart,
 } from "../../../agent/core/startup/live-settings.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
+import { ListenError } from "../../../agent/platform/listen.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 
-const PORT_IN_USE = new TrivetError("port-in-use", "the port is already in use");
+function portInUse(flag: string): ListenError {
+  return new ListenError("port-in-use", "the port is already in use", { cause: null, flag });
+}
 
 function load(remote: RemoteSettings) {
   const flags = { "log-level": "warn", key: "/etc/trivet.key" };
@@ -22,7 +25,7 @@ function fromFleet(values: object): RemoteSettings {
 }
 
 function withHttps(port: number): RemoteSettings {
-  return fromFleet({ https: `0.0.0.0:${port}`, "backup-keep": port });
+  return fromFleet({ https: `0.0.0.0:${port}`, "backup-dir": "/srv/backups", "backup-keep": port });
 }
 
 /** Returns a function that does what an agent does at each of its starts. */
@@ -40,7 +43,7 @@ function box(t: Test): () => Promise<LiveSettings> {
 async function tryHttps(start: () => Promise<LiveSettings>, port: number): Promise<LiveSettings> {
   const before = await start();
   await before.follow(withHttps(port), true);
-  await before.beginTrial({ id: `${port}`, excused: [] });
+  await before.beginTrial({ id: `${port}`, remote: before.pending?.remote ?? {}, excused: [] });
   return start();
 }
 
@@ -81,7 +84,7 @@ t.test("a failed trial returns to the previous settings", async (t) => {
   await (await tryHttps(start, 1)).endTrial(null);
   const live = await tryHttps(start, 2);
   await live.follow(withHttps(2), true);
-  t.ok(await live.fallBack(PORT_IN_USE));
+  t.ok(await live.fallBack(portInUse("--https")));
   t.ok(live.isOnTrial, "this process still has the new settings");
   t.match(await start(), {
     settings: { https: { port: 1 }, backupKeep: 2 },
@@ -100,15 +103,39 @@ t.test("a trial survives a power cut, but not an agent that keeps dying", async 
   );
 });
 
-t.test("settings that have passed are dropped once the agent cannot start with them", async (t) => {
+t.test("a listener that has passed is dropped once it cannot listen, and only then", async (t) => {
   const start = box(t);
   await (await tryHttps(start, 1)).endTrial(null);
   const live = await start();
-  t.notOk(await live.fallBack(new TrivetError("agent-failed", "the disk has failed")));
-  t.ok(await live.fallBack(PORT_IN_USE));
-  const next = await start();
-  t.strictSame([next.settings.https, next.settings.backupKeep], [null, 1]);
-  t.notOk(await next.fallBack(PORT_IN_USE), "the box's own settings are to blame now");
+  t.notOk(await live.fallBack(new TrivetError("log-corrupt", "the log is damaged")));
+  t.notOk(await live.fallBack(portInUse("--http")), "that is the box's own setting");
+  t.ok(await live.fallBack(portInUse("--https")));
+  const { https, backupDirectory } = (await start()).settings;
+  t.strictSame([https, backupDirectory], [null, "/srv/backups"]);
+});
+
+t.test("a box is set up once it has had a fleet's settings in effect", async (t) => {
+  const start = box(t);
+  const live = await start();
+  for (const remote of [{}, withHttps(1)]) await live.follow(remote, true);
+  t.notOk(live.isSetUp);
+  await (await tryHttps(start, 1)).endTrial(null);
+  t.ok((await start()).isSetUp);
+});
+
+t.test("pending settings are identified by their values alone", async (t) => {
+  const live = await box(t)();
+  const hashOf = async (remote: RemoteSettings) => {
+    await live.follow(remote, true);
+    return live.pending?.sha256;
+  };
+  const first = await hashOf(withHttps(1));
+  const other = {
+    "log-level": { value: "debug", origin: "fleet" },
+    https: { value: "0.0.0.0:1", origin: "fleet rule" },
+  };
+  t.equal(await hashOf({ ...withHttps(1), ...other }), first);
+  t.not(await hashOf(withHttps(2)), first);
 });
 
 t.test("readStoredSettings() returns no settings for a damaged file, so that the agent starts", async (t) => {

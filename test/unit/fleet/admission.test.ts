@@ -137,7 +137,7 @@ t.test("versions restart once the key that signed them is revoked", async (t) =>
   );
   t.notMatch(
     JSON.stringify(known.documents.site?.content),
-    /"send"|backup-recipient|http-origin|"tokens"/,
+    /"send"|backup-recipient|thief\.example|"hash"/,
     "nor a receiver of data",
   );
   t.match(faultOf({ fleet: stolen.fleet }, known), /not signed with a trusted key/);

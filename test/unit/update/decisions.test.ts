@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { load } from "js-yaml";
 import { t } from "tap";
 import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
+import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import { withSoftware } from "../../../agent/head-office/fleet/build-artifact.ts";
 import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
 import {
@@ -18,7 +19,9 @@ import {
   type FleetDocument,
   openDocument,
 } from "../../../agent/services/fleet/document/fleet-document.ts";
+import { planRestart } from "../../../agent/services/update/plan.ts";
 import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
+import { parseState, withFailure } from "../../../agent/services/update/site-state.ts";
 import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
 import { accessSecrets } from "../../../agent/services/update/workload-tokens.ts";
 import { fc } from "../../harness/fast-check.ts";
@@ -234,9 +237,35 @@ t.test("a workload gets one access Secret for each namespace and role, but never
     secrets.map(({ metadata }) => `${metadata.namespace}/${metadata.name}`),
     ["a/trivet-access-writer", "a/trivet-access-reader", "b/trivet-access-writer"],
   );
-  for (const role of ["admin", "local", "writter"])
-    t.throws(() => accessSecrets([pod("a", role)]), { code: "workload-failed" }, role);
+  t.throws(() => accessSecrets([pod("a", "admin")]), { code: "workload-failed" });
+  t.strictSame(accessSecrets([pod("a", "volume")]), [], "other names are the workload's own");
 });
+
+t.test(
+  "settings that have failed on one box are tried again only with other values or a new attempt",
+  async (t) => {
+    const node = { id: "2", name: "n2" } as AgentStatus["node"];
+    const pending = { names: ["https"], sha256: "a" };
+    const first = { state: parseState(undefined), node, pending, attempt: 1, obstacle: null };
+    const [{ release } = { release: null }] = planRestart(first).candidates;
+    if (release === null) throw new Error("the box does not want a turn");
+    const failed = { ...first, state: withFailure(first.state, { release, node: "n1", why: "no port." }) };
+    t.strictSame(planRestart(failed), {
+      ...{ candidates: [], isQueued: false },
+      notes: [
+        {
+          what: "settings",
+          node: "n1",
+          is: "failed",
+          why: "https: no port. To try again, set restart-attempt: 2",
+        },
+      ],
+    });
+    t.ok(planRestart({ ...failed, attempt: 2 }).isQueued);
+    t.ok(planRestart({ ...failed, pending: { ...pending, sha256: "b" } }).isQueued);
+    t.notOk(planRestart({ ...first, obstacle: "n3 is unreachable" }).isQueued);
+  },
+);
 
 t.test("a rollout changes the tokens only at the sites that it has reached", async (t) => {
   const token = (digit: number) => ({ hash: `${digit}`.repeat(64), role: "reader", topics: ["#"] }) as const;

@@ -23,8 +23,6 @@ export type DocumentName = (typeof NAMES)[number];
 export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
 
 const ROTATIONS_MAX = 100;
-/** The settings that say who gets the site's data. */
-const DESTINATIONS: readonly string[] = ["backup-to", "backup-recipient", "http-origin"];
 
 type StoredDocument = CheckedDocument & Omit<SignedJson, "content"> & { readonly body: Uint8Array };
 
@@ -95,9 +93,18 @@ export function parseStoredFleet(
 
 /** Removes the fields and settings with which an attacker who has stolen the key could get at the site's data. */
 function withoutDestinations({ broker: _, ...document }: FleetDocument): FleetDocument {
-  const strip = <Config extends DesiredConfig>({ send: _, tokens: _tokens, ...config }: Config) => {
-    const settings = Object.entries(config.settings ?? {}).filter(([name]) => !DESTINATIONS.includes(name));
-    return { ...config, settings: Object.fromEntries(settings) };
+  // Null in place of a token or a setting also cancels what the other document says, which this one may have restricted.
+  const cancel = (entries: object = {}, isCancelled = (_name: string) => true) =>
+    Object.fromEntries(
+      Object.entries(entries).map(([name, value]) => [name, isCancelled(name) ? null : value]),
+    );
+  const strip = <Config extends DesiredConfig>({ send: _, ...config }: Config) => {
+    const { "backup-to": _to, "backup-recipient": _recipient, ...settings } = config.settings ?? {};
+    return {
+      ...config,
+      settings: cancel(settings, (name) => name === "http-origin"),
+      tokens: cancel(config.tokens),
+    };
   };
   return {
     ...strip(document),
