@@ -119,7 +119,7 @@ t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
     [["frobnicate"], /no command "frobnicate"; the commands are agent, dev/],
     [["agent", "--htpp", "127.0.0.1:1"], /no flag --htpp; did you mean "--http"\?/],
     [["fleet", "plan", "a", "--soak", "1"], /fleet plan has no flag --soak\n.*try trivet fleet plan --help/],
-    [["fleet", "publish"], /trivet fleet publish needs FILE --key FILE\n/],
+    [["fleet", "token"], /trivet fleet token needs NAME --topics FILTER,\.\.\.\n/],
     [["fleet", "--json", "status"], /put flags after the command/],
     [["key", "rotat"], /trivet key has no command "rotat"; did you mean "rotate"\?/],
     [["agent", "-x"], /no flag -x/],

@@ -21,6 +21,8 @@ const REBOOT_EXIT_CODE = 133;
 /** Root's PATH on Debian. */
 const PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
+/** The fence adds the site address, which a container may not do by default. */
+const FOR_AGENTS = ["--capability=CAP_NET_ADMIN", "--boot"];
 /**
  * Grants what a real box has but a container lacks. The final script runs before systemd, because the cgroup v1 controllers are
  * mounted read-only.
@@ -97,7 +99,7 @@ export class DebianHost {
       ...["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe"],
       ...["--directory", this.#root, "--hostname", this.name, "--resolv-conf=off"],
       `--network-namespace-path=${this.place.namespace}`,
-      ...(this.#runsContainers ? FOR_CONTAINERS : ["--boot"]),
+      ...(this.#runsContainers ? FOR_CONTAINERS : FOR_AGENTS),
     ];
     const env = { ...process.env, ...(this.#runsContainers && { SYSTEMD_NSPAWN_API_VFS_WRITABLE: "1" }) };
     const machine = spawn(program, args, { stdio: "ignore", env });

@@ -22,13 +22,14 @@ t.test("a fleet's settings that need a restart", async (t) => {
   const site = new SystemdSite("0421", hosts);
   t.teardown(() => site.end());
   await site.install(office, [makePackage("deb")]);
-  /** Publishes the settings, and resolves with the site's notes once it has reached `state` and no box has the turn. */
+  /** Publishes the settings, and resolves with the site's notes once it has reached `state` and no box has or wants the turn. */
   const publish = async (settings: object, state: string): Promise<string> => {
     const version = await office.publish({ settings: { ...SETTINGS, ...settings } });
     let notes = "";
     await site.untilAll(`the site is ${state}`, ({ fleet, update }) => {
       notes = fleet?.notes.map(describeNote).join("\n") ?? "";
-      return fleet?.seen.fleet === version && fleet.state === state && !update?.turn;
+      const isOver = !update?.turn && (state === "waiting" || !notes.includes(" pending: "));
+      return fleet?.seen.fleet === version && fleet.state === state && isOver;
     });
     return notes;
   };
