@@ -34,7 +34,10 @@ export class Churn {
   /** Fetches a snapshot for a member that was told to, or that lacks a state machine. Only one fetch runs at a time, as in the agent. */
   fetch(member: Member, from: MemberId | null): void {
     if (this.#fetching.has(member.id)) return;
-    const source = from === null ? this.#world.any(() => true) : this.#world.find(from);
+    // A member without a state machine needs a copy that its log continues. If it asked at random, it could miss the only one for too long.
+    const isOfUse = ({ store }: Member): boolean =>
+      !member.isIncomplete || store.index >= member.raft.base.index;
+    const source = from === null ? this.#world.any(isOfUse) : this.#world.find(from);
     if (source === undefined || source === member || source.isIncomplete) return;
     this.#fetching.add(member.id);
     const snapshot = source.store;

@@ -192,7 +192,10 @@ export class WalkWorld {
     // The databases return at their last checkpoint or later. Rarely, they are lost.
     const draw = this.rng.float();
     if (draw < 0.7) member.disk.store = member.store;
-    else if (draw > 0.97 && this.hasChurn && this.#isCopied(member)) member.loseStore();
+    else if (draw > 0.97 && this.hasChurn && this.#isCopied(member)) {
+      this.trace(() => `${member.id}: loses its state machine`);
+      member.loseStore();
+    }
     this.safety.crashed(member.id);
     this.#diskFreeMs.set(member.id, this.nowMs);
     this.#pausedToMs.delete(member.id);
