@@ -48,6 +48,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     appDirectory: null,
     updateChannel: null,
     updateWindow: null,
+    restartAttempt: 1,
     updateBytesPerS: 1024 * 1024,
     artifactKeys: "/etc/trivet/artifact-keys",
     installerSocket: "/run/trivet-update.sock",
@@ -289,7 +290,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 8);
+  t.equal(numbers.length, 9);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {
