@@ -23,8 +23,9 @@ async function openParts(agent: AgentContext) {
 }
 
 /**
- * Runs one agent until `signal` aborts, the node leaves its cluster or its settings need a restart, and resolves after a clean stop. Rejects if the agent cannot start,
- * or if the disk, the database or an invariant fails. The process must then exit, since its memory may no longer match the disk.
+ * Runs one agent until `signal` aborts, the node leaves its cluster or its settings need a restart, and resolves after a clean stop.
+ * Rejects if the agent cannot start, or if the disk, the database or an invariant fails. The process must then exit, since its memory may
+ * no longer match the disk.
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, live, manager, logger, signal } = options;
