@@ -1,7 +1,8 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { describeHealth } from "../../core/membership/view/health.ts";
-import { LiveScreen } from "../../platform/text-table.ts";
+import { LiveScreen, printable } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import { formatStatus, type StatusResponse } from "../../services/format-status.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
@@ -29,7 +30,7 @@ export const statusCommand: Command = {
     {
       name: "wait",
       placeholder: "GOAL",
-      doc: "wait for a goal: leader (one is elected), ha (the cluster can lose any one box) or kubernetes (all Kubernetes nodes are ready)",
+      doc: "wait for a goal: leader (one is elected), ha (the cluster can lose any one box), kubernetes (all Kubernetes nodes are ready) or fleet (the site is connected to the fleet's broker)",
     },
     TIMEOUT,
   ],
@@ -41,7 +42,7 @@ export const statusCommand: Command = {
   async run(args) {
     const apis = await resolveClusterApis(args);
     const isJson = args.has("json");
-    const goal = parseChoice(args, "wait", ["leader", "ha", "kubernetes"]);
+    const goal = parseChoice(args, "wait", ["leader", "ha", "kubernetes", "fleet"]);
     const timeoutMs = TIMEOUT.readMs(args);
     if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
     const draw = ({ text, status }: FoundStatus) => (isJson ? [text.trimEnd()] : formatStatus(status));
@@ -61,14 +62,16 @@ export const statusCommand: Command = {
   },
 };
 
-const GOALS = { leader: "a leader", ha: "HA", kubernetes: "Kubernetes" } as const;
+const GOALS = {
+  leader: "a leader",
+  ha: "HA",
+  kubernetes: "Kubernetes",
+  fleet: "the fleet's broker",
+} as const;
 type Goal = keyof typeof GOALS;
 
 function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
-  return waitUntil(GOALS[goal], timeoutMs, async () => {
-    const { status } = await firstStatus(apis);
-    return isReached(goal, status) ? null : describe(goal, status);
-  });
+  return waitUntil(GOALS[goal], timeoutMs, async () => obstacleTo(goal, (await firstStatus(apis)).status));
 }
 
 /** Polls until `findObstacle` resolves with null. On timeout, rejects with `command-failed`, quoting the last obstacle or error. */
@@ -90,16 +93,19 @@ export async function waitUntil(
   }
 }
 
-function describe(goal: Goal, { cluster, kubernetes }: StatusResponse): string {
-  if (goal !== "kubernetes") return `Status: ${describeHealth(cluster)}`;
-  return kubernetes
-    ? [`${kubernetes.health}.`, ...kubernetes.problems].join(" ")
-    : "Kubernetes is disabled on this box.";
-}
-
-function isReached(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): boolean {
-  if (goal === "kubernetes") return kubernetes?.isWell === true;
-  return raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
+/** Returns why the goal is not reached, or null if it is. */
+function obstacleTo(goal: Goal, { raft, cluster, kubernetes, fleet }: StatusResponse): string | null {
+  if (goal === "kubernetes") {
+    if (!kubernetes) return "Kubernetes is disabled on this box.";
+    return kubernetes.isWell ? null : [`${kubernetes.health}.`, ...kubernetes.problems].join(" ");
+  }
+  if (goal === "fleet") {
+    if (!fleet) return "This site is not part of a fleet.";
+    const fault = fleet.notes.find(({ what, is }) => what === "broker" && is === "unreachable");
+    return fault ? printable(describeNote(fault)) : fleet.isLinked ? null : "The site is still connecting.";
+  }
+  const isReached = raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
+  return isReached ? null : `Status: ${describeHealth(cluster)}`;
 }
 
 /** Returns the exit code for `--check`. One or two healthy boxes pass, although they tolerate no failure. */
