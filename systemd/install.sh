@@ -1,14 +1,145 @@
 #!/bin/sh
-# Unpacked into / by `tar -xJf trivet-*.tar.xz -C /`, the agent becomes a service of this box. For a newer version, remove
-# /opt/trivet and do the same again: data, key and settings are elsewhere.
-set -e
+# Installs Trivet @VERSION@ on this box, or upgrades it. `npm run release` fills in the values below.
+set -eu
 
-install -d /etc/trivet/artifact-keys /usr/local/bin
-[ -e /etc/trivet/trivet.yaml ] || cp /opt/trivet/configs/trivet.yaml /etc/trivet/
-ln -sf /opt/trivet/program/trivet.mjs /usr/local/bin/trivet
-for group in trivet-apps trivet-update; do groupadd --system --force $group; done
-cp /opt/trivet/systemd/* /etc/systemd/system/
-systemctl daemon-reload
-systemctl enable trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path trivet-update.socket
-systemctl restart trivet.service
-systemctl start trivet-fence.path trivet-firmware.socket trivet-firmware.path trivet-update.socket
+version='@VERSION@'
+release_url='@URL@'
+checksums='@CHECKSUMS@'
+
+usage() {
+    cat <<END
+usage: install.sh [FLAGS]
+
+Install Trivet $version with Kubernetes on Debian 12 or 13, Raspberry Pi OS or Ubuntu 24.04. Run it as root.
+
+  --key FILE           the cluster key, from \`trivet key\`
+  --token TOKEN        instead of the key: a join token, from \`trivet token create\`
+  --site FILE          the site's credentials, from \`trivet fleet enrol\`
+  --artifact-key FILE  the public key that verifies updates
+  --no-kubernetes      install only the agent
+  --from URL|DIR       where the release's files are (default: beside this script${release_url:+, or $release_url})
+END
+}
+
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+
+refuse() {
+    fail "$1 Nothing was changed."
+}
+
+parse_flags() {
+    key='' token='' site='' artifact_key='' wants_kubernetes=yes from=$release_url
+    if [ -f "$0" ] && [ -f "$(dirname "$0")/trivet_${version}_all.deb" ]; then from=$(dirname "$0"); fi
+    while [ $# != 0 ]; do
+        case $1 in
+        --key) key=$(read_file "$@") ;;
+        --token) token=$(value_of "$@") ;;
+        --site) site=$(read_file "$@") ;;
+        --artifact-key) artifact_key=$(read_file "$@") ;;
+        --from) from=$(value_of "$@") ;;
+        --no-kubernetes) wants_kubernetes='' && shift && continue ;;
+        -h | --help) usage && exit ;;
+        *) usage >&2 && refuse "Unknown argument $1." ;;
+        esac
+        shift 2
+    done
+    [ -n "$from" ] || refuse "Pass the URL or the directory of the release's files with --from."
+}
+
+value_of() {
+    [ -n "${2:-}" ] || refuse "$1 needs a value."
+    echo "$2"
+}
+
+read_file() {
+    [ -n "${2:-}" ] && grep . -- "$2" || refuse "$1 needs a file that is readable and not empty."
+}
+
+check_system() {
+    [ "$(id -u)" = 0 ] || refuse "Run this script as root."
+    # The 64-bit Raspberry Pi OS identifies itself as Debian.
+    case $(. /etc/os-release && echo "$ID ${VERSION_ID:-}") in
+    "debian 12" | "debian 13" | "ubuntu 24.04") ;;
+    *) refuse "$(. /etc/os-release && echo "$PRETTY_NAME") is not supported. Use Debian 12 or 13, the 64-bit Raspberry Pi OS, or Ubuntu 24.04." ;;
+    esac
+    [ -d /run/systemd/system ] || refuse "Trivet needs systemd, which is not running here."
+    [ -z "$wants_kubernetes" ] || [ -d /sys/fs/cgroup/memory ] || grep -qsw memory /sys/fs/cgroup/cgroup.controllers ||
+        refuse "Kubernetes needs the memory cgroup. On a Raspberry Pi, add cgroup_enable=memory to the line in /boot/firmware/cmdline.txt, and reboot."
+}
+
+check_credentials() {
+    [ -z "$key" ] || [ -z "$token" ] || refuse "Pass either --key or --token, not both."
+    [ -z "$key" ] || echo "$key" | grep -qEx '([0-9a-fA-F]{64}|[A-Za-z0-9+/_-]{43}=?)\s*' || refuse "--key is not a cluster key. Create one with trivet key."
+    [ -z "$token" ] || echo "$token" | grep -qEx 'trivet-[A-Za-z0-9_-]{40,}' || refuse "--token is not a join token. Create one with trivet token create."
+    [ -z "$site" ] || echo "$site" | grep -q '"identity":' || refuse "--site is not a site file from trivet fleet enrol."
+    [ -z "$artifact_key" ] || echo "$artifact_key" | grep -q 'BEGIN PUBLIC KEY' || refuse "--artifact-key is not a public key. Pass the .pem file."
+    [ -z "$key" ] || [ ! -s /etc/credstore/trivet-key ] || [ "$(grep . /etc/credstore/trivet-key)" = "$key" ] ||
+        refuse "This box already has another cluster key. To move it to another cluster, pass a join token with --token."
+}
+
+has_recent_node() {
+    node_version=$(LC_ALL=C apt-cache policy nodejs | sed -n 's/^ *Candidate: \([0-9]\)/\1/p')
+    dpkg --compare-versions "${node_version:-0}" ge 20.15
+}
+
+# Puts the release's package with the name $1 into $packages, and verifies it. $2 is the advice for a release that lacks it.
+fetch() {
+    arch=$(dpkg --print-architecture)
+    line=$(echo "$checksums" | grep -E "  $1_.*_(all|$arch)\.deb\$") || refuse "This release has no $1 for $arch. $2"
+    file=${line##* }
+    case $from in
+    # apt is the only download tool that every one of these systems has.
+    http://* | https://*) /usr/lib/apt/apt-helper -qq -o Acquire::Retries=3 download-file "${from%/}/$file" "$packages/$file" ;;
+    *) cp -- "$from/$file" "$packages" ;;
+    esac || refuse "Cannot get $file from $from."
+    (cd "$packages" && echo "$line" | sha256sum --check --status) || refuse "$file from $from does not match its checksum."
+}
+
+# Of all recommended packages, only Trivet's own are installed.
+apt_install() {
+    DEBIAN_FRONTEND=noninteractive apt-get -qq --no-remove --no-install-recommends -o DPkg::Lock::Timeout=600 \
+        -o Dpkg::Use-Pty=0 -o Dpkg::Options::=--force-confold "$@" install "$packages"/*.deb dpkg-repack iproute2 iputils-arping
+}
+
+save() {
+    [ -z "$1" ] || { echo "$1" | install -D -m "$3" /dev/stdin "$2" && sync "$2"; }
+}
+
+main() {
+    parse_flags "$@"
+    check_system
+    check_credentials
+    packages=$(mktemp -d -p /var/tmp)
+    trap 'rm -r "$packages"' EXIT
+    # apt downloads and reads packages as its own user.
+    umask 022
+    chown _apt "$packages"
+
+    echo "Fetching the packages."
+    fetch trivet ""
+    [ -z "$wants_kubernetes" ] || fetch trivet-kubernetes "Pass --no-kubernetes to install only the agent."
+    # The lists that the box already has may be enough.
+    apt-get -qq update || true
+    # Prefer the system's Node, because that gets the system's security updates.
+    has_recent_node || fetch trivet-node "Install Node 20.15 or newer as the package nodejs."
+    apt_install --download-only || refuse "apt cannot get the packages that Trivet depends on. Check the network, the clock and apt's sources."
+
+    # The credentials come first. Without them, the agent would start a cluster of its own.
+    save "$key" /etc/credstore/trivet-key 600
+    save "$token" /etc/credstore/trivet-token 600
+    save "$site" /etc/credstore/trivet-site 600
+    save "$artifact_key" /etc/trivet/artifact-keys/fleet.pem 644
+    echo "Installing them."
+    apt_install >"$packages/log" 2>&1 || fail "$(tail -n 20 "$packages/log")
+The installation has failed. Remove the cause, and run this script again."
+    # An agent that was already installed must read its new credentials.
+    [ -z "$key$token$site" ] || systemctl restart trivet || true
+    trivet status --wait leader --timeout 2m || fail "Trivet is installed, but this box has no cluster yet. See journalctl -u trivet."
+}
+
+# Nothing runs until the shell has read the whole script, so a download that breaks off does no harm. The commands must not read the
+# shell's own input, which may be the script.
+main "$@" </dev/null

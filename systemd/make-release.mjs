@@ -1,38 +1,87 @@
-// `npm run release`: writes the npm package, the Debian package, an artifact of that package, the tarballs, the SBOM and their
-// checksums to release/. Its flags (--arch, --mirror) are those of make-tarball.mjs. If TRIVET_ARTIFACT_KEY names a key file, the
-// artifact is signed with it, and release/ is also a channel.
+// `npm run release -- [--arch ARCH]... [--url URL] [--without NAME]... [--sources DIR] [--to DIR]`: writes the files of a release to release/.
 //
-// trivet-kubernetes is not part of a release. It repackages the Kubernetes that an operator has chosen and downloaded, and must follow
-// upstream's security fixes rather than Trivet's versions.
+// It downloads the Kubernetes and the Node that `kubernetes.json` and `node.json` in the folder `--sources` name. `--without kubernetes`
+// or `--without node` leaves that package out. `--url` is where the files will be published, so that install.sh can download them.
+// If TRIVET_ARTIFACT_KEY names a key file, the agent's artifact is signed with it, and the release is also a channel.
 import { createHash } from "node:crypto";
-import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, existsSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { PROJECT, run, trivet, VERSION } from "./package.mjs";
+import { parseArgs } from "node:util";
+import {
+  ARCHITECTURES,
+  checkArchitectures,
+  fail,
+  fillIn,
+  PROJECT,
+  printSize,
+  run,
+  scratchDirectory,
+  trivet,
+  VERSION,
+} from "./package.mjs";
 
-const OUT_DIR = join(PROJECT, "release");
+const UPSTREAM = ["kubernetes", "node"];
+
+const { values: flags } = parseArgs({
+  options: {
+    arch: { type: "string", multiple: true, default: ARCHITECTURES },
+    url: { type: "string", default: "" },
+    without: { type: "string", multiple: true, default: [] },
+    sources: { type: "string", default: join(PROJECT, "configs") },
+    cache: { type: "string" },
+    to: { type: "string", default: join(PROJECT, "release") },
+  },
+});
+if (!flags.without.every((name) => UPSTREAM.includes(name)))
+  fail(`--without must be ${UPSTREAM.join(" or ")}.`);
+if (!/^(?:https?:\/\/[^\s']+)?$/.test(flags.url)) fail("--url must be an http:// or https:// URL.");
+if (existsSync(flags.to) && readdirSync(flags.to).length > 0 && !existsSync(join(flags.to, "SHA256SUMS")))
+  fail(`${flags.to} is neither empty nor an earlier release. Remove it, or pass another folder with --to.`);
+
+const release = scratchDirectory();
+for (const name of UPSTREAM.filter((each) => !flags.without.includes(each)))
+  make(
+    `make-${name}-deb.mjs`,
+    ...checkArchitectures(flags.arch).flatMap((arch) => ["--arch", arch]),
+    ...["--sources", join(flags.sources, `${name}.json`), ...(flags.cache ? ["--cache", flags.cache] : [])],
+  );
+for (const script of ["make-npm.mjs", "make-sbom.mjs", "make-deb.mjs"]) make(script);
+
 const signing = process.env.TRIVET_ARTIFACT_KEY ? ["--key", process.env.TRIVET_ARTIFACT_KEY] : [];
+trivet(
+  "artifact",
+  "build",
+  join(release, `trivet-${VERSION}.tvt`),
+  join(release, `trivet_${VERSION}_all.deb`),
+  ...signing,
+);
+if (signing.length > 0) process.stdout.write(trivet("channel", "publish", release, ...signing));
 
-// The tarballs come last, and need these. Fail before the previous release is deleted.
-for (const program of ["mmdebstrap", "patchelf"]) run(program, "--version");
+const fields = { VERSION, URL: flags.url, CHECKSUMS: listChecksums((name) => name.endsWith(".deb")) };
+writeFileSync(join(release, "install.sh"), fillIn(join(import.meta.dirname, "install.sh"), fields), {
+  mode: 0o755,
+});
+writeFileSync(
+  join(release, "SHA256SUMS"),
+  listChecksums(() => true),
+);
 
-rmSync(OUT_DIR, { recursive: true, force: true });
-mkdirSync(OUT_DIR);
-make("make-npm.mjs");
-make("make-sbom.mjs");
-make("make-deb.mjs");
-const [deb, artifact] = [`trivet_${VERSION}_all.deb`, `trivet-${VERSION}.tvt`];
-trivet("artifact", "build", join(OUT_DIR, artifact), join(OUT_DIR, deb), ...signing);
-if (signing.length > 0) process.stdout.write(trivet("channel", "publish", OUT_DIR, ...signing));
-make("make-tarball.mjs", ...process.argv.slice(2));
-// The checksums come last, so a folder that has them is complete.
-writeFileSync(join(OUT_DIR, "SHA256SUMS"), readdirSync(OUT_DIR).sort().map(checksumLine).join(""));
+// The previous release stays until the new one is complete.
+rmSync(flags.to, { recursive: true, force: true });
+for (const name of readdirSync(release).sort()) {
+  cpSync(join(release, name), join(flags.to, name));
+  printSize(join(flags.to, name));
+}
 
 function make(script, ...args) {
-  process.stdout.write(run(process.execPath, join(import.meta.dirname, script), ...args, "--to", OUT_DIR));
+  run(process.execPath, join(import.meta.dirname, script), ...args, "--to", release);
 }
 
 /** In the format that `sha256sum --check` reads. */
-function checksumLine(name) {
-  const bytes = readFileSync(join(OUT_DIR, name));
-  return `${createHash("sha256").update(bytes).digest("hex")}  ${name}\n`;
+function listChecksums(isListed) {
+  const lineOf = (name) =>
+    `${createHash("sha256")
+      .update(readFileSync(join(release, name)))
+      .digest("hex")}  ${name}\n`;
+  return readdirSync(release).filter(isListed).sort().map(lineOf).join("");
 }

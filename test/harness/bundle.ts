@@ -26,11 +26,14 @@ export const KEY = randomBytes(32);
 export const KEY_FILE = join(directory, "cluster.key");
 writeFileSync(KEY_FILE, KEY.toString("hex"), { mode: 0o600 });
 
+/** Returns a new directory outside the checkout, which exists until this process exits. */
+export function newDirectory(prefix: string): string {
+  return mkdtempSync(join(directory, `${prefix}-`));
+}
+
 /** Builds one package of a release from `dist/`, with its script in `systemd/`. Returns its path, which exists until this process exits. */
-export function makePackage(kind: "deb" | "tarball", ...flags: readonly string[]): string {
-  const to = mkdtempSync(join(directory, `${kind}-`));
-  execFileSync(process.execPath, [projectPath(`systemd/make-${kind}.mjs`), "--to", to, ...flags], {
-    stdio: "pipe",
-  });
+export function makePackage(kind: "deb"): string {
+  const to = newDirectory(kind);
+  execFileSync(process.execPath, [projectPath(`systemd/make-${kind}.mjs`), "--to", to], { stdio: "pipe" });
   return join(to, ...readdirSync(to));
 }

@@ -53,7 +53,7 @@ export async function saveProgram(directory: Directory, program: string): Promis
   await rm(copy, { recursive: true, force: true });
   await mkdir(copy).catch(explainDiskFull);
   for (const name of await readdir(program))
-    if (name.endsWith(".mjs") || name === SHIPPED_HOOKS)
+    if (name.endsWith(".mjs") || name === "node" || name === SHIPPED_HOOKS)
       await cp(join(program, name), join(copy, name), { recursive: true, verbatimSymlinks: true }).catch(
         explainDiskFull,
       );

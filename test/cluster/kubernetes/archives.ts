@@ -1,14 +1,30 @@
 import { execFile, execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { createReadStream, mkdirSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  createReadStream,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
-import { basename, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { projectPath } from "../../harness/project.ts";
 
-const SOURCES = JSON.parse(readFileSync(projectPath("configs/kubernetes.json"), "utf8"));
-const MAKE_DEB = projectPath("systemd/make-kubernetes-deb.mjs");
+const SOURCES = Object.fromEntries(
+  ["kubernetes.json", "node.json"].map((name) => [
+    name,
+    readFileSync(projectPath(`configs/${name}`), "utf8"),
+  ]),
+);
+const [, COREDNS] = JSON.parse(SOURCES["kubernetes.json"] ?? "");
+const [NODE] = JSON.parse(SOURCES["node.json"] ?? "");
+/** This machine's architecture, as Debian names it. */
+export const ARCH = process.arch.replace("x64", "amd64");
 const SERVER = [
   "kube-apiserver",
   "kube-controller-manager",
@@ -34,22 +50,38 @@ export function writeArchives(
   for (const name of SERVER) symlinkSync(pathOf(name), join(bin, name));
   symlinkSync(pathOf("coredns"), join(unpacked, "coredns"));
   writeFileSync(join(bin, "kube-apiserver.docker_tag"), `${version}\n`);
-  const pack = (name: string, content: string, algorithm: string): string => {
-    const flags = ["--dereference", "--hard-dereference", "--use-compress-program=gzip -1"];
-    execFileSync("tar", [...flags, "-cf", name, "-C", unpacked, content], { cwd: directory });
-    return execFileSync(`${algorithm}sum`, [name], { cwd: directory, encoding: "utf8" });
-  };
   const [server, dns] = [
     `kubernetes-server-linux-${arch}.tar.gz`,
-    `coredns_${SOURCES[1].version}_linux_${arch}.tgz`,
+    `coredns_${COREDNS.version}_linux_${arch}.tgz`,
   ];
   // Kubernetes publishes only the digits, and CoreDNS also the file's name.
-  writeFileSync(join(directory, `${server}.sha512`), pack(server, "kubernetes", "sha512").slice(0, 128));
-  writeFileSync(join(directory, `${dns}.sha256`), pack(dns, "coredns", "sha256"));
+  writeFileSync(
+    join(directory, `${server}.sha512`),
+    pack(unpacked, "kubernetes", server, "sha512").slice(0, 128),
+  );
+  writeFileSync(join(directory, `${dns}.sha256`), pack(unpacked, "coredns", dns, "sha256"));
 }
 
-/** Runs `npm run deb:kubernetes` against a web server with the files of `directory`. The packages and the lock file go there, too. */
-export async function makePackages(directory: string, ...flags: readonly string[]): Promise<void> {
+/** Does the same for Node, with the one that runs this test. */
+function writeNodeArchive(directory: string): void {
+  const [unpacked, name] = [join(directory, "node"), `node-${process.version}-linux-${process.arch}`];
+  mkdirSync(join(unpacked, name, "bin"), { recursive: true });
+  symlinkSync(process.execPath, join(unpacked, name, "bin/node"));
+  writeFileSync(join(unpacked, name, "LICENSE"), "");
+  const line = pack(unpacked, name, `node-v${NODE.version}-linux-${process.arch}.tar.gz`, "sha256");
+  writeFileSync(join(directory, "SHASUMS256.txt"), `${"0".repeat(64)}  node-v${NODE.version}.pkg\n${line}`);
+}
+
+/** Packs `content` of the directory `unpacked` into an archive beside that directory. Returns its checksum line. */
+function pack(unpacked: string, content: string, name: string, algorithm: string): string {
+  const flags = ["--dereference", "--hard-dereference", "--use-compress-program=gzip -1"];
+  const cwd = dirname(unpacked);
+  execFileSync("tar", [...flags, "-cf", name, "-C", unpacked, content], { cwd });
+  return execFileSync(`${algorithm}sum`, [name], { cwd, encoding: "utf8" });
+}
+
+/** Runs a script of `systemd/` in `directory`, while a web server with the files of that directory stands in for upstream. */
+async function runWithUpstream(directory: string, script: string, flags: readonly string[]): Promise<void> {
   const server = createServer(({ url = "" }, response) => {
     createReadStream(join(directory, basename(url)))
       .on("error", () => response.writeHead(404).end())
@@ -57,21 +89,62 @@ export async function makePackages(directory: string, ...flags: readonly string[
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  writeFileSync(join(directory, "sources.json"), JSON.stringify(SOURCES).replace(/https:\/\/[^/]+/g, origin));
-  const args = [MAKE_DEB, "--sources", "sources.json", "--cache", "cache", "--to", ".", ...flags];
+  for (const [name, text] of Object.entries(SOURCES))
+    writeFileSync(join(directory, name), text.replace(/https:\/\/[^/]+/g, origin));
+  const args = [projectPath(`systemd/${script}`), "--cache", "cache", ...flags];
   await promisify(execFile)(process.execPath, args, { cwd: directory }).finally(() => server.close());
+}
+
+/** Runs `npm run deb:kubernetes` with the archives in `directory`. The packages and the lock file go there, too. */
+export function makePackages(directory: string, ...flags: readonly string[]): Promise<void> {
+  return runWithUpstream(directory, "make-kubernetes-deb.mjs", [
+    "--sources",
+    "kubernetes.json",
+    "--to",
+    ".",
+    ...flags,
+  ]);
+}
+
+/** Writes archives of this machine's Kubernetes into the new directory `directory`. Returns its version. */
+function writeOwnArchives(directory: string, pathOf: (name: string) => string): string {
+  const [version = ""] =
+    /\d+\.\d+\.\d+/.exec(execFileSync(pathOf("kubelet"), ["--version"], { encoding: "utf8" })) ?? [];
+  mkdirSync(directory);
+  writeArchives(directory, ARCH, `v${version}`, pathOf);
+  return version;
 }
 
 /** Builds trivet-kubernetes in `directory`. Resolves with the package's path and the version of Kubernetes. */
 export async function makeKubernetesPackage(directory: string, pathOf: (name: string) => string) {
-  const [version = ""] =
-    /\d+\.\d+\.\d+/.exec(execFileSync(pathOf("kubelet"), ["--version"], { encoding: "utf8" })) ?? [];
-  const arch = process.arch.replace("x64", "amd64");
-  mkdirSync(directory);
-  writeArchives(directory, arch, `v${version}`, pathOf);
-  await makePackages(directory, "--arch", arch);
+  const version = writeOwnArchives(directory, pathOf);
+  await makePackages(directory, "--arch", ARCH);
   return {
     version,
     path: join(directory, readdirSync(directory).find((name) => name.endsWith(".deb")) ?? ""),
   };
+}
+
+/** Runs `npm run release` for this machine's architecture, with its Node and with the Kubernetes at `pathOf`. The files go to `to`. */
+export async function makeRelease(
+  to: string,
+  pathOf: (name: string) => string,
+  ...flags: readonly string[]
+): Promise<void> {
+  const directory = `${to}.upstream`;
+  try {
+    writeOwnArchives(directory, pathOf);
+    writeNodeArchive(directory);
+    await runWithUpstream(directory, "make-release.mjs", [
+      "--sources",
+      ".",
+      "--arch",
+      ARCH,
+      "--to",
+      to,
+      ...flags,
+    ]);
+  } finally {
+    rmSync(directory, { recursive: true, force: true });
+  }
 }

@@ -30,7 +30,7 @@ t.test(
     const show = (...args: readonly string[]): string => execFileSync("dpkg-deb", args, { encoding: "utf8" });
     t.equal(show("--field", arm, "Architecture"), "arm64\n");
     t.match(show("--contents", arm), /-rwxr-xr-x root\/root .* \.\/usr\/lib\/trivet\/kubernetes\/kubelet\n/);
-    const lock = JSON.parse(readFileSync(join(directory, "sources.lock.json"), "utf8"));
+    const lock = JSON.parse(readFileSync(join(directory, "kubernetes.lock.json"), "utf8"));
     t.equal(Object.keys(lock).length, 4);
     t.equal(lock[`1.34.3/${SERVER}`], readFileSync(join(directory, `${SERVER}.sha512`), "utf8"));
 
@@ -41,7 +41,7 @@ t.test(
     writeArchives(directory, "amd64", "v1.34.3", () => "/bin/false");
     await t.rejects(
       makePackages(directory),
-      { code: 1, stderr: /does not match the checksum in sources.lock.json/ },
+      { code: 1, stderr: /does not match the checksum in kubernetes.lock.json/ },
       "upstream has changed both files",
     );
   },
@@ -55,7 +55,7 @@ t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next ti
     stderr: /amd64.tar.gz does not match the checksum that upstream/,
   });
   t.strictSame(packagesIn(directory), []);
-  t.notOk(existsSync(join(directory, "sources.lock.json")));
+  t.notOk(existsSync(join(directory, "kubernetes.lock.json")));
   execFileSync("truncate", ["--size=-1", join(directory, SERVER)]);
   await t.resolves(makePackages(directory, "--arch", "amd64"));
 });

@@ -1,0 +1,107 @@
+#!/bin/sh
+# Sets up this box from the directory `trivet` on its card, which `trivet card` has written.
+#
+#   card.sh import    moves the files from the card into the system. It runs early in each boot
+#   card.sh finish    installs the card's packages, and writes status.txt to the card. It fails, and is retried, until the box works
+set -eu
+
+# The first is the boot partition of a Raspberry Pi. The second is that of Trivet's image, or a CIDATA drive.
+card=/boot/firmware/trivet
+[ -d $card ] || card=/boot/card/trivet
+[ -d $card ] || exit 0
+
+# Anyone can read the card, so a file is erased there once the system has it. It is renamed first, so that a power cut during the erasure
+# cannot leave garbage for the next boot to import.
+take() {
+    [ -e "$card/$1" ] || return 0
+    install -D -m "$3" "$card/$1" "$2"
+    sync --file-system "$2"
+    mv "$card/$1" "$card/$1.taken"
+}
+
+import() {
+    has_network_file=$([ ! -e $card/network.yaml ] || echo yes)
+    # cloud-init has read its copy of the network settings by now.
+    if cmp -s $card/network.yaml $card/../network-config; then mv $card/../network-config $card/network-config.taken; fi
+    take trivet-key /etc/credstore/trivet-key 600
+    take trivet-token /etc/credstore/trivet-token 600
+    take trivet-site /etc/credstore/trivet-site 600
+    take console-password /etc/credstore/console-password 600
+    take trivet.yaml /etc/trivet/trivet.yaml 644
+    take hostname /etc/trivet/hostname 644
+    take artifact-key.pem /etc/trivet/artifact-keys/fleet.pem 644
+    take authorized_keys /root/.ssh/authorized_keys 600
+    # These settings replace the ones that cloud-init has written, so they use its file name.
+    take network.yaml /etc/netplan/50-cloud-init.yaml 600
+    for file in "$card"/*.taken; do
+        [ -e "$file" ] || continue
+        sync --file-system $card
+        shred --iterations=1 --remove=unlink "$file"
+    done
+    [ -n "$has_network_file" ] || return 0
+    # Raspberry Pi OS starts with its radio off. Other systems may lack these programs.
+    if grep -q wifis: /etc/netplan/50-cloud-init.yaml; then { rfkill unblock wifi; nmcli radio wifi on; } 2>/dev/null || true; fi
+    netplan apply
+}
+
+# Writes the status file: a summary $1, and the details $2. The file is rewritten only for a new summary, because FAT has no journal.
+report() {
+    echo "$1"
+    [ "$(head -n 1 $card/status.txt 2>/dev/null)" != "$1" ] || return 0
+    printf '%s\n\n%s\n\nWritten at %s by the clock of the box.\n' "$1" "$2" "$(date -u '+%F %T UTC')" >$card/status.txt
+    sync --file-system $card
+}
+
+# Runs a command. If it fails, reports the summary $1 with the end of the command's output, and exits.
+check() {
+    summary=$1
+    shift
+    output=$("$@" 2>&1) && return
+    report "FAILED: $summary" "$(echo "$output" | tail -n 20)"
+    exit 1
+}
+
+has_imported() {
+    ! systemctl --quiet is-failed trivet-card || { journalctl --boot --identifier=card.sh --output=cat && false; }
+}
+
+has_address() {
+    for _ in $(seq 60); do
+        # The pods' bridge does not count.
+        if ip -4 -brief address show scope global | grep -qv '^trivet0 '; then return 0; fi
+        sleep 1
+    done
+    ip -brief address
+    echo "Check the cable and the DHCP server. To change the network settings, run trivet card again."
+    return 1
+}
+
+install_packages() {
+    # A power cut may have interrupted the previous attempt.
+    dpkg --force-confold --configure --pending || true
+    set -- $card/packages/trivet-kubernetes_*
+    if [ -e "$1" ]; then sh $card/packages/install.sh; else sh $card/packages/install.sh --no-kubernetes; fi
+}
+
+agent_runs() {
+    trivet status --wait leader --timeout 2m || { journalctl --unit=trivet --lines=10 --output=cat && false; }
+}
+
+finish() {
+    ! grep -qs '^OK' $card/status.txt || return 0
+    check "The files on this card cannot be applied." has_imported
+    check "This box has no network address." has_address
+    if [ -d $card/packages ]; then
+        check "The packages cannot be installed." install_packages
+        rm -r $card/packages
+    fi
+    check "The agent does not run, or has not found its cluster." agent_runs
+    if [ -e /etc/credstore/trivet-site ]; then check "The site cannot reach head office." trivet status --wait fleet --timeout 2m; fi
+    if [ -d /usr/lib/trivet/kubernetes ]; then check "Kubernetes is not ready." trivet status --wait kubernetes --timeout 5m; fi
+    report "OK: This box is set up." "$(trivet status 2>&1)"
+}
+
+case ${1:-} in
+import | finish) "$1" ;;
+*) echo "usage: card.sh import|finish" >&2 && exit 2 ;;
+esac

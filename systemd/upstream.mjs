@@ -1,0 +1,87 @@
+// Downloads the upstream programs that a release repackages. A file in configs/ lists them. The first download of an archive records
+// upstream's checksum in a lock file beside that list, and later ones must match it.
+import { createHash } from "node:crypto";
+import { createReadStream, existsSync, readFileSync, writeFileSync } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import { basename, join } from "node:path";
+import { parseArgs } from "node:util";
+import {
+  ARCHITECTURES,
+  checkArchitectures,
+  fail,
+  makeDirectory,
+  PROJECT,
+  run,
+  scratchDirectory,
+  TO,
+} from "./package.mjs";
+
+const DOWNLOAD_MS = 3_600_000;
+
+/** Parses the flags `--arch ARCH`..., `--sources FILE` (default `configs/NAME.json`), `--cache DIR` and `--to DIR`. */
+export function parseFlags(name) {
+  const options = {
+    arch: { type: "string", multiple: true, default: ARCHITECTURES },
+    sources: { type: "string", default: join(PROJECT, `configs/${name}.json`) },
+    cache: { type: "string", default: join(PROJECT, "node_modules/.cache", name) },
+    to: TO,
+  };
+  const { values } = parseArgs({ options });
+  checkArchitectures(values.arch);
+  return values;
+}
+
+/** Unpacks the verified archives of `sources` into one directory, and resolves with its path. `arch` is spelled as upstream does. */
+export async function unpackUpstream(arch, { sources, cache }) {
+  const unpacked = scratchDirectory();
+  const lockFile = sources.replace(/(\.json)?$/, ".lock.json");
+  for (const { version, url, checksum, checksums = `${url}.${checksum}` } of JSON.parse(
+    readFileSync(sources, "utf8"),
+  )) {
+    const [archive, list] = [url, checksums].map((each) =>
+      each.replaceAll("VERSION", version).replaceAll("ARCH", arch),
+    );
+    const path = await download(
+      { url: archive, list, algorithm: checksum },
+      makeDirectory(cache, version),
+      lockFile,
+    );
+    run("tar", "--no-same-owner", "-xzf", path, "-C", unpacked);
+  }
+  return unpacked;
+}
+
+/** Resolves with the path of the verified archive. `list` is the URL at which upstream publishes its checksum. */
+async function download({ url, list, algorithm }, directory, lockFile) {
+  const path = join(directory, basename(url));
+  const key = `${basename(directory)}/${basename(url)}`;
+  const lock = existsSync(lockFile) ? JSON.parse(readFileSync(lockFile, "utf8")) : {};
+  const wanted = lock[key] ?? findChecksum(await (await get(list)).text(), basename(url));
+  const isIntact = async () => {
+    const hash = createHash(algorithm);
+    for await (const chunk of createReadStream(path)) hash.update(chunk);
+    return hash.digest("hex") === wanted;
+  };
+  if (!existsSync(path) || !(await isIntact())) {
+    await writeFile(path, (await get(url)).body).catch((error) =>
+      fail(`Cannot download ${url}: ${error.message}`),
+    );
+    const origin = key in lock ? `in ${lockFile}` : "that upstream has published";
+    if (!(await isIntact())) fail(`${url} does not match the checksum ${origin}, so no package was built.`);
+  }
+  writeFileSync(lockFile, `${JSON.stringify({ ...lock, [key]: wanted }, null, 2)}\n`);
+  return path;
+}
+
+/** Kubernetes publishes only the digits. The others publish lines of a checksum and a file name. */
+function findChecksum(text, name) {
+  const lines = text.split("\n").map((line) => line.trim().split(/\s+/));
+  return (lines.find(([, file]) => file === name) ?? lines[0])[0];
+}
+
+async function get(url) {
+  const response = await fetch(url, { signal: AbortSignal.timeout(DOWNLOAD_MS) }).catch((error) => ({
+    status: (error.cause ?? error).message,
+  }));
+  return response.ok ? response : fail(`Cannot download ${url}: ${response.status}`);
+}
