@@ -23,6 +23,7 @@ import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand } from "./cli/help-text.ts";
 import { artifactCommand } from "./head-office/commands/artifact.ts";
+import { cardCommand } from "./head-office/commands/card.ts";
 import { channelCommand } from "./head-office/commands/channel.ts";
 import { fleetCommand } from "./head-office/commands/fleet.ts";
 import { VERSION } from "./platform/version.ts";
@@ -52,6 +53,7 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   firmwareCommand,
   channelCommand,
   fleetCommand,
+  cardCommand,
   kubectlCommand,
   kubeconfigCommand,
   imageCommand,

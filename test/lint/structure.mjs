@@ -170,7 +170,7 @@ const FOLDERS = {
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
-  "head-office": { layers: ["fleet", "collector", "commands"], folders: ["*"], packages: ["*"] },
+  "head-office": { layers: ["fleet", "card", "collector", "commands"], folders: ["*"], packages: ["*"] },
 };
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;

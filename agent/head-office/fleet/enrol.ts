@@ -1,7 +1,8 @@
-import { generateKeyPairSync } from "node:crypto";
+import { generateKeyPairSync, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { newClusterKey } from "../../cli/commands/keys.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { ENROLMENT_BYTES_MAX } from "../../services/fleet/site/fleet-objects.ts";
@@ -13,12 +14,13 @@ import {
   readPassword,
   SECRET_MODE,
   SECRETS,
-  secretPath,
+  sitePaths,
 } from "./secrets.ts";
 import { assertServerPresent, letIn, listPrivilegedUsers, SERVER } from "./server.ts";
 import { describeSites } from "./site-progress.ts";
 import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
 
+const CONSOLE_PASSWORD_BYTES = 10;
 const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 
 /** A site's credentials, held in memory until all input has been validated. */
@@ -34,11 +36,6 @@ interface Credentials {
   readonly passwordFile: string | undefined;
 }
 
-/** The file with a site's identity and its login for the broker. */
-function siteFilePath(site: string): string {
-  return secretPath(`${site}.site`);
-}
-
 /** Adds the sites to `fleet.json` and to the server, and writes their credentials. If any input is bad, it throws before writing anything. */
 export async function enrol(args: ParsedArguments): Promise<void> {
   const [fleet, sites] = [knownFleet(), args.operands];
@@ -50,7 +47,10 @@ export async function enrol(args: ParsedArguments): Promise<void> {
     throw new UsageError(
       `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
     );
-  const all = sites.map((site) => issue(fleet, site, args, fleet.hasServer || args.has("generate-password")));
+  const all = sites.map((site) => {
+    const credentials = issue(fleet, site, args, fleet.hasServer || args.has("generate-password"));
+    return { ...credentials, files: { ...credentials.files, ...newBoxSecrets(site) } };
+  });
   const existing = all.flatMap(({ files }) => Object.keys(files)).find((path) => existsSync(path));
   if (existing !== undefined)
     throw new UsageError(
@@ -64,10 +64,24 @@ export async function enrol(args: ParsedArguments): Promise<void> {
     ...(!fleet.hasServer && args.has("generate-password")
       ? [`On the broker, add each site as a user, with the password in ${passwordPath(name)}.`]
       : []),
-    `Copy ${siteFilePath(name)} to one box of the site, and run trivet fleet join ${name}.site there.`,
+    `To prepare a card for a new box, run trivet card BOOT-PARTITION --site ${name}.`,
   ];
-  const result = all.map(({ site, passwordFile }) => ({ site, file: siteFilePath(site), passwordFile }));
+  const result = all.map(({ site, passwordFile }) => ({
+    site,
+    file: sitePaths(site).credentials,
+    passwordFile,
+  }));
   printResult(args, result, lines.join("\n"));
+}
+
+/** Returns the files with the secrets that `trivet card` gives to each box of the site. */
+function newBoxSecrets(site: string): Credentials["files"] {
+  const { clusterKey, consolePassword } = sitePaths(site);
+  // The password is in hex, because the console's keyboard layout is unknown.
+  return {
+    [clusterKey]: `${newClusterKey()}\n`,
+    [consolePassword]: `${randomBytes(CONSOLE_PASSWORD_BYTES).toString("hex")}\n`,
+  };
 }
 
 function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
@@ -102,7 +116,7 @@ export async function rekey(args: ParsedArguments): Promise<void> {
     );
   const credentials = issue(fleet, site, args, fleet.hasServer || flags.includes("password-file"));
   await save(fleet, [credentials]);
-  const [file, { passwordFile }] = [siteFilePath(site), credentials];
+  const [file, { passwordFile }] = [sitePaths(site).credentials, credentials];
   const steps = [
     `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
     ...(fleet.hasServer ? [`- ${COPY_SERVER} Until then, the old password still works.`] : []),
@@ -151,7 +165,7 @@ function issue(fleet: Fleet, site: string, args: ParsedArguments, needsPassword:
   return {
     site,
     entry: { key, flags, ...(broker !== fleet.broker && { broker }) },
-    files: { [siteFilePath(site)]: text, ...(isWritten && { [passwordFile]: `${password}\n` }) },
+    files: { [sitePaths(site).credentials]: text, ...(isWritten && { [passwordFile]: `${password}\n` }) },
     password,
     passwordFile,
   };

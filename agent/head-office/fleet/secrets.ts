@@ -18,6 +18,17 @@ export function secretPath(name: string): string {
   return `${SECRETS}/${name}`;
 }
 
+/** Returns the paths of a site's secrets. `credentials` is the site file, with the site's identity and its login for the broker. */
+export function sitePaths(
+  site: string,
+): Readonly<Record<"credentials" | "clusterKey" | "consolePassword", string>> {
+  return {
+    credentials: secretPath(`${site}.site`),
+    clusterKey: secretPath(`${site}.cluster-key`),
+    consolePassword: secretPath(`${site}.console-password`),
+  };
+}
+
 /** A flag that names a private key. Its default is a file in `secrets/`. */
 export interface KeyFlag extends FlagSpec {
   readonly defaultPath: string;

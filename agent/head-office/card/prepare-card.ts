@@ -1,0 +1,125 @@
+import { createHash, randomBytes } from "node:crypto";
+import { existsSync, readdirSync } from "node:fs";
+import { homedir } from "node:os";
+import { join } from "node:path";
+import { readClusterKey } from "../../cli/agent-settings.ts";
+import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { printable } from "../../platform/text-table.ts";
+import { NODE_NAME } from "../../services/kubernetes/box-spec.ts";
+import { formatYaml } from "../fleet/document-file.ts";
+import { knownFleet, knownSite, toText } from "../fleet/fleet-file.ts";
+import { artifactKeyFlag, sitePaths } from "../fleet/secrets.ts";
+import { BootPartition, type CardFiles } from "./boot-partition.ts";
+import { readNetworkFlags } from "./network.ts";
+import { assertRoom, copyPackages, findPackages } from "./packages.ts";
+
+// `systemd/card.sh` reads these files on the box, and `systemd/image/boot/card/trivet/README.txt` describes them.
+const [KEY, STATUS, PACKAGES] = ["trivet/trivet-key", "trivet/status.txt", "trivet/packages"];
+/** Says whose card this is. It has no secret, so it stays on the card. */
+const LABEL = "trivet/card.json";
+const NEW_STATUS = `NEW: The box has not read this card yet.
+
+If it has booted and this text is still here, cloud-init has not run. It runs only at an image's first boot, so flash the card again.
+`;
+const SSH_KEY = /^(?:\S+ )?(?:ssh|ecdsa|sk)-[\w@.-]+ AAAA/;
+
+/** The cluster that a card is for. */
+interface Owner {
+  /** Null for a cluster without a fleet. */
+  readonly site: string | null;
+  /** A hash of the cluster key. Unlike the site's id, it differs between fleets. */
+  readonly keyHash: string;
+  readonly files: CardFiles;
+}
+
+/** Writes all that a box needs for its first boot to its card. It checks all input first, and changes nothing if any is bad. */
+export async function prepareCard(args: ParsedArguments): Promise<void> {
+  const card = new BootPartition(args.operand);
+  const { site, keyHash, files } = readOwner(args, card);
+  const label = card.has(LABEL) ? parseJsonObject(card.read(LABEL)) : null;
+  // The box has taken the key, so it has an identity and data by now.
+  const isUsed = card.has(STATUS) && !card.has(KEY);
+  if ((label !== null || isUsed) && label?.["keyHash"] !== keyHash) {
+    const other =
+      label?.["site"] && label["site"] !== site
+        ? `site ${printable(String(label["site"]))}`
+        : "another cluster";
+    throw new UsageError(`This card belongs to ${other}. To reuse it, flash it again`);
+  }
+  const name = args.text("name") ?? String(label?.["name"] ?? `box-${randomBytes(3).toString("hex")}`);
+  if (!NODE_NAME.test(name))
+    throw new UsageError("--name must be up to 63 lowercase letters, digits and dashes");
+  if (isUsed && name !== label?.["name"])
+    throw new UsageError(
+      "This box has already booted under another name. To rename it, flash the card again",
+    );
+  const sshKeys = readSshKeys(args);
+  const needsPackages = !card.hasTrivet && (!isUsed || card.has(PACKAGES));
+  const packages = needsPackages ? await findPackages(args, card.isRaspberryPi ? "arm64" : null) : null;
+  if (packages !== null) await assertRoom(packages, card.path, join(card.path, PACKAGES));
+  const network = await readNetworkFlags(args);
+  const cloudInit = card.hasTrivet ? {} : card.cloudInitFiles({ network, hasSshKeys: sshKeys.length > 0 });
+
+  await card.write({
+    // A used card is here for new network settings or SSH keys. Its box may have changed the rest.
+    ...(!isUsed && {
+      ...files,
+      "trivet/trivet.yaml": formatYaml({ name, ...(site !== null && { cluster: site }) }),
+      ...(card.hasTrivet && { "trivet/hostname": `${name}\n` }),
+    }),
+    ...(sshKeys.length > 0 && { "trivet/authorized_keys": `${sshKeys.join("\n")}\n` }),
+    ...(network !== null && { "trivet/network.yaml": network }),
+    ...cloudInit,
+    [LABEL]: toText({ site, keyHash, name }),
+    [STATUS]: NEW_STATUS,
+  });
+  if (packages !== null) await copyPackages(packages, join(card.path, PACKAGES));
+  const lines = [
+    `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}.`,
+    "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",
+    `If the box does not come up, read ${STATUS} on the card.`,
+  ];
+  printResult(
+    args,
+    { name, site, sshKeys: sshKeys.length, packages: packages?.names ?? [] },
+    lines.join("\n"),
+  );
+}
+
+/** Reads `--site` or `--key`, and the secrets that they name. */
+function readOwner(args: ParsedArguments, card: BootPartition): Owner {
+  const [given, keyFile] = [args.text("site"), args.text("key")];
+  if ((given === undefined) === (keyFile === undefined))
+    throw new UsageError("Pass either --site SITE, or --key FILE for a cluster without a fleet");
+  const site = given === undefined ? null : knownSite(knownFleet(), given);
+  const paths = site === null ? null : sitePaths(site);
+  const key = Buffer.from(readClusterKey(paths?.clusterKey ?? keyFile ?? "").key).toString("hex");
+  const files = {
+    [KEY]: `${key}\n`,
+    ...(paths && {
+      "trivet/trivet-site": readTextFile(paths.credentials),
+      "trivet/artifact-key.pem": readTextFile(`${artifactKeyFlag().defaultPath}.pem`),
+      // A stock image has its own accounts.
+      ...(card.hasTrivet && { "trivet/console-password": readTextFile(paths.consolePassword) }),
+    }),
+  };
+  return { site, keyHash: createHash("sha256").update(key).digest("hex").slice(0, 16), files };
+}
+
+/** Returns the lines for `authorized_keys`. Throws a `UsageError`, which never quotes the file, since that may be a private key. */
+function readSshKeys(args: ParsedArguments): readonly string[] {
+  const home = join(homedir(), ".ssh");
+  const own = (existsSync(home) ? readdirSync(home) : []).filter((name) =>
+    /^id_.*(?<!-cert)\.pub$/.test(name),
+  );
+  const paths = args.has("ssh-key") ? args.list("ssh-key") : own.map((name) => join(home, name));
+  return paths
+    .filter((path) => path !== "none")
+    .flatMap((path) => {
+      const lines = readTextFile(path).match(/^[^#\s].*/gm) ?? [];
+      if (lines.length > 0 && lines.every((line) => SSH_KEY.test(line))) return lines;
+      throw new UsageError(`${path} is not an SSH public key. Pass the file that ends in .pub`);
+    });
+}
