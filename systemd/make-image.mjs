@@ -1,14 +1,18 @@
-// `npm run image -- [--arch ARCH]... [--key FILE] [--package DEB]...`: builds Debian with the agent, for boards and machines that boot by UEFI.
-// It writes a disk image to flash, and the same system as an artifact that updates flashed boxes. `--key` signs the artifact, and `--package`
-// adds a package to the system. Each box creates its own identity at its first boot.
+// `npm run image -- [--arch ARCH]... [--key FILE] [--package DEB]...`: builds Debian with the packages in release/, for boards and machines
+// that boot by UEFI. It writes a disk image to flash, and the same system as an artifact that updates flashed boxes. `--key` signs the
+// artifact, and `--package` adds a package to the system. Each box creates its own identity at its first boot.
+//
+// `--release DIR` and `--to DIR` name other folders than release/. `--no-kubernetes` leaves Kubernetes out. For tests, `--fast`
+// skips most of the compression, and `--cache DIR` reuses Debian's packages from the previous build, without their newer security fixes.
 //
 // It needs root, mmdebstrap (which has apt check Debian's signatures), dosfstools, mtools and fdisk. For another architecture than this
 // machine's, it also needs qemu-user-static with binfmt-support.
 import { execFileSync } from "node:child_process";
+import { createHash } from "node:crypto";
 import {
   appendFileSync,
   cpSync,
-  mkdirSync,
+  existsSync,
   readdirSync,
   readFileSync,
   renameSync,
@@ -18,25 +22,49 @@ import {
   truncateSync,
   writeFileSync,
 } from "node:fs";
-import { basename, join } from "node:path";
+import { basename, join, resolve } from "node:path";
 import { parseArgs } from "node:util";
-import { PROJECT, RELEASE, run, scratchDirectory, TO, trivet, VERSION } from "./package.mjs";
+import {
+  checkArchitectures,
+  fail,
+  fillIn,
+  makeDirectory,
+  PROJECT,
+  printSize,
+  run,
+  scratchDirectory,
+  trivet,
+  VERSION,
+} from "./package.mjs";
+import { withoutInput } from "./u-boot.mjs";
 
+const DEBIAN = "trixie";
 const MIB = 1024 * 1024;
-/** Room for the kernels and initial file systems of both slots. */
-const BOOT_MIB = 384;
-/** The free space in the root file system until it grows to fill its slot. `etc/repart.d` has the layout of the card. */
+/** The free space in the root file system until it grows to fill its slot. `etc/repart.d` has the rest of the card's layout. */
 const FREE_MIB = 128;
-/** Of the discoverable partitions specification: by them, systemd knows what to grow. */
-const BOOT_TYPE = "C12A7328-F81F-11D2-BA4B-00A0C93EC93B";
-const ROOT_TYPES = {
-  arm64: "B921B045-1DF0-41C3-AF44-4C6F280D3FAE",
-  amd64: "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709",
-};
+/** The FAT partitions. Desktops hide the one of the EFI type, so the user's files have a partition of their own. */
+const FAT_PARTITIONS = [
+  {
+    folder: "efi",
+    name: "trivet-boot",
+    label: "EFI",
+    mib: 64,
+    bits: 32,
+    type: "C12A7328-F81F-11D2-BA4B-00A0C93EC93B",
+  },
+  {
+    folder: "card",
+    name: "trivet-card",
+    label: "TRIVET",
+    mib: 16,
+    bits: 16,
+    type: "EBD0A0A2-B9E5-4433-87C0-68B6B72699C7",
+  },
+];
+
 const PACKAGES = [
   ...[
     "systemd-sysv",
-    "systemd-boot",
     "systemd-container",
     "systemd-repart",
     "systemd-resolved",
@@ -44,42 +72,51 @@ const PACKAGES = [
     "udev",
     "dbus",
   ],
-  ...["initramfs-tools", "zstd", "kmod", "e2fsprogs", "iproute2", "openssh-server", "nodejs", "dpkg-repack"],
-  "openssl",
-  "iputils-arping",
+  ...["initramfs-tools", "zstd", "kmod", "e2fsprogs", "dosfstools", "login", "openssh-server", "procps"],
+  ...[
+    "netplan.io",
+    "wpasupplicant",
+    "wireless-regdb",
+    "iw",
+    "network-manager",
+    "modemmanager",
+    "usb-modeswitch",
+  ],
 ];
-const LEFT_OUT = ["man", "locale", "info", "doc"].map((name) => `path-exclude=/usr/share/${name}/*`);
-
-/** Identifies the system: it is the artifact's number, `IMAGE_VERSION` in os-release, and part of the slot's label and of the boot files' names. */
-const NUMBER = Math.floor(Date.now() / 1_000);
-const KERNEL_OPTIONS = `root=PARTLABEL=trivet_${NUMBER} rw fsck.repair=yes panic=10 cgroup_enable=memory systemd.firstboot=off`;
-const MASKED = [
-  // It would write to the boot partition at every boot, when the power may well fail again. FAT has no journal.
-  "systemd-boot-random-seed",
-  // It would mark a boot as good before the installer has verified the system.
-  "systemd-bless-boot",
-  // Only the installer may update the system, and the boot loader is never updated.
-  ...["systemd-sysupdate.timer", "systemd-sysupdate-reboot.timer", "systemd-boot-update"],
-  // trivet-setup creates the host key.
-  "sshd-keygen",
-];
-
-/** These commands run inside the system once Debian's packages are installed, with the boot partition in place. */
-const INSIDE = [
-  "apt-get install --yes --no-install-recommends /packages/*.deb",
-  "rm -r /packages",
-  "systemctl enable systemd-networkd trivet-setup trivet-boot-deadline",
-  `systemctl mask ${MASKED.join(" ")}`,
-  "SYSTEMD_RELAX_ESP_CHECKS=1 bootctl install --esp-path=/boot/efi --no-variables --random-seed=no --make-entry-directory=no",
-];
-
 /**
- * What a Raspberry Pi 4 needs beside the rest: its own firmware starts U-Boot, and that is the UEFI for all that follows. So a newer kernel
- * goes the same way on every board.
+ * By architecture: the root partition's type in the discoverable partitions specification, UEFI's name for the architecture, more packages,
+ * and the packages that are only unpacked for the boot partition. A Raspberry Pi's firmware starts U-Boot, which provides UEFI to GRUB.
  */
-const PI_PACKAGES = ["raspi-firmware", "u-boot-rpi"];
-const PI_FILES = ["raspi-firmware/start4.elf", "raspi-firmware/fixup4.dat", "u-boot/rpi_arm64/u-boot.bin"];
+const PLATFORMS = {
+  amd64: {
+    rootType: "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709",
+    efi: "x64",
+    packages: ["linux-image-amd64", "firmware-iwlwifi", "firmware-realtek"],
+    loaders: ["grub-efi-amd64-unsigned", "grub-common"],
+  },
+  arm64: {
+    rootType: "B921B045-1DF0-41C3-AF44-4C6F280D3FAE",
+    efi: "aa64",
+    packages: ["linux-image-arm64", "firmware-brcm80211"],
+    loaders: ["grub-efi-arm64-unsigned", "grub-common", "raspi-firmware", "u-boot-rpi"],
+  },
+};
+const LEFT_OUT = ["man", "locale", "info", "doc"].map((name) => `path-exclude=/usr/share/${name}/*`);
 const PI_CONFIG = "arm_64bit=1\nenable_uart=1\nupstream_kernel=1\nkernel=u-boot.bin\n";
+const GRUB_ENVIRONMENT_BYTES = 1024;
+
+/** Identifies the system: it is the artifact's number, `IMAGE_VERSION` in os-release, and part of the slot's label. */
+const NUMBER = Math.floor(Date.now() / 1_000);
+
+/** These commands run inside the system once Debian's packages are installed. */
+const INSIDE = [
+  "DEBIAN_FRONTEND=noninteractive dpkg --install /packages/*.deb",
+  "rm -r /packages",
+  "systemctl enable systemd-networkd trivet-card trivet-setup trivet-boot-deadline",
+  "systemctl preset-all --preset-mode=disable-only",
+  // trivet-setup creates the host key.
+  "systemctl mask sshd-keygen",
+];
 
 const { values: flags } = parseArgs({
   options: {
@@ -87,131 +124,181 @@ const { values: flags } = parseArgs({
     mirror: { type: "string" },
     key: { type: "string" },
     package: { type: "string", multiple: true, default: [] },
-    to: TO,
+    release: { type: "string", default: join(PROJECT, "release") },
+    "no-kubernetes": { type: "boolean" },
+    fast: { type: "boolean" },
+    cache: { type: "string" },
+    to: { type: "string" },
   },
 });
-for (const arch of flags.arch) {
-  if (!(arch in ROOT_TYPES)) throw new Error(`--arch must be one of ${Object.keys(ROOT_TYPES).join(", ")}`);
+const to = flags.to ?? flags.release;
+for (const arch of checkArchitectures(flags.arch)) {
+  const packages = [...findPackages(arch), ...flags.package];
+  const base = installDebian(arch, packages);
   const directory = scratchDirectory();
-  const [boot, root] = ["boot", "root"].map((name) => join(directory, name));
-  install(arch, directory, boot, root);
-  if (arch === "arm64") addRaspberryPi(directory, boot, root);
+  const root = join(directory, "root");
+  run("cp", "--archive", "--reflink=auto", join(base, "root"), root);
+  installTrivet(directory, root, packages);
   forgetThisMachine(root);
-  const bootFiles = nameSystem(directory, boot, root);
-  writeRoot(root);
-  const image = join(flags.to, `trivet-${VERSION}-${arch}.img`);
-  const artifact = join(flags.to, `system-${NUMBER}-${arch}.tvt`);
-  writeImage(boot, root, ROOT_TYPES[arch], image);
-  run("xz", "--force", "--threads=0", "-1", image);
-  // A small board unpacks gzip several times faster than xz.
-  run("gzip", `${root}.img`);
-  const packed = join(directory, `root_${NUMBER}.gz`);
-  renameSync(`${root}.img.gz`, packed);
-  trivet(
-    ...["artifact", "build", artifact, packed, ...bootFiles, "--kind", "system", "--compatible", arch],
-    ...["--name", "system", "--version", `${VERSION}+${NUMBER}`, "--number", `${NUMBER}`],
-    ...(flags.key === undefined ? [] : ["--key", flags.key]),
-  );
-  for (const file of [`${image}.xz`, artifact])
-    process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
+  const kernel = nameSystem(root);
+  addLoaders(arch, join(base, "loaders/usr"), root, kernel);
+
+  const image = join(makeDirectory(to), `trivet-${VERSION}-${arch}.img`);
+  writeImage(directory, PLATFORMS[arch].rootType, image);
+  if (!flags.fast) run("xz", "--force", "--threads=0", "-1", image);
+  printSize(flags.fast ? image : `${image}.xz`);
+  printSize(writeArtifact(directory, arch));
 }
 
-function install(arch, directory, boot, root) {
+function findPackages(arch) {
+  const files = existsSync(flags.release) ? readdirSync(flags.release) : [];
+  return ["trivet", ...(flags["no-kubernetes"] ? [] : ["trivet-kubernetes"])].map((name) => {
+    const file = files.find((each) => new RegExp(`^${name}_.*_(all|${arch})\\.deb$`).test(each));
+    return join(
+      flags.release,
+      file ?? fail(`${flags.release} has no package ${name} for ${arch}. Run npm run release first.`),
+    );
+  });
+}
+
+/** Installs Debian with all that `packages` need. Returns a directory that has the system in `root`, and the boot loaders in `loaders`. */
+function installDebian(arch, packages) {
+  const { packages: own, loaders } = PLATFORMS[arch];
+  const fieldOf = (name) => packages.flatMap((path) => run("dpkg-deb", "--field", path, name).split(","));
+  const namesIn = (...fields) =>
+    fields.flatMap(fieldOf).flatMap((relation) => /[\w.+-]+/.exec(relation) ?? []);
+  const given = namesIn("Package");
+  const needed = namesIn("Pre-Depends", "Depends", "Recommends").filter((name) => !given.includes(name));
+  const included = [...new Set([...PACKAGES, ...own, ...needed])].sort().join();
+  const key = createHash("sha256").update(`${included} ${loaders}`).digest("hex").slice(0, 8);
+  const base = resolve(flags.cache ?? scratchDirectory(), `${DEBIAN}-${arch}-${key}`);
+  if (existsSync(base)) return base;
+
+  const unfinished = `${base}.unfinished`;
+  rmSync(unfinished, { recursive: true, force: true });
+  const unpackLoaders = [
+    `cd '${makeDirectory(unfinished, "loaders")}'`,
+    `APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get -qq -o APT::Sandbox::User=root download ${loaders.join(" ")}`,
+    'for each in *.deb; do dpkg-deb --extract "$each" .; done',
+  ];
+  run(
+    // Whatever happens, its mounts end with it.
+    ...["unshare", "--mount", "mmdebstrap", "--quiet", "--variant=apt", `--architectures=${arch}`],
+    ...["--components=main,non-free-firmware", `--include=${included}`],
+    ...[...LEFT_OUT, "path-include=/usr/share/doc/*/copyright", "path-include=/usr/share/doc/trivet*"].map(
+      (option) => `--dpkgopt=${option}`,
+    ),
+    `--customize-hook=${unpackLoaders.join(" && ")}`,
+    ...[DEBIAN, join(unfinished, "root"), ...(flags.mirror === undefined ? [] : [flags.mirror])],
+  );
+  renameSync(unfinished, base);
+  return base;
+}
+
+function installTrivet(directory, root, packages) {
   const files = join(directory, "files.tar");
   const rights = ["--owner=0", "--group=0", "--mode=u=rwX,go=rX"];
   run("tar", "--create", "--file", files, ...rights, "--directory", join(PROJECT, "systemd/image"), ".");
-  const packages = join(directory, "packages");
-  for (const path of [join(PROJECT, "dist", `trivet_${VERSION}_all.deb`), ...flags.package])
-    cpSync(path, join(packages, basename(path)));
-  const fetch = `cd ${directory} && APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get --quiet download ${PI_PACKAGES.join(" ")}`;
-  run(
-    // What it mounts is gone with it, whatever happens.
-    ...["unshare", "--mount", "mmdebstrap"],
-    ...["--variant=apt", `--architectures=${arch}`, `--include=linux-image-${arch},${PACKAGES.join(",")}`],
-    ...LEFT_OUT.map((option) => `--dpkgopt=${option}`),
-    "--dpkgopt=path-include=/usr/share/doc/*/copyright",
-    // bootctl wants a partition there.
-    `--customize-hook=mount -t tmpfs -o X-mount.mkdir tmpfs "$1/boot/efi"`,
-    ...(arch === "arm64" ? ["--components=main,non-free-firmware", `--customize-hook=${fetch}`] : []),
-    `--customize-hook=tar-in ${files} /`,
-    `--customize-hook=copy-in ${packages} /`,
-    `--customize-hook=chroot "$1" sh -ec '${INSIDE.join("\n")}'`,
-    `--customize-hook=cp --recursive "$1/boot/efi" ${boot} && umount "$1/boot/efi"`,
-    ...["--quiet", RELEASE, root, ...(flags.mirror === undefined ? [] : [flags.mirror])],
-  );
+  run("tar", "--extract", "--file", files, "--directory", root);
+  for (const path of packages) cpSync(path, join(root, "packages", basename(path)));
+  const enter = [
+    "unshare",
+    "--pid",
+    "--fork",
+    `--mount-proc=${root}/proc`,
+    "env",
+    "--ignore-environment",
+    "PATH=/usr/sbin:/usr/bin",
+  ];
+  run(...enter, "chroot", root, "sh", "-ec", `exec 2>&1\n${INSIDE.join("\n")}`);
 }
 
-function addRaspberryPi(directory, boot, root) {
-  const unpacked = join(directory, "pi");
-  const packages = readdirSync(directory).filter((name) => name.endsWith(".deb"));
-  for (const name of packages) run("dpkg-deb", "--extract", join(directory, name), unpacked);
-  for (const file of PI_FILES) cpSync(join(unpacked, "usr/lib", file), join(boot, basename(file)));
-  for (const name of PI_PACKAGES)
-    cpSync(join(unpacked, "usr/share/doc", name, "copyright"), join(boot, `licence-${name}.txt`));
-  writeFileSync(join(boot, "config.txt"), PI_CONFIG);
-  const kernels = readdirSync(join(root, "usr/lib")).filter((name) => name.startsWith("linux-image-"));
-  for (const kernel of kernels) cpSync(join(root, "usr/lib", kernel, "broadcom"), boot, { recursive: true });
-}
-
-/** What mmdebstrap and the packages have taken from here, or made for one box only. */
+/** Removes what mmdebstrap and the packages have taken from this machine, or have made for one box only. */
 function forgetThisMachine(root) {
-  const files = ["etc/hostname", "var/lib/systemd/random-seed"];
-  for (const file of files) rmSync(join(root, file), { force: true });
-  symlinkSync("/data/etc/hostname", join(root, "etc/hostname"));
+  for (const file of ["etc/hostname", "var/lib/systemd/random-seed"])
+    rmSync(join(root, file), { force: true });
+  symlinkSync("trivet/hostname", join(root, "etc/hostname"));
   for (const name of readdirSync(join(root, "etc/ssh")).filter((each) => each.startsWith("ssh_host_")))
     rmSync(join(root, "etc/ssh", name));
   // To systemd, this says that the box has not started yet.
   writeFileSync(join(root, "etc/machine-id"), "uninitialized\n");
 }
 
-/** Gives the system its number, and moves its kernel to the boot partition. Returns the boot files under the names that `etc/sysupdate.d` expects. */
-function nameSystem(directory, boot, root) {
+/** Writes the system's number into its files. Returns the version of its kernel. */
+function nameSystem(root) {
+  const [kernel] = readdirSync(join(root, "usr/lib/modules"));
+  const [fstab, script] = ["etc/fstab", "boot/system.cfg"].map((path) => join(root, path));
+  for (const path of [fstab, script]) writeFileSync(path, fillIn(path, { NUMBER, KERNEL: kernel }));
+  renameSync(script, join(root, `boot/system-${NUMBER}.cfg`));
   appendFileSync(join(root, "usr/lib/os-release"), `IMAGE_ID=trivet\nIMAGE_VERSION=${NUMBER}\n`);
-  const fstab = join(root, "etc/fstab");
-  writeFileSync(fstab, readFileSync(fstab, "utf8").replace("@NUMBER@", NUMBER));
-  mkdirSync(join(boot, "system"));
-  const files = Object.entries({ linux: "vmlinuz-", initrd: "initrd.img-" }).map(([name, prefix]) => {
-    const path = join(boot, "system", `${name}_${NUMBER}`);
-    const installed = readdirSync(join(root, "boot")).find((each) => each.startsWith(prefix));
-    renameSync(join(root, "boot", installed), path);
-    return path;
-  });
-  const entry = join(directory, `entry_${NUMBER}.conf`);
-  const lines = [
-    `title Trivet ${VERSION}`,
-    "sort-key trivet",
-    "version 1",
-    `linux /system/linux_${NUMBER}`,
-    `initrd /system/initrd_${NUMBER}`,
-    `options ${KERNEL_OPTIONS}`,
-  ];
-  writeFileSync(entry, `${lines.join("\n")}\n`);
-  cpSync(entry, join(boot, `loader/entries/trivet_${NUMBER}.conf`));
-  return [...files, entry];
+  return kernel;
 }
 
-function writeRoot(root) {
-  const usedMib = Number(run("du", "--summarize", "--block-size=1M", root).split("\t")[0]);
+/** Fills the boot partition from `usr`, the unpacked files of the boot loaders' packages. */
+function addLoaders(arch, usr, root, kernel) {
+  const { efi, loaders } = PLATFORMS[arch];
+  const boot = join(root, "boot/efi");
+  const target = readdirSync(join(usr, "lib/grub")).find((name) => name.endsWith("-efi"));
+  cpSync(
+    join(usr, "lib/grub", target, `monolithic/grub${efi}.efi`),
+    join(boot, `EFI/BOOT/BOOT${efi.toUpperCase()}.EFI`),
+  );
+  writeFileSync(
+    join(boot, "EFI/debian/grubenv"),
+    `# GRUB Environment Block\ngood=${NUMBER}\n`.padEnd(GRUB_ENVIRONMENT_BYTES, "#"),
+  );
+  for (const name of loaders)
+    cpSync(join(usr, "share/doc", name, "copyright"), join(boot, `licences/${name}.txt`));
+  if (arch !== "arm64") return;
+  for (const name of ["start4.elf", "fixup4.dat"])
+    cpSync(join(usr, "lib/raspi-firmware", name), join(boot, name));
+  writeFileSync(
+    join(boot, "u-boot.bin"),
+    withoutInput(readFileSync(join(usr, "lib/u-boot/rpi_arm64/u-boot.bin"))),
+  );
+  writeFileSync(join(boot, "config.txt"), PI_CONFIG);
+  // These device trees are for U-Boot. Each kernel gets its own.
+  const trees = join(root, `usr/lib/linux-image-${kernel}/broadcom`);
+  for (const name of readdirSync(trees).filter((each) => each.startsWith("bcm2711-")))
+    cpSync(join(trees, name), join(boot, name));
+}
+
+/** Writes the file systems to files in `directory`, and then joins them. */
+function writeImage(directory, rootType, image) {
+  const root = join(directory, "root");
+  const partitions = FAT_PARTITIONS.map(({ folder, label, mib, bits, name, type }) => {
+    const [tree, file] = [join(root, "boot", folder), join(directory, `${folder}.img`)];
+    const contents = readdirSync(tree).map((each) => join(tree, each));
+    run("mkfs.vfat", "-F", `${bits}`, "-n", label, "-C", file, `${mib * 1024}`);
+    run("mcopy", "-s", "-i", file, ...contents, "::");
+    for (const path of contents) rmSync(path, { recursive: true });
+    return { file, name, type };
+  });
+  const usedMib = Number.parseInt(run("du", "--summarize", "--block-size=1M", root), 10);
   run("mke2fs", "-q", "-t", "ext4", "-d", root, `${root}.img`, `${Math.ceil(usedMib * 1.1) + FREE_MIB}M`);
+  partitions.push({ file: `${root}.img`, name: `trivet_${NUMBER}`, type: rootType });
+
+  const sizes = partitions.map(({ file }) => statSync(file).size / MIB);
+  /** The first and the last MiB are for the partition table. */
+  const startOf = (nth) => sizes.slice(0, nth).reduce((sum, mib) => sum + mib, 1);
+  writeFileSync(image, "");
+  truncateSync(image, (startOf(sizes.length) + 1) * MIB);
+  const table = partitions.map(({ name, type }, nth) => `start=${startOf(nth)}MiB, size=${sizes[nth]}MiB, type=${type}, name=${name}\n`);
+  execFileSync("sfdisk", ["--quiet", image], { input: `label: gpt\n${table.join("")}`, stdio: ["pipe", "ignore", "inherit"] });
+  for (const [nth, { file }] of partitions.entries())
+    run("dd", `if=${file}`, `of=${image}`, "bs=1M", `seek=${startOf(nth)}`, "conv=notrunc,sparse", "status=none");
 }
 
-function writeImage(boot, root, rootType, image) {
-  run("mkfs.vfat", "-n", "TRIVET", "-C", `${boot}.img`, String(BOOT_MIB * 1024));
-  run("mcopy", "-s", "-i", `${boot}.img`, ...readdirSync(boot).map((name) => join(boot, name)), "::");
-  const rootMib = statSync(`${root}.img`).size / MIB;
-  // The last MiB is for the second copy of the partition table.
-  writeFileSync(image, "");
-  truncateSync(image, (1 + BOOT_MIB + rootMib + 1) * MIB);
-  const table = [
-    "label: gpt",
-    `start=1MiB, size=${BOOT_MIB}MiB, type=${BOOT_TYPE}, name=boot`,
-    `size=${rootMib}MiB, type=${rootType}, name=trivet_${NUMBER}`,
-  ];
-  execFileSync("sfdisk", ["--quiet", image], {
-    input: `${table.join("\n")}\n`,
-    stdio: ["pipe", "ignore", "inherit"],
-  });
-  const copy = ["bs=1M", "conv=notrunc,sparse", "status=none"];
-  run("dd", `if=${boot}.img`, `of=${image}`, "seek=1", ...copy);
-  run("dd", `if=${root}.img`, `of=${image}`, `seek=${1 + BOOT_MIB}`, ...copy);
+/** Returns the path of the artifact. */
+function writeArtifact(directory, arch) {
+  const [slot, artifact] = [join(directory, `root_${NUMBER}`), join(to, `system-${NUMBER}-${arch}.tvt`)];
+  renameSync(join(directory, "root.img"), slot);
+  // A small board unpacks gzip several times faster than xz.
+  run("gzip", flags.fast ? "-1" : "-6", slot);
+  trivet(
+    ...["artifact", "build", artifact, `${slot}.gz`, "--kind", "system", "--compatible", arch],
+    ...["--name", "system", "--version", `${VERSION}+${NUMBER}`, "--number", `${NUMBER}`],
+    ...(flags.key === undefined ? [] : ["--key", flags.key]),
+  );
+  return artifact;
 }

@@ -124,7 +124,7 @@ t.test("a box updates the operator's own programs", async (t) => {
     // A container has no slots. So the box claims to run the new system already, and a hook removes what a new slot would lack.
     await sh(
       host,
-      `printf 'IMAGE_ID=trivet\\nIMAGE_VERSION=5\\n' >> /etc/os-release; mkdir -p /boot/efi/loader/entries
+      `printf 'IMAGE_ID=trivet\\nIMAGE_VERSION=5\\n' >> /etc/os-release; mkdir -p /boot/efi/EFI/debian
       printf '#!/bin/sh\\n[ $FW_KIND != system ] || dpkg --purge kept dropped local' |
           install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/install/70-empty-slot`,
     );
@@ -135,8 +135,8 @@ t.test("a box updates the operator's own programs", async (t) => {
     await site.untilAll("both are there", ({ update }) =>
       Boolean(update?.software["kept"] && update.software["dropped"]),
     );
-    await writeFile(office.path("entry_5.conf"), "version 1");
-    const system = await office.build("system", "99+5", "entry_5.conf", "--kind", "system", "--number", "5");
+    await writeFile(office.path("root_5.gz"), "a slot");
+    const system = await office.build("system", "99+5", "root_5.gz", "--kind", "system", "--number", "5");
     await office.publish({ software: { kept, system } });
     await site.untilAll("the system is there", ({ update }) => Boolean(update?.software["system"]));
     t.equal(await sh(host, "dpkg-query --show | grep -oE '^(kept|dropped|local)\\b'"), "kept\nlocal");
