@@ -1,6 +1,8 @@
 # A small shop in Kubernetes. Sales are stored in Trivet's SQL, so they survive the loss of any pod or box.
 #
-#   trivet access create till --role writer | trivet kubectl create secret generic till --from-file=token=/dev/stdin
+# docs/tutorial.md installs it at the sites of a fleet. On a cluster without a fleet, create its access token yourself:
+#
+#   trivet access create till --role writer | trivet kubectl create secret generic trivet-access-writer --from-file=token=/dev/stdin
 #   trivet kubectl apply -f till.yaml
 #   curl -X PUT -d 250 http://ANY-BOX:30080/sales/receipt-1    # records a sale of 250 cents; safe to retry
 #   curl http://ANY-BOX:30080/sales                            # {"sales":1,"cents":250}
@@ -37,7 +39,7 @@ data:
       const cents = await text(request);
       if (!/^\d{1,9}$/.test(cents)) return [400, { error: "The body must be a number of cents." }];
       await sql("INSERT INTO sale VALUES (?, ?) ON CONFLICT DO NOTHING", receipt, Number(cents));
-      return [200, { receipt }];
+      return [200, { receipt, footer: process.env.FOOTER }];
     }
 
     await sql("CREATE TABLE IF NOT EXISTS sale (receipt TEXT PRIMARY KEY, cents INTEGER NOT NULL)");
@@ -70,6 +72,7 @@ spec:
           image: node:24-alpine
           command: [node, /program/till.mjs]
           env:
+            - { name: FOOTER, value: "Thank you!" }
             # The certificate of sql.trivet is signed by the Kubernetes CA.
             - { name: NODE_EXTRA_CA_CERTS, value: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt }
           readinessProbe:
@@ -82,7 +85,7 @@ spec:
         - name: program
           configMap: { name: till }
         - name: secret
-          secret: { secretName: till }
+          secret: { secretName: trivet-access-writer }
 ---
 apiVersion: v1
 kind: Service

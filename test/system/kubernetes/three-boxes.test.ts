@@ -194,7 +194,7 @@ t.test("three boxes with Kubernetes", async (t) => {
     writeNodeImage(image, "node:24-alpine");
     t.equal(await one.trivet("image", "import", image), "Imported node.tar on this box.");
     const token = await one.trivet("access", "create", "till", "--role", "writer");
-    await one.kubectl(`create secret generic till --from-literal=token=${token}`);
+    await one.kubectl(`create secret generic trivet-access-writer --from-literal=token=${token}`);
     await one.apply(TILL);
     const asker = podSpecOf(
       "",
