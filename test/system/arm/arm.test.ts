@@ -1,33 +1,32 @@
 import { execFile } from "node:child_process";
+import { symlink } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { checkKept, createKept, startWriters, stopWriters } from "../../cluster/kept-rows.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
-import { makePackage } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
 
-needPrograms("qemu-aarch64-static", "qemu-arm-static");
+needPrograms("qemu-aarch64-static", "qemu-arm-static", "mmdebstrap");
 
-/**
- * Tests the ARM tarballs on emulated CPUs. Everything that the agent runs, including Node and its libraries, comes from the tarball.
- * An emulated agent is about 20 times slower.
- */
+/** Tests the agent on emulated ARM CPUs, with Debian 13's Node. An emulated agent is about 20 times slower. */
 const DEADLINE_MS = 300_000;
-const EMULATORS = { arm64: "qemu-aarch64-static", armv7l: "qemu-arm-static" } as const;
+const EMULATORS = { arm64: "qemu-aarch64-static", armhf: "qemu-arm-static" } as const;
 /** Too large for a double, and for 32 bits. */
 const LARGE = "9007199254740993";
 
 /** Starts `size` agents, each with two ports, that know each other's brokers. */
 async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): Promise<TestCluster> {
   const directory = t.testdir();
-  const tarball = makePackage("tarball", "--arch", arch);
-  await promisify(execFile)("tar", ["-xJf", tarball, "-C", directory]);
-  const home = join(directory, "opt/trivet");
+  // Nothing is run while these packages are unpacked, so this works for any architecture.
+  const root = join(directory, "debian");
+  const unpack = ["--variant=extract", "--mode=chrootless", "--include=nodejs", `--architectures=${arch}`];
+  await promisify(execFile)("mmdebstrap", [...unpack, "trixie", root]);
+  await symlink("usr/lib", join(root, "lib"));
 
   const key = await newKeyFile(directory);
   const ports = await freePorts(2 * size);
@@ -36,8 +35,7 @@ async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): 
     (mqtt, nth) =>
       new AgentProcess({
         ...{ name: `n${nth + 1}`, directory: join(directory, `n${nth + 1}`), http: ports[nth] ?? 0, mqtt },
-        node: [EMULATORS[arch], "-L", directory, join(home, "bin/node")],
-        program: [join(home, "program/trivet.mjs"), "agent"],
+        node: [EMULATORS[arch], "-L", root, join(root, "usr/bin/node")],
         args: [
           ...["--key", key, "--bootstrap-expect", String(size)],
           ...["--election-timeout-ms", "5000", "--election-timeout-max-ms", "30000"],
@@ -55,7 +53,7 @@ async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): 
 }
 
 t.test("one agent on armv7 serves", async (t) => {
-  const { agents } = await startBoxes(t, "armv7l", 1);
+  const { agents } = await startBoxes(t, "armhf", 1);
   const [agent] = agents;
   await agent?.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)", `INSERT INTO sale VALUES (${LARGE})`]);
   t.strictSame(await agent?.rows("SELECT CAST(id AS TEXT) FROM sale"), [[LARGE]]);

@@ -5,26 +5,27 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { needRoot, pathOf } from "../../harness/programs.ts";
 
+/** Keeps the systems that take minutes to install. */
+export const CACHE = "/var/cache/trivet-test";
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
-/** Bookworm's Node is too old for the agent, so the tarball brings its own. */
+/** The packages that trivet needs beside Node, and those that trivet-kubernetes needs. */
+export const TRIVET_NEEDS = ["ca-certificates", "openssl", "dpkg-repack", "iputils-arping"];
+export const KUBERNETES_NEEDS = [
+  "containerd",
+  "runc",
+  "containernetworking-plugins",
+  "catatonit",
+  "iptables",
+  "kmod",
+  "nftables",
+];
 const MORE_PACKAGES = {
-  trixie: ["nodejs", "openssl", "dpkg-repack", "iputils-arping"],
-  bookworm: ["xz-utils"],
-  // Preinstall the dependencies of trivet-kubernetes, because the hosts cannot reach a mirror.
-  "trixie+kubernetes": [
-    "nodejs",
-    "openssl",
-    "dpkg-repack",
-    "containerd",
-    "runc",
-    "containernetworking-plugins",
-    "catatonit",
-    "iptables",
-    "iputils-arping",
-    "kmod",
-    "nftables",
-    "procps",
-  ],
+  // These two have the dependencies preinstalled, because the hosts cannot reach a mirror.
+  trixie: ["nodejs", ...TRIVET_NEEDS],
+  "trixie+kubernetes": ["nodejs", ...TRIVET_NEEDS, ...KUBERNETES_NEEDS, "procps"],
+  "trixie+cloud-init": ["cloud-init", "netplan.io"],
+  // Its Node is too old for the agent.
+  bookworm: ["nodejs"],
 } as const;
 const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
 
@@ -32,7 +33,7 @@ export type DebianRelease = keyof typeof MORE_PACKAGES;
 
 /** The directory of the base system that all hosts with this release share. */
 export function baseOf(release: DebianRelease): string {
-  return join("/var/cache/trivet-test", [release, ...MORE_PACKAGES[release]].join("-"));
+  return join(CACHE, [release, ...MORE_PACKAGES[release]].join("-"));
 }
 
 /** Creates the base system if it is missing, which takes a minute or two and up to 500 MB. */

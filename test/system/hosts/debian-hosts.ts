@@ -1,5 +1,6 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import { existsSync } from "node:fs";
 import { chmod, copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
@@ -25,12 +26,52 @@ const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
 const FOR_AGENTS = ["--capability=CAP_NET_ADMIN", "--boot"];
 /**
  * Grants what a real box has but a container lacks. The final script runs before systemd, because the cgroup v1 controllers are
- * mounted read-only.
+ * mounted read-only. A read-only /sys tells systemd that there is no udev to wait for.
  */
 const FOR_CONTAINERS = [
   ...["--capability=all", "--system-call-filter=@keyring bpf", "--bind=/dev/kmsg", "sh", "-ec"],
-  'for each in $(findmnt -nl -t cgroup -o TARGET); do mount -o remount,bind,rw "$each"; done; exec /sbin/init',
+  'for each in $(findmnt -nl -t cgroup -o TARGET); do mount -o remount,bind,rw "$each"; done; mount -o remount,bind,ro /sys; exec /sbin/init',
 ];
+
+/** The operating system of a host. */
+export interface HostSystem {
+  /** The directory with its root file system, which stays unchanged. */
+  readonly base: string;
+  readonly runsContainers: boolean;
+  /** Mounts further disks below `root`, before the first boot. Their contents go into `directory`. */
+  prepare(root: string, directory: string, name: string): Promise<void>;
+}
+
+/** Resolves with a minimal Debian. */
+export async function debian(release: DebianRelease): Promise<HostSystem> {
+  await makeBase(release);
+  const runsContainers = release !== "trixie";
+  const prepare: HostSystem["prepare"] = async (root, directory, name) => {
+    // The data gets its own disk, so that a test can fill it.
+    const data = join(root, "var/lib/private");
+    await mkdir(data, { recursive: true, mode: 0o700 });
+    if (!runsContainers)
+      await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
+    else {
+      // The package trivet-kubernetes gives the agent the reserved blocks of ext4.
+      await mountNewDisk(join(directory, "data"), "1G", data);
+      await chmod(data, 0o700);
+      // containerd's overlays cannot be on top of another overlay.
+      const [disk, state] = [join(directory, "disk"), join(root, "var/lib/trivet-kubernetes")];
+      for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });
+      await run("mount", ["--bind", disk, state]);
+    }
+    await writeFile(join(root, "etc/machine-id"), "");
+    await writeFile(join(root, "etc/hostname"), name);
+  };
+  return { base: baseOf(release), runsContainers, prepare };
+}
+
+/** Creates an ext4 file system in the file `image`, and mounts it. */
+export async function mountNewDisk(image: string, size: string, at: string): Promise<void> {
+  await run("mkfs.ext4", ["-q", image, size]);
+  await run("mount", ["--mkdir", "-o", "loop", image, at]);
+}
 
 /** Debian machines on one network, each with its own systemd. They are systemd-nspawn containers whose disks are overlays on one base. */
 export class DebianHosts {
@@ -39,20 +80,31 @@ export class DebianHosts {
   readonly #directory: string;
 
   static async boot(count: number, release: DebianRelease): Promise<DebianHosts> {
-    needPrograms("systemd-nspawn", "nsenter", "dpkg-deb");
-    await makeBase(release);
-    const directory = await mkdtemp(join(tmpdir(), "trivet-hosts-"));
-    const network = await VirtualNetwork.create(count, SUBNET);
-    const booted = new DebianHosts(directory, network, release);
-    await Promise.all(booted.hosts.map((host) => host.boot()));
-    return booted;
+    const created = await DebianHosts.create(Array(count).fill(await debian(release)));
+    await Promise.all(created.hosts.map((host) => host.boot()));
+    return created;
   }
 
-  private constructor(directory: string, network: VirtualNetwork, release: DebianRelease) {
+  /** Creates one host for each system. They are off. `subnet` is the first three octets of their addresses. */
+  static async create(systems: readonly HostSystem[], subnet = SUBNET): Promise<DebianHosts> {
+    needPrograms("systemd-nspawn", "nsenter", "dpkg-deb");
+    const directory = await mkdtemp(join(tmpdir(), "trivet-hosts-"));
+    const created = new DebianHosts(directory, await VirtualNetwork.create(systems.length, subnet), systems);
+    for (const host of created.hosts) await host.mount();
+    return created;
+  }
+
+  private constructor(directory: string, network: VirtualNetwork, systems: readonly HostSystem[]) {
     this.#directory = directory;
     this.network = network;
     this.hosts = network.hosts.map(
-      (host, nth) => new DebianHost(join(directory, `shop-${nth + 1}`), `shop-${nth + 1}`, host, release),
+      (host, nth) =>
+        new DebianHost(
+          join(directory, `shop-${nth + 1}`),
+          `shop-${nth + 1}`,
+          host,
+          systems[nth] as HostSystem,
+        ),
     );
   }
 
@@ -67,22 +119,21 @@ export class DebianHost {
   readonly name: string;
   readonly place: VirtualHost;
   readonly #directory: string;
-  readonly #release: DebianRelease;
+  readonly #system: HostSystem;
   readonly #cgroup: OwnCgroup;
   #machine: ChildProcess | null = null;
   #isMounted = false;
 
-  constructor(directory: string, name: string, place: VirtualHost, release: DebianRelease) {
+  constructor(directory: string, name: string, place: VirtualHost, system: HostSystem) {
     this.#directory = directory;
     this.name = name;
     this.place = place;
-    this.#release = release;
-    this.#cgroup = new OwnCgroup(basename(place.namespace), this.#runsContainers);
+    this.#system = system;
+    this.#cgroup = new OwnCgroup(basename(place.namespace), this.#system.runsContainers);
   }
 
   /** Boots the host. Resolves once systemd is up. */
   async boot(): Promise<void> {
-    if (!this.#isMounted) await this.#mount();
     this.#switchOn();
     await until(`${this.name} has booted`, DEADLINE_MS, async () => {
       const state = await this.run("systemctl", "is-system-running").catch(
@@ -99,9 +150,12 @@ export class DebianHost {
       ...["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe"],
       ...["--directory", this.#root, "--hostname", this.name, "--resolv-conf=off"],
       `--network-namespace-path=${this.place.namespace}`,
-      ...(this.#runsContainers ? FOR_CONTAINERS : FOR_AGENTS),
+      ...(this.#system.runsContainers ? FOR_CONTAINERS : FOR_AGENTS),
     ];
-    const env = { ...process.env, ...(this.#runsContainers && { SYSTEMD_NSPAWN_API_VFS_WRITABLE: "1" }) };
+    const env = {
+      ...process.env,
+      ...(this.#system.runsContainers && { SYSTEMD_NSPAWN_API_VFS_WRITABLE: "1" }),
+    };
     const machine = spawn(program, args, { stdio: "ignore", env });
     this.#machine = machine;
     machine.once("exit", (code) => {
@@ -125,6 +179,11 @@ export class DebianHost {
     await copyFile("/etc/resolv.conf", join(this.#root, "etc/resolv.conf"));
     const script = 'apt-get update -qq && apt-get install -qq --download-only --no-install-recommends "$@"';
     await run("chroot", [this.#root, "sh", "-c", script, "sh", ...packages], { env: { PATH } });
+  }
+
+  /** The path on this machine of the host's file `path`. */
+  pathOf(path: string): string {
+    return join(this.#root, path);
   }
 
   /** Copies a file from this machine to `path` on the host. */
@@ -168,45 +227,26 @@ export class DebianHost {
     await this.kill();
     if (!this.#isMounted) return;
     // A host that never booted has no journal.
-    const save = 'chroot "$0" journalctl --directory /var/log/journal > "$1" 2>&1 || true';
+    const journal = existsSync(this.pathOf("data")) ? "/data/var/log/journal" : "/var/log/journal";
+    const save = `chroot "$0" journalctl --directory ${journal} > "$1" 2>&1 || true`;
     await run("sh", ["-c", save, this.#root, logPath(`${basename(this.place.namespace)}.log`)]);
     await run("umount", ["--recursive", this.#root]);
     await this.#cgroup.remove();
-  }
-
-  get #runsContainers(): boolean {
-    return this.#release === "trixie+kubernetes";
   }
 
   get #root(): string {
     return join(this.#directory, "root");
   }
 
-  async #mount(): Promise<void> {
+  /** Mounts the host's disks. `DebianHosts` calls this once. */
+  async mount(): Promise<void> {
     const [upper, work] = ["upper", "work"].map((name) => join(this.#directory, name));
     for (const path of [upper, work, this.#root]) await mkdir(path ?? "", { recursive: true });
-    const layers = `lowerdir=${baseOf(this.#release)},upperdir=${upper},workdir=${work}`;
+    const layers = `lowerdir=${this.#system.base},upperdir=${upper},workdir=${work}`;
     await this.#cgroup.create();
     await run("mount", ["-t", "overlay", "overlay", "-o", layers, this.#root]);
     this.#isMounted = true;
-    // The data gets its own disk, so that a test can fill it.
-    const data = join(this.#root, "var/lib/private");
-    await mkdir(data, { recursive: true, mode: 0o700 });
-    if (!this.#runsContainers)
-      await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
-    else {
-      // The package trivet-kubernetes gives the agent the reserved blocks of ext4.
-      const image = join(this.#directory, "data");
-      await run("mkfs.ext4", ["-q", image, "1G"]);
-      await run("mount", ["-o", "loop", image, data]);
-      await chmod(data, 0o700);
-      // containerd's overlays cannot be on top of another overlay.
-      const [disk, state] = [join(this.#directory, "disk"), join(this.#root, "var/lib/trivet-kubernetes")];
-      for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });
-      await run("mount", ["--bind", disk, state]);
-    }
-    await this.write("etc/machine-id", "");
-    await this.write("etc/hostname", this.name);
+    await this.#system.prepare(this.#root, this.#directory, this.name);
   }
 
   /** The PID of the container's init process. */

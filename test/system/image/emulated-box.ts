@@ -2,21 +2,24 @@ import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { createReadStream } from "node:fs";
 import { readFile } from "node:fs/promises";
+import { connect } from "node:net";
 import { pipeline } from "node:stream";
 import { promisify } from "node:util";
 import type { VirtualHost } from "../network/virtual-network.ts";
+import type { Card } from "./card.ts";
 import type { Emulator } from "./emulators.ts";
 
 const run = promisify(execFile);
 /** How long to wait for these slow boxes to accept a connection. */
 const CONNECT_S = 120;
 const COMMAND_MS = 600_000;
-const CONSOLE_LINES = 30;
+/** A line from a GPS receiver, and a byte of its binary protocol that reads as Ctrl-C. */
+const NOISE = "$GPGGA,123519,4807.038,N,01131.000,E,1,08,0.9,545.4,M,46.9,M,,*47\r\n\x03";
+const NOISE_MS = 1_000;
 
 export interface EmulatedBoxOptions {
   readonly emulator: Emulator;
-  /** The image file of its SD card. */
-  readonly card: string;
+  readonly card: Card;
   readonly mac: string;
   readonly address: string;
   /** Its interface on the virtual network, and the command prefix that runs a program in that namespace. */
@@ -29,28 +32,42 @@ export interface EmulatedBoxOptions {
 export class EmulatedBox {
   readonly #options: EmulatedBoxOptions;
   #machine: ChildProcess | null = null;
+  #noise: NodeJS.Timeout | undefined;
 
   constructor(options: EmulatedBoxOptions) {
     this.#options = options;
   }
 
-  /** Switches it on. */
-  start(): void {
+  get card(): Card {
+    return this.#options.card;
+  }
+
+  /** Switches it on. With `hasNoise`, its serial port receives a line every second. */
+  async start({ hasNoise = false } = {}): Promise<void> {
     const { emulator, card, mac, port } = this.#options;
     const [program = "", ...args] = [
+      ...[...port.enter, emulator.program],
+      ...(await emulator.argsFor(card, `tap,ifname=${port.tap},script=no,downscript=no,mac=${mac}`)),
       ...[
-        ...port.enter,
-        emulator.program,
-        ...emulator.argsFor({ card, tap: port.tap, mac, console: this.#console }),
+        "-chardev",
+        `socket,id=serial,path=${card.path}.serial,server=on,wait=off,logfile=${this.#console}`,
       ],
       // Force software emulation: qemu does not always fall back if KVM is present but broken.
       ...["-accel", "tcg", "-display", "none", "-monitor", "none"],
     ];
     this.#machine = spawn(program, args, { stdio: ["ignore", "ignore", "inherit"] });
+    if (hasNoise) this.#noise = setInterval(() => this.type(NOISE), NOISE_MS);
+  }
+
+  /** Sends text to the serial port. It is lost if the box is off. */
+  type(text: string): void {
+    const socket = connect(`${this.card.path}.serial`).on("error", () => undefined);
+    socket.resume().end(text);
   }
 
   /** Cuts the power. Writes that the disk has not acknowledged are lost. */
   async cutPower(): Promise<void> {
+    clearInterval(this.#noise);
     const machine = this.#machine;
     this.#machine = null;
     if (machine === null || machine.exitCode !== null || machine.signalCode !== null) return;
@@ -85,13 +102,7 @@ export class EmulatedBox {
     return what.test(await readFile(this.#console, "latin1").catch(() => "")) ? true : null;
   }
 
-  /** The end of the serial output. */
-  async consoleTail(): Promise<string> {
-    const text = await readFile(this.#console, "latin1");
-    return text.split("\n").slice(-CONSOLE_LINES).join("\n");
-  }
-
   get #console(): string {
-    return `${this.#options.card}.console`;
+    return `${this.card.path}.console`;
   }
 }

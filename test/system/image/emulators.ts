@@ -1,86 +1,93 @@
-import { execFile } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
-import { promisify } from "node:util";
-import { BOOT_OFFSET } from "./flash-card.ts";
-
-const run = promisify(execFile);
-
-/** What one machine is made of. */
-export interface Machine {
-  /** The image file of its SD card. */
-  readonly card: string;
-  /** Its interface on the virtual network. */
-  readonly tap: string;
-  readonly mac: string;
-  /** The file that receives its serial output. */
-  readonly console: string;
-}
+import { pathToFileURL } from "node:url";
+import { projectPath } from "../../harness/project.ts";
+import type { Card } from "./card.ts";
 
 /** How a machine is emulated. */
 export interface Emulator {
   readonly program: string;
-  /** The programs or paths that it needs. */
+  /** The paths that it needs. */
   readonly files: readonly string[];
+  /** The name of the kernel's first serial port. */
+  readonly console: string;
   /** Without a network, tests cannot log in. */
   readonly hasNetwork: boolean;
-  /** Arguments for the program. */
-  argsFor(machine: Machine): readonly string[];
-  /** Prepares a card once, before its first boot. */
-  prepare(card: string): Promise<void>;
+  /** More kernel options. */
+  readonly options?: string;
+  /** Resolves with the arguments for the program. They connect the serial port to the character device `serial`. */
+  argsFor(card: Card, nic: string): Promise<readonly string[]>;
 }
 
-/** A machine with UEFI and paravirtualized devices. */
-function virtualMachine(program: string, firmware: string, args: readonly string[]): Emulator {
-  return {
-    program,
-    files: [program, firmware],
-    hasNetwork: true,
-    argsFor: ({ card, tap, mac, console }) => [
-      ...[...args, "-bios", firmware, "-smp", "2", "-m", "1024", "-device", "virtio-rng-pci"],
-      ...["-drive", `file=${card},format=raw,if=virtio`],
-      ...["-nic", `tap,ifname=${tap},script=no,downscript=no,model=virtio-net-pci,mac=${mac}`],
-      ...["-serial", `file:${console}`],
-    ],
-    prepare: async () => undefined,
-  };
+const OVMF = "/usr/share/ovmf/OVMF.fd";
+/** `test/install-programs` unpacks Debian 13's U-Boot and qemu here. That U-Boot has the version of the image's own. */
+const TRIXIE = "/opt/trivet-test/trixie/usr";
+const U_BOOT = `${TRIXIE}/lib/u-boot/qemu_arm64/u-boot.bin`;
+const [NEW_QEMU, LIBRARIES] = [`${TRIXIE}/bin/qemu-system-aarch64`, `${TRIXIE}/lib/x86_64-linux-gnu`];
+
+/** The arguments for a machine with paravirtualized devices. */
+function virtualDevices(card: Card, nic: string, memoryMib: number): readonly string[] {
+  return [
+    ...["-smp", "2", "-m", `${memoryMib}`, "-device", "virtio-rng-pci", "-serial", "chardev:serial"],
+    ...["-drive", `file=${card.path},format=raw,if=virtio`, "-nic", `${nic},model=virtio-net-pci`],
+  ];
 }
 
 /** The emulator for each image architecture. */
-export const EMULATORS: Readonly<Record<string, Emulator>> = {
-  arm64: virtualMachine(
-    "qemu-system-aarch64",
-    "/usr/share/qemu-efi-aarch64/QEMU_EFI.fd",
-    // The CPU of a Raspberry Pi 4.
-    ["-machine", "virt", "-cpu", "cortex-a72"],
-  ),
-  amd64: virtualMachine("qemu-system-x86_64", "/usr/share/ovmf/OVMF.fd", ["-machine", "q35", "-cpu", "max"]),
-};
+export const EMULATORS = {
+  amd64: {
+    ...{ program: "qemu-system-x86_64", files: [OVMF], console: "ttyS0", hasNetwork: true },
+    argsFor: async (card, nic) => [
+      "-machine",
+      "q35",
+      "-cpu",
+      "max",
+      "-bios",
+      OVMF,
+      ...virtualDevices(card, nic, 3072),
+    ],
+  },
+  // This machine has the CPU of a Raspberry Pi 4. Its U-Boot is changed just as the image's own is.
+  arm64: {
+    ...{ program: "qemu-system-aarch64", files: [U_BOOT], console: "ttyAMA0", hasNetwork: true },
+    async argsFor(card, nic) {
+      const { withoutInput } = await import(pathToFileURL(projectPath("systemd/u-boot.mjs")).href);
+      const firmware = `${card.path}.u-boot`;
+      await writeFile(firmware, withoutInput(await readFile(U_BOOT)));
+      return [
+        "-machine",
+        "virt",
+        "-cpu",
+        "cortex-a72",
+        "-bios",
+        firmware,
+        ...virtualDevices(card, nic, 1024),
+      ];
+    },
+  },
+} as const satisfies Record<string, Emulator>;
 
-const U_BOOT = "u-boot.bin";
-const DEVICE_TREE = "bcm2837-rpi-3-b.dtb";
-
-/**
- * A Raspberry Pi 3 with its card reader. The network adapters for its emulated USB do not work with Linux. The emulation starts at
- * U-Boot, because the board's own firmware is not free software. The journal goes to the serial port.
- */
+/** A Raspberry Pi 4, without its Ethernet. The emulation starts at the card's U-Boot, because the board's firmware is not free software. */
 export const RASPBERRY_PI: Emulator = {
-  program: "qemu-system-aarch64",
-  files: ["qemu-system-aarch64"],
-  hasNetwork: false,
-  argsFor: ({ card, console }) => [
-    ...["-machine", "raspi3b", "-kernel", `${card}.${U_BOOT}`, "-dtb", `${card}.${DEVICE_TREE}`],
-    ...["-drive", `file=${card},format=raw,if=sd`, "-serial", "null", "-serial", `file:${console}`],
-  ],
-  async prepare(card) {
-    const boot = ["-i", `${card}@@${BOOT_OFFSET}`];
-    for (const name of [U_BOOT, DEVICE_TREE]) await run("mcopy", [...boot, `::${name}`, `${card}.${name}`]);
-    const { stdout } = await run("mdir", ["-b", ...boot, "::loader/entries"]);
-    const [entry, copy] = [stdout.trim(), `${card}.entry`];
-    await run("mcopy", [...boot, entry, copy]);
-    const text = await readFile(copy, "utf8");
-    // The emulated watchdog resets the board as soon as it is armed.
-    const options = "systemd.watchdog_sec=0 systemd.journald.forward_to_console=1";
-    await writeFile(copy, text.replace(/^options .*/m, `$& ${options}`));
-    await run("mcopy", ["-o", ...boot, copy, entry]);
+  ...{ program: `${LIBRARIES}/ld-linux-x86-64.so.2`, files: [NEW_QEMU], console: "ttyS1", hasNetwork: false },
+  // The emulated watchdog resets the board as soon as it is armed.
+  options: "systemd.watchdog_sec=0 systemd.journald.forward_to_console=1",
+  async argsFor(card) {
+    const [uBoot, tree] = [`${card.path}.u-boot`, `${card.path}.dtb`];
+    await card.mtools("trivet-boot", "mcopy", "-n", "::u-boot.bin", uBoot);
+    await card.mtools("trivet-boot", "mcopy", "-n", "::bcm2711-rpi-4-b.dtb", tree);
+    return [
+      ...["--library-path", LIBRARIES, NEW_QEMU],
+      ...[
+        "-machine",
+        "raspi4b",
+        "-kernel",
+        uBoot,
+        "-dtb",
+        tree,
+        "-drive",
+        `file=${card.path},format=raw,if=sd`,
+      ],
+      ...["-serial", "null", "-serial", "chardev:serial"],
+    ];
   },
 };

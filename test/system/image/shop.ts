@@ -1,21 +1,24 @@
 import { execFile } from "node:child_process";
-import { mkdtemp, readFile } from "node:fs/promises";
+import { appendFile, copyFile, mkdtemp, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
+import { HeadOffice } from "../../cluster/update/head-office.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
-import { newKeyFile } from "../../harness/key-cluster.ts";
+import { logPath } from "../../harness/logs.ts";
+import { needPrograms } from "../../harness/programs.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
+import { eventually } from "../kubernetes/shop.ts";
 import { HostClient } from "../network/host-client.ts";
 import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 import { AddressServer } from "./address-server.ts";
+import { Card } from "./card.ts";
 import { EmulatedBox } from "./emulated-box.ts";
 import type { Emulator } from "./emulators.ts";
-import { flashCard } from "./flash-card.ts";
 
 const run = promisify(execFile);
-const SUBNET = "10.79.0";
+export const SUBNET = "10.79.0";
 const HTTP_PORT = 4001;
 const MQTT_PORT = 8883;
 /** Long timeouts, because an emulated box is slow. All nodes use the same values. */
@@ -25,101 +28,139 @@ const PACE = {
   "request-timeout-ms": 25_000,
 };
 const BOXES_MAX = 9;
-/** How many lines of each log are printed when a test fails. */
-const LINES = 60;
+export const SITE = "0421";
+/** The deadline for every wait. */
+export const DEADLINE_MS = 1_800_000;
+/** A login costs an emulated box seconds of CPU time. */
+const POLL_MS = 10_000;
 
 export interface ShopOptions {
   readonly emulator: Emulator;
   /** What is written to the cards. */
   readonly image: string;
-  /** The deadline for every wait. */
-  readonly deadlineMs: number;
+  /** The number of agents on this machine, which have no Kubernetes. */
+  readonly agents: 0 | 2;
 }
 
-/** A network with a cluster of two agents on this machine, to which emulated boxes can be added. */
+/** The network of a site, with its head office and any agents on this machine. Emulated boxes can be added to it. */
 export class Shop {
   readonly cluster: TestCluster;
-  /** The host from which a test logs in to the boxes, and on which it runs servers for them. */
-  readonly desk: VirtualHost;
+  readonly office: HeadOffice;
   readonly #network: VirtualNetwork;
   readonly #options: ShopOptions;
   readonly #boxes: EmulatedBox[] = [];
 
-  private constructor(network: VirtualNetwork, cluster: TestCluster, options: ShopOptions) {
-    const [desk] = network.hosts;
-    if (desk === undefined) throw new Error("two hosts");
-    this.desk = desk;
+  private constructor(
+    network: VirtualNetwork,
+    office: HeadOffice,
+    cluster: TestCluster,
+    options: ShopOptions,
+  ) {
     this.#network = network;
+    this.office = office;
     this.cluster = cluster;
     this.#options = options;
   }
 
   /** Opens a shop that is torn down with the test. */
   static async open(t: Test, options: ShopOptions): Promise<Shop> {
+    needPrograms(options.emulator.program, ...options.emulator.files, "dnsmasq", "ssh", "ssh-keygen");
     const network = await VirtualNetwork.create(2, SUBNET);
     t.teardown(() => network.remove());
-    const clients = network.hosts.map((host) => new HostClient(host));
+    const clients = network.hosts.slice(0, options.agents).map((host) => new HostClient(host));
     t.teardown(() => Promise.all(clients.map((client) => client.end())));
-    const [router] = network.hosts;
-    if (router === undefined) throw new Error("two hosts");
-    const addresses = Array.from({ length: BOXES_MAX }, (_, nth) => [macOf(nth), addressOf(nth)] as const);
-    const server = new AddressServer(router, new Map(addresses));
+    const desk = network.hosts[0] as VirtualHost;
+    const fixed = new Map(Array.from({ length: BOXES_MAX }, (_, nth) => [macOf(nth), addressOf(nth)]));
+    const server = new AddressServer(desk, { fixed });
     t.teardown(() => server.end());
+    const office = await HeadOffice.open(t, desk);
+    await office.enrol(SITE);
+    await run("ssh-keygen", ["-q", "-t", "ed25519", "-N", "", "-f", office.path("login")]);
 
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    const key = await newKeyFile(directory);
-    await run("ssh-keygen", ["-q", "-t", "ed25519", "-N", "", "-f", join(directory, "login")]);
+    const key = office.path(`secrets/${SITE}.cluster-key`);
     const pace = Object.entries(PACE).flatMap(([name, value]) => [`--${name}`, String(value)]);
     const agents = clients.map((place, nth) => {
       const name = `n${nth + 1}`;
       return new AgentProcess({
         ...{ name, directory: join(directory, name), http: HTTP_PORT, mqtt: MQTT_PORT, place },
-        args: ["--key", key, "--discovery", "mdns", "--bootstrap-expect", "2", ...pace],
-        deadlineMs: options.deadlineMs,
+        args: ["--key", key, "--cluster", SITE, "--discovery", "mdns", "--bootstrap-expect", "2", ...pace],
+        deadlineMs: DEADLINE_MS,
       });
     });
     const cluster = await TestCluster.startAll(directory, agents);
     t.teardown(() => cluster.end());
-    const shop = new Shop(network, cluster, options);
+    const shop = new Shop(network, office, cluster, options);
     t.teardown(async () => {
-      if (!t.passing()) await shop.#tell(t);
+      if (!t.passing()) await shop.#keepLogs();
       await Promise.all(shop.#boxes.map((box) => box.cutPower()));
     });
     return shop;
   }
 
-  /** Prints the logs after a test has failed. */
-  async #tell(t: Test): Promise<void> {
-    for (const { name, lines } of this.cluster.agents) t.comment(name, lines.slice(-LINES).join("\n"));
+  async #keepLogs(): Promise<void> {
     for (const box of this.#boxes) {
-      t.comment("the serial port of a box", await box.consoleTail());
-      if (!this.#options.emulator.hasNetwork) continue;
-      const journal = `journalctl --unit=trivet --no-pager --lines=${LINES}`;
-      t.comment("its agent", await box.run(journal).catch(String));
+      const name = basename(box.card.path);
+      await copyFile(`${box.card.path}.console`, logPath(`${name}-console.log`));
+      if (this.#options.emulator.hasNetwork)
+        await writeFile(logPath(`${name}.log`), await box.run("journalctl --lines=5000").catch(String));
     }
   }
 
-  /** Adds a box whose card has the image and the cluster key, as the README describes. The box is off. */
-  async addBox(): Promise<EmulatedBox> {
-    const { directory } = this.cluster;
+  /** Adds a box whose card has the image, and what `trivet card` writes with `flags`. The box is off. */
+  async addBox(...flags: readonly string[]): Promise<EmulatedBox> {
+    const { emulator, image, agents } = this.#options;
     const nth = this.#boxes.length;
-    const card = join(directory, `card-${nth}`);
-    await flashCard(this.#options.image, card, {
-      "trivet-key": await readFile(join(directory, "cluster.key"), "utf8"),
-      "trivet.yaml": Object.entries(PACE)
-        .map(([name, value]) => `${name}: ${value}\n`)
-        .join(""),
-      authorized_keys: await readFile(join(directory, "login.pub"), "utf8"),
-    });
-    await this.#options.emulator.prepare(card);
+    const card = await Card.flash(image, join(this.cluster.directory, `card-${nth}`));
+    const mounted = `${card.path}.mounted`;
+    await card.insert(mounted);
+    await this.office.run("card", mounted, "--site", SITE, "--ssh-key", "login.pub", ...flags);
+    const settings = Object.entries({ ...PACE, ...(agents > 0 && { kubernetes: "off" }) });
+    await appendFile(
+      join(mounted, "trivet/trivet.yaml"),
+      settings.map((pair) => `${pair.join(": ")}\n`).join(""),
+    );
+    await card.eject(mounted);
+    await writeFile(
+      `${card.path}.cfg`,
+      `set options="console=${emulator.console},115200 ${emulator.options ?? ""}"\n`,
+    );
+    await card.mtools("trivet-boot", "mcopy", `${card.path}.cfg`, "::EFI/debian/custom.cfg");
     const box = new EmulatedBox({
-      ...{ emulator: this.#options.emulator, card, mac: macOf(nth), address: addressOf(nth) },
+      ...{
+        emulator,
+        card,
+        mac: macOf(nth),
+        address: flags.join(" ").match(/(?<=--address )[\d.]+/)?.[0] ?? addressOf(nth),
+      },
       port: await this.#network.addTap(),
-      desk: { host: this.desk, key: join(directory, "login") },
+      desk: { host: this.#network.hosts[0] as VirtualHost, key: this.office.path("login") },
     });
     this.#boxes.push(box);
     return box;
   }
+}
+
+/** Runs the command on the box until its output matches, and resolves with that output. */
+export function untilShown(box: EmulatedBox, command: string, wanted: RegExp): Promise<string> {
+  const poll = async (): Promise<string> => {
+    const shown = await box.run(command);
+    if (wanted.test(shown)) return shown;
+    throw new Error(shown);
+  };
+  return eventually(`${command} shows ${wanted}`, poll, DEADLINE_MS, POLL_MS);
+}
+
+/** Switches `box` on. Resolves with a function that logs the time since then. */
+export async function switchOn(
+  t: Test,
+  box: EmulatedBox,
+  options = { hasNoise: true },
+): Promise<(what: string) => void> {
+  const startMs = performance.now();
+  await box.start(options);
+  return (what) =>
+    t.comment(`${Math.round((performance.now() - startMs) / 1_000)} s from power-on until ${what}`);
 }
 
 function macOf(nth: number): string {

@@ -1,0 +1,28 @@
+import { writeFile } from "node:fs/promises";
+import { t } from "tap";
+import { until } from "../../harness/until.ts";
+import { buildImage } from "../release.ts";
+import { RASPBERRY_PI } from "./emulators.ts";
+import { DEADLINE_MS, Shop, switchOn } from "./shop.ts";
+
+t.test("a Raspberry Pi 4 with noise on its serial pins gives up on a system that is not there", async (t) => {
+  const shop = await Shop.open(t, {
+    emulator: RASPBERRY_PI,
+    image: (await buildImage("arm64")).image,
+    agents: 0,
+  });
+  const box = await shop.addBox();
+  const [grubenv, edited] = ["::EFI/debian/grubenv", `${box.card.path}.grubenv`];
+  const readGrubenv = () => box.card.mtools("trivet-boot", "mtype", grubenv);
+  const flashed = await readGrubenv();
+  await writeFile(edited, flashed.replace("\n", "\ntrial=1\ntries=2\n").slice(0, flashed.length));
+  await box.card.mtools("trivet-boot", "mcopy", "-o", edited, grubenv);
+
+  const logElapsed = await switchOn(t, box);
+  await until("its agent serves", DEADLINE_MS, () =>
+    box.hasWritten(/Machine model: Raspberry Pi 4 .* Serving\. /s),
+  );
+  logElapsed("its agent serves");
+  t.match(await readGrubenv(), /^tries=0$/m, "GRUB has counted both tries on U-Boot");
+  t.ok(await box.hasWritten(/Loading the device tree bcm2711-rpi-4-b/), "the kernel has its own device tree");
+});

@@ -1,0 +1,181 @@
+import { execFile } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { appendFile, readdir, readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { type Test, t } from "tap";
+import { newDirectory } from "../../harness/bundle.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import {
+  type DebianHost,
+  DebianHosts,
+  debian,
+  type HostSystem,
+  mountNewDisk,
+} from "../hosts/debian-hosts.ts";
+import { writeNodeImage } from "../kubernetes/images.ts";
+import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { buildImage, buildRelease } from "../release.ts";
+import { AddressServer } from "./address-server.ts";
+import { Card } from "./card.ts";
+
+needPrograms("dnsmasq");
+
+/**
+ * Types the commands of docs/tutorial.md at a head office. Three boxes run the root file system of Trivet's image in containers, and
+ * this test runs no command on them. Their network and head office's are one, with a DHCP and DNS server.
+ */
+const run = promisify(execFile);
+const TUTORIAL = readFileSync(projectPath("docs/tutorial.md"), "utf8");
+const blocks = (kind: string) =>
+  [...TUTORIAL.matchAll(new RegExp(`^\`\`\`${kind}\\n(.*?)^\`\`\`$`, "gms"))].map(([, text = ""]) => text);
+const COMMANDS = blocks("sh boxes").flatMap((block) => block.trim().split("\n"));
+const [SUBNET, OFFICE, BOOT_PARTITION, FLEET] = ["192.168.1", "office.example", "/media/bootfs", "root/shop"];
+const WAIT_MS = 900_000;
+const POLL_MS = 5_000;
+/** There is no registry here, so the till's image is made from this machine's Node. */
+const SHELL = `cd /${FLEET}; sudo() { "$@"; }; skopeo() { cp /root/node.tar till.tar; }`;
+
+/** Mounts the image's root partition until the test ends. As at a real box's first boot, each host gets a data partition of its own. */
+async function mountImage(t: Test, card: Card): Promise<HostSystem> {
+  const [base, { offset, bytes }] = [newDirectory("root"), await card.partition("trivet_")];
+  await run("mount", ["-o", `ro,loop,offset=${offset},sizelimit=${bytes}`, card.path, base]);
+  t.teardown(() => run("umount", [base]));
+  const prepare: HostSystem["prepare"] = (root, directory) =>
+    mountNewDisk(join(directory, "data"), "8G", join(root, "data"));
+  return { base, runsContainers: true, prepare };
+}
+
+t.test("the tutorial leads from blank cards to a running app", async (t) => {
+  const card = new Card((await buildImage()).image);
+  const system = await mountImage(t, card);
+  const machines = await DebianHosts.create([await debian("trixie"), system, system, system], SUBNET);
+  t.teardown(() => machines.end());
+  const [office, ...boxes] = machines.hosts as [DebianHost, DebianHost, DebianHost, DebianHost];
+  const router = new AddressServer(office.place, { name: OFFICE });
+  t.teardown(() => router.end());
+
+  // This is what the tutorial asks its reader to have.
+  await office.download("mosquitto", "nginx", "curl");
+  await office.boot();
+  await office.put(join(await buildRelease(), "trivet_0.1.0_all.deb"), "root/trivet.deb");
+  await office.run(
+    "sh",
+    "-ec",
+    `dpkg-deb -x /root/trivet.deb /; apt-get install -qq --no-install-recommends curl; mkdir /${FLEET}`,
+  );
+  await appendFile(office.pathOf("etc/hosts"), `${office.place.address} ${OFFICE}\n`);
+  writeNodeImage(office.pathOf("root/node.tar"), "node:24-alpine");
+
+  const typed = new Set<string>();
+  /** Runs the tutorial's command that contains `words`, changed by `edit`. Resolves with its output. */
+  const type = async (words: string, edit = (command: string) => command): Promise<string> => {
+    const command = COMMANDS.find((each) => each.includes(words));
+    if (command === undefined) throw new Error(`The tutorial has no command with ${words}`);
+    const output = await office.run("sh", "-c", `${SHELL}; exec 2>&1; ${edit(command)}`).catch((error) => {
+      throw new Error(`${command}\n${error.stdout}`);
+    });
+    typed.add(command);
+    t.comment(`$ ${command}\n${output}`);
+    return output;
+  };
+  const untilShown = (words: string, wanted: RegExp, edit?: (command: string) => string) =>
+    eventually(
+      `${words} shows ${wanted}`,
+      async () => wanted.test(await type(words, edit)),
+      WAIT_MS,
+      POLL_MS,
+    );
+  let sales = 0;
+  /** Sells under a new receipt number, and repeats the request until the till answers with `footer`. */
+  const sell = (footer: string) => {
+    const receipt = `receipt-${++sales}`;
+    const wanted = new RegExp(`\\{"receipt":"${receipt}","footer":"${footer}"\\}`);
+    return untilShown(
+      "curl",
+      wanted,
+      (command) => `${command.replace("receipt-1", receipt)} --silent --max-time 10`,
+    );
+  };
+  const switchOn = async (box: DebianHost): Promise<void> => {
+    // Unlike a real box's, this network stack outlives the power.
+    const reset = "ip address flush dev eth0; ip link delete trivet0; nft flush ruleset";
+    await run("nsenter", [`--net=${box.place.namespace}`, "sh", "-c", reset]);
+    machines.network.setCable(machines.hosts.indexOf(box), "up");
+    await box.boot();
+  };
+  const step = stepsOf(t);
+
+  await step("head office starts", async (t) => {
+    await type("fleet init");
+    t.match(await type("server/install.sh"), "are running");
+    await type("fleet enrol");
+    await appendFile(office.pathOf(`${FLEET}/fleet.yaml`), blocks("yaml").join(""));
+  });
+
+  await step("three boxes set themselves up from their cards", async (t) => {
+    for (const box of boxes) {
+      await card.insert(office.pathOf(BOOT_PARTITION));
+      await type("trivet card");
+      await run("mv", ["--no-target-directory", office.pathOf(BOOT_PARTITION), box.pathOf("boot/card")]);
+    }
+    await Promise.all(boxes.map(switchOn));
+    await untilShown("fleet status", /^0421 +ok +applied +- +- +3 /m);
+    for (const box of boxes) {
+      const folder = box.pathOf("boot/card/trivet");
+      const isSetUp = async () => (await readFile(join(folder, "status.txt"), "utf8")).startsWith("OK");
+      await eventually("the status file says OK", isSetUp, WAIT_MS, POLL_MS);
+      t.strictSame(
+        await readdir(folder),
+        ["README.txt", "card.json", "status.txt"],
+        "no secret is left on the card",
+      );
+    }
+  });
+
+  const till = await readFile(projectPath("examples/till.yaml"), "utf8");
+  await step("the till is installed, and sells", async (t) => {
+    await writeFile(office.pathOf(`${FLEET}/till_1.yaml`), till);
+    await type("skopeo");
+    t.match(await type("till_1.yaml"), "All sites are updated.");
+    await sell("Thank you!");
+  });
+
+  await step("the till sells while each box in turn has no power", async () => {
+    for (const box of boxes) {
+      machines.network.setCable(machines.hosts.indexOf(box), "down");
+      await box.kill();
+      await sell("Thank you!");
+      await switchOn(box);
+      await untilShown("fleet status", /^0421 +ok +applied +\d+ +- +3 /m);
+    }
+  });
+
+  await step("the till takes an update", async (t) => {
+    const [, before = "", after = ""] = /^-(.*)\n\+(.*)$/m.exec(blocks("diff").join("")) ?? [];
+    await writeFile(office.pathOf(`${FLEET}/till_2.yaml`), till.replace(before.trim(), after.trim()));
+    t.match(await type("till_2.yaml"), "All sites are updated.");
+    await sell("See you soon!");
+  });
+
+  await step("head office gets every sale", async (t) => {
+    await type("fleet collect", (command) => `systemd-run --same-dir sh -c '${command}'`);
+    const receipts = await eventually(
+      "all sales arrive",
+      async () => {
+        const text = await readFile(office.pathOf(`${FLEET}/sales.jsonl`), "utf8");
+        const found = new Set(text.match(/(?<="receipt":")[^"]+/g));
+        if (found.size >= sales) t.comment(text);
+        return found.size >= sales && [...found];
+      },
+      WAIT_MS,
+    );
+    t.strictSame(
+      receipts,
+      Array.from({ length: sales }, (_, nth) => `receipt-${nth + 1}`),
+    );
+    t.strictSame([...typed].sort(), COMMANDS.toSorted(), "this test has run every command");
+    t.ok(COMMANDS.length <= 10, `there are ${COMMANDS.length}`);
+  });
+});

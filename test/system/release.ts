@@ -1,0 +1,61 @@
+import { execFile } from "node:child_process";
+import { existsSync, readdirSync } from "node:fs";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { ARCH, makeRelease } from "../cluster/kubernetes/archives.ts";
+import { newDirectory } from "../harness/bundle.ts";
+import { needPrograms, needRoot, pathOf } from "../harness/programs.ts";
+import { projectPath } from "../harness/project.ts";
+import { CACHE } from "./hosts/debian-base.ts";
+
+/** Builds take minutes. With `TEST_BUILDS=DIR`, they stay in that directory, and later runs use them as they are. */
+const BUILDS = process.env["TEST_BUILDS"] || newDirectory("builds");
+
+function runScript(name: string, ...flags: readonly string[]): Promise<unknown> {
+  return promisify(execFile)(process.execPath, [projectPath(`systemd/${name}`), ...flags]);
+}
+
+/** Resolves with the directory of a release. Only this machine's architecture gets Kubernetes and Node, since there are no others here. */
+export async function buildRelease(arch = ARCH): Promise<string> {
+  const to = join(BUILDS, arch);
+  if (existsSync(join(to, "SHA256SUMS"))) return to;
+  if (arch === ARCH) await makeRelease(to, pathOf);
+  else
+    await runScript(
+      "make-release.mjs",
+      "--arch",
+      arch,
+      "--without",
+      "kubernetes",
+      "--without",
+      "node",
+      "--to",
+      to,
+    );
+  return to;
+}
+
+/** Resolves with the paths of an uncompressed disk image, and of its system as an artifact. */
+export async function buildImage(
+  arch = ARCH,
+): Promise<{ readonly image: string; readonly artifact: string }> {
+  needRoot();
+  needPrograms("mmdebstrap", "mcopy", "sfdisk");
+  const release = await buildRelease(arch);
+  const find = (pattern: RegExp) =>
+    readdirSync(release)
+      .flatMap((name) => (pattern.test(name) ? join(release, name) : []))
+      .at(-1);
+  const flags = [
+    "--arch",
+    arch,
+    "--release",
+    release,
+    "--fast",
+    "--cache",
+    CACHE,
+    ...(arch === ARCH ? [] : ["--no-kubernetes"]),
+  ];
+  if (find(/^system-/) === undefined) await runScript("make-image.mjs", ...flags);
+  return { image: find(/\.img$/) ?? "", artifact: find(/^system-/) ?? "" };
+}
