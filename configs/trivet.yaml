@@ -131,6 +131,16 @@
 # https://HOST:PORT or http://HOST:PORT (at most 9 values). (TRIVET_KUBERNETES_DATASTORE)
 #kubernetes-datastore:
 
+# Address range of the pods. Set the same on every box. It cannot change once Kubernetes has
+# started. The value must be the first address of an IPv4 range and the prefix /16, within one of
+# 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10. (TRIVET_KUBERNETES_CLUSTER_CIDR)
+#kubernetes-cluster-cidr: 10.42.0.0/16
+
+# Address range of the Services. Set the same on every box. It cannot change once Kubernetes has
+# started. The value must be the first address of an IPv4 range and a prefix from /12 to /24, within
+# one of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10. (TRIVET_KUBERNETES_SERVICE_CIDR)
+#kubernetes-service-cidr: 10.43.0.0/16
+
 # Extra name in the certificate of the Kubernetes API server, such as that of a load balancer. Each
 # value must be a DNS name or an IPv4 address (at most 32 values), or the only value must be "none".
 # (TRIVET_KUBERNETES_NAME)

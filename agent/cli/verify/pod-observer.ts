@@ -7,7 +7,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
 import { SPEC_FILE } from "../../privileged/kubernetes-host/host.ts";
 import { PAUSE_IMAGE } from "../../privileged/kubernetes-host/images.ts";
 import { KubernetesAuthority } from "../../services/kubernetes/authority.ts";
-import { API_SERVICE_ADDRESS, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
+import { apiServiceAddressOf, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { KubeClient, type Manifest } from "../../services/kubernetes/node/kube-client.ts";
 import type { Pod } from "../../services/kubernetes/node/move-pods.ts";
 import { type Part, SETTLED_MS, toParts } from "./part.ts";
@@ -54,7 +54,7 @@ export class PodObserver {
       ...toParts({
         [NEW_PODS]: probe && (await isServing(probe)),
         "access to pods from other boxes": fromOthers.includes(true),
-        "access to Services": (await knock(API_SERVICE_ADDRESS, 443)) === "open",
+        "access to Services": (await knock(apiServiceAddressOf(spec.ranges), 443)) === "open",
       }),
       ...(await Promise.all(pods.filter(isLongRunning).map(toPart))),
     ];

@@ -1,4 +1,5 @@
 import { FAILSAFE_SCHEMA, loadAll, YAMLException } from "js-yaml";
+import { isOverlapping } from "./address-range.ts";
 import { ConfigError, type ConfigProblem, didYouMean } from "./config-error.ts";
 import { isLoopbackHost } from "./setting-kind.ts";
 import { type Machine, SETTINGS, type Setting, type Settings, variableOf } from "./settings.ts";
@@ -104,6 +105,11 @@ function findConflicts(
   for (const key of ["requestTimeoutMs", "queryTimeoutMs"] as const) {
     if (settings[key] <= settings.requestTimeoutMsMax) continue;
     report(key, `${settings[key]}`, `request-timeout-max-ms allows at most ${settings.requestTimeoutMsMax}`);
+  }
+  const { kubernetesClusterCidr: pods, kubernetesServiceCidr: services } = settings;
+  if (isOverlapping(pods, services)) {
+    const allowed = `the range must not overlap that of the pods, ${pods} from ${sourceOf("kubernetesClusterCidr")}`;
+    report("kubernetesServiceCidr", quote(services), allowed);
   }
 
   // The local network is not trusted, so traffic that is neither encrypted nor authenticated must stay on this machine.

@@ -1,5 +1,6 @@
 import { isIP, isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
+import { isPodRange, isServiceRange, PRIVATE_RANGES } from "./address-range.ts";
 import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
 /** Defines how a setting is parsed. The input is a string, or a YAML list or map. A list in an environment variable is comma-separated. */
@@ -193,6 +194,17 @@ export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
     return isIPv4(address) && host > 0 && host < size - 1 ? { address, prefix: Number(bits) } : undefined;
   },
 };
+
+function addressRange(sizes: string, isValid: (text: string) => boolean): SettingKind<string> {
+  return {
+    placeholder: "CIDR",
+    allowed: `the value must be the first address of an IPv4 range and ${sizes}, within one of ${PRIVATE_RANGES.join(", ")}`,
+    parse: (found) => (typeof found === "string" && isValid(found) ? found : undefined),
+  };
+}
+
+export const podRange = addressRange("the prefix /16", isPodRange);
+export const serviceRange = addressRange("a prefix from /12 to /24", isServiceRange);
 
 /** An MQTT broker through which this node reaches other nodes. */
 export interface BrokerPeer {

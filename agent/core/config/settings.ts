@@ -1,3 +1,4 @@
+import { DEFAULT_RANGES } from "./address-range.ts";
 import {
   type BrokerPeer,
   brokerPeers,
@@ -26,7 +27,9 @@ import {
   optionalWebUrl,
   optionalWord,
   plainName,
+  podRange,
   type SettingKind,
+  serviceRange,
   stringList,
   webOrigins,
 } from "./setting-kind.ts";
@@ -275,6 +278,18 @@ export const SETTINGS = {
     kind: httpUrls(9),
     defaultOf: (): readonly string[] => [],
     doc: "external etcd endpoint for the Kubernetes API server to use instead of Trivet. Set the same on every box. Repeatable, or comma-separated in the environment variable",
+  },
+  kubernetesClusterCidr: {
+    name: "kubernetes-cluster-cidr",
+    kind: podRange,
+    defaultOf: (): string => DEFAULT_RANGES.pods,
+    doc: "address range of the pods. Set the same on every box. It cannot change once Kubernetes has started",
+  },
+  kubernetesServiceCidr: {
+    name: "kubernetes-service-cidr",
+    kind: serviceRange,
+    defaultOf: (): string => DEFAULT_RANGES.services,
+    doc: "address range of the Services. Set the same on every box. It cannot change once Kubernetes has started",
   },
   kubernetesNames: {
     name: "kubernetes-name",

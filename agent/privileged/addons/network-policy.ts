@@ -54,7 +54,7 @@ export const startNetworkPolicy: StartAddon = (context) => {
     if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return { isWorking };
     const local = pods.all.filter(({ node }) => node === context.name);
     const cluster = { policies: policies.all, namespaces: namespaces.all, pods: pods.all, local };
-    const isolation = buildIsolation(cluster, context.subnet);
+    const isolation = buildIsolation(cluster, context.ranges, context.subnet);
     const { allowances, oversized } = buildAllowances(cluster);
     const update = async (): Promise<void> => {
       rejected = await install(isolation, allowances);

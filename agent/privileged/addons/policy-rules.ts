@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import { bridgeAddressOf, podNetworkOf } from "../../services/kubernetes/box-spec.ts";
+import { bridgeAddressOf, podNetworkOf, type Ranges } from "../../services/kubernetes/box-spec.ts";
 import type { KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import type { Pod as KubePod } from "../../services/kubernetes/node/move-pods.ts";
 import { chain } from "../kubernetes-host/pod-network.ts";
@@ -88,11 +88,11 @@ export function toPod({
 }
 
 /** Returns the chains that drop the traffic of all selected pods, unless `allow_ingress` or `allow_egress` accepts it. Both start empty. */
-export function buildIsolation(cluster: Cluster, subnet: number): readonly string[] {
+export function buildIsolation(cluster: Cluster, ranges: Ranges, subnet: number): readonly string[] {
   if (cluster.policies.length === 0) return [];
   const outgoing = [`iifname != ${POD_BRIDGE} accept`, ...isolate("egress", cluster)];
   // DNS is always allowed, because it has no pod that a policy could select.
-  const dns = `ip daddr ${bridgeAddressOf(subnet)} meta l4proto { tcp, udp } th dport 53 accept`;
+  const dns = `ip daddr ${bridgeAddressOf(ranges, subnet)} meta l4proto { tcp, udp } th dport 53 accept`;
   // These hooks run after DNAT, so a packet sent to a Service is already addressed to a pod. After an `accept`, later chains still run.
   return [
     chain("allow_egress", []),
@@ -101,7 +101,7 @@ export function buildIsolation(cluster: Cluster, subnet: number): readonly strin
     chain("egress_to_box", ["type filter hook input priority 1", dns, ...outgoing]),
     chain("ingress", [
       "type filter hook forward priority 2",
-      `ip daddr != ${podNetworkOf(subnet)} accept`,
+      `ip daddr != ${podNetworkOf(ranges, subnet)} accept`,
       ...isolate("ingress", cluster),
     ]),
   ];

@@ -1,13 +1,7 @@
 import { existsSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import {
-  type BoxSpec,
-  bridgeAddressOf,
-  POD_NETWORK,
-  podNetworkOf,
-  SERVICE_NETWORK,
-} from "../../services/kubernetes/box-spec.ts";
+import { type BoxSpec, bridgeAddressOf, podNetworkOf } from "../../services/kubernetes/box-spec.ts";
 import { runTool } from "./run-tool.ts";
 
 /**
@@ -26,14 +20,14 @@ const MASQUERADE_MARK = "0x4000";
 
 /** Sets up the pod bridge and the routes. Settings that are already correct are left untouched, so that pods lose no packets. */
 export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
-  const { subnet, others, reservedPorts, addons } = spec;
-  const address = bridgeAddressOf(subnet);
+  const { ranges, subnet, others, addons } = spec;
+  const address = bridgeAddressOf(ranges, subnet);
   // The firewall comes first, so that the box never forwards without it, even if a later step fails.
   await replaceTable(TABLE, [
     dropStrangers(spec),
     sendAsThisBox(spec),
-    masquerade(`ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`),
-    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, address, reservedPorts)),
+    masquerade(`ip saddr ${podNetworkOf(ranges, subnet)} ip daddr != ${ranges.pods}`),
+    ...["prerouting", "output"].map((hook) => exemptFromDnat(hook, spec)),
   ]);
   // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
@@ -57,9 +51,9 @@ export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
   const staleAddresses = (bridge?.addr_info ?? []).filter(
     (each) => each.family === "inet" && each.local !== address,
   );
-  const routes = new Map(others.map((box) => [podNetworkOf(box.subnet), `via ${box.address}`]));
+  const routes = new Map(others.map((box) => [podNetworkOf(ranges, box.subnet), `via ${box.address}`]));
   // Route Services to the bridge. Otherwise a box without a default route could not send packets to a Service.
-  routes.set(SERVICE_NETWORK, `dev ${POD_BRIDGE}`);
+  routes.set(ranges.services, `dev ${POD_BRIDGE}`);
   const present: { dst: string }[] = JSON.parse(
     await runTool("ip", ["-json", "route", "show", "proto", PROTOCOL]),
   );
@@ -129,12 +123,12 @@ export function masquerade(match: string): string {
  * Returns an nft chain that lets only the boxes and their pods send to the addresses of pods and Services. The chain runs before DNAT, where
  * a packet for a node port or a load balancer still has a box's address, as does the reply to a masqueraded connection.
  */
-function dropStrangers({ others }: BoxSpec): string {
+function dropStrangers({ ranges, others }: BoxSpec): string {
   return chain("strangers", [
     "type filter hook prerouting priority raw",
-    `ip daddr != { ${POD_NETWORK}, ${SERVICE_NETWORK} } accept`,
+    `ip daddr != { ${ranges.pods}, ${ranges.services} } accept`,
     `iifname { lo, ${POD_BRIDGE} } accept`,
-    ...others.map(({ address, subnet }) => `ip saddr { ${address}, ${podNetworkOf(subnet)} } accept`),
+    ...others.map(({ address, subnet }) => `ip saddr { ${address}, ${podNetworkOf(ranges, subnet)} } accept`),
     // A box whose LAN overlaps these ranges must stay reachable, so that it can report the mistake.
     "fib daddr . iif type local accept",
     "counter drop",
@@ -145,11 +139,11 @@ function dropStrangers({ others }: BoxSpec): string {
  * Returns an nft chain that makes this box use its Node's address towards the pods of other boxes, because `dropStrangers` knows only that
  * address. On a box with several addresses, the kernel might choose another one, both for its own packets and when it masquerades.
  */
-function sendAsThisBox({ address, subnet }: BoxSpec): string {
-  const toOtherBox = `ip daddr ${POD_NETWORK} ip daddr != ${podNetworkOf(subnet)}`;
+function sendAsThisBox({ address, ranges, subnet }: BoxSpec): string {
+  const toOtherBox = `ip daddr ${ranges.pods} ip daddr != ${podNetworkOf(ranges, subnet)}`;
   return chain("to_other_boxes", [
     "type nat hook postrouting priority srcnat - 10",
-    ...[`ip saddr != ${POD_NETWORK}`, `meta mark & ${MASQUERADE_MARK} != 0`].map(
+    ...[`ip saddr != ${ranges.pods}`, `meta mark & ${MASQUERADE_MARK} != 0`].map(
       (match) => `${toOtherBox} ${match} snat to ${address} fully-random`,
     ),
   ]);
@@ -159,11 +153,11 @@ function sendAsThisBox({ address, subnet }: BoxSpec): string {
  * Returns an nft chain that keeps host ports and Services from capturing the box's own traffic. The kernel applies only the first DNAT to a
  * connection. So this chain runs before the rules for host ports and Services (priority -100), and maps the destination to itself.
  */
-function exemptFromDnat(hook: string, bridgeAddress: string, ports: readonly number[]): string {
+function exemptFromDnat(hook: string, { ranges, subnet, reservedPorts }: BoxSpec): string {
   return chain(hook, [
     `type nat hook ${hook} priority -110`,
-    `ip daddr != ${SERVICE_NETWORK} tcp dport { ${ports.join()} } dnat to ip daddr`,
-    `ip daddr ${bridgeAddress} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
+    `ip daddr != ${ranges.services} tcp dport { ${reservedPorts.join()} } dnat to ip daddr`,
+    `ip daddr ${bridgeAddressOf(ranges, subnet)} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
   ]);
 }
 

@@ -1,15 +1,13 @@
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
 import { type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
 import {
-  API_SERVICE_ADDRESS,
+  apiServiceAddressOf,
   type BoxSpec,
   bridgeAddressOf,
-  POD_NETWORK,
   PORTS,
   type ProgramName,
   podNetworkOf,
   RUN_DIRECTORY,
-  SERVICE_NETWORK,
 } from "../../services/kubernetes/box-spec.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
@@ -108,15 +106,15 @@ function encryption(secretKeys: readonly string[]): string {
 }
 
 function apiServer(spec: BoxSpec, host: HostFacts): Program {
-  const { name, address, siteAddress, subnet, certificates, datastore } = spec;
+  const { name, address, siteAddress, ranges, subnet, certificates, datastore } = spec;
   const at = (file: string): string => `${directoryOf("kube-apiserver")}/${file}`;
   const inCluster = ["", ".default", ".default.svc", ".default.svc.cluster.local"];
   const addresses = [
     address,
     siteAddress ?? address,
     "127.0.0.1",
-    bridgeAddressOf(subnet),
-    API_SERVICE_ADDRESS,
+    bridgeAddressOf(ranges, subnet),
+    apiServiceAddressOf(ranges),
   ];
   const names = [
     name,
@@ -160,7 +158,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       // Deny `externalIPs`, which would let a Service capture the boxes' traffic to any address (CVE-2020-8554).
       "enable-admission-plugins": "NodeRestriction,DenyServiceExternalIPs",
       "allow-privileged": true,
-      "service-cluster-ip-range": SERVICE_NETWORK,
+      "service-cluster-ip-range": ranges.services,
       "service-account-issuer": "https://kubernetes.default.svc.cluster.local",
       "service-account-key-file": at("service-accounts.pem"),
       "service-account-signing-key-file": at("service-accounts.pem"),
@@ -241,7 +239,7 @@ function controllerManager(spec: BoxSpec): Program {
   };
 }
 
-function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFacts): Program {
+function kubelet({ name, address, ranges, subnet, certificates }: BoxSpec, host: HostFacts): Program {
   const at = (file: string): string => `${directoryOf("kubelet")}/${file}`;
   const node = { user: `system:node:${name}`, group: "system:nodes" };
   const configuration = {
@@ -258,7 +256,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
     failCgroupV1: false,
     // A Raspberry Pi comes with swap.
     failSwapOn: false,
-    clusterDNS: [bridgeAddressOf(subnet)],
+    clusterDNS: [bridgeAddressOf(ranges, subnet)],
     clusterDomain: "cluster.local",
     resolvConf: at("resolv.conf"),
     volumePluginDir: `${STATE_DIRECTORY}/volume-plugins`,
@@ -288,7 +286,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
     files: {
       "config.json": JSON.stringify(configuration, null, 2),
       // Point pods at the bridge's DNS server. The box's /etc/resolv.conf may name a server on loopback, which no pod can reach.
-      "resolv.conf": `nameserver ${bridgeAddressOf(subnet)}\n`,
+      "resolv.conf": `nameserver ${bridgeAddressOf(ranges, subnet)}\n`,
       kubeconfig: { kubeconfig: node },
       "authority.pem": certificates.root,
       "server.pem": { certificate: { user: name, names: [name, address] } },
@@ -302,7 +300,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
   };
 }
 
-function proxy({ name, address, siteAddress }: BoxSpec): Program {
+function proxy({ name, address, siteAddress, ranges }: BoxSpec): Program {
   return {
     files: { kubeconfig: { kubeconfig: { user: "system:kube-proxy" } } },
     flags: {
@@ -312,7 +310,7 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
       "proxy-mode": "nftables",
       // With a site address, accept NodePort traffic on all local addresses, because kube-proxy misses addresses that are added later.
       "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
-      "cluster-cidr": POD_NETWORK,
+      "cluster-cidr": ranges.pods,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
       "metrics-bind-address": `127.0.0.1:${PORTS.proxyMetrics}`,
       // Leave the size of the conntrack table to the kernel, which scales it to the box's memory.
@@ -322,10 +320,10 @@ function proxy({ name, address, siteAddress }: BoxSpec): Program {
   };
 }
 
-function dns({ subnet, nameservers, hosts }: BoxSpec): Program {
+function dns({ ranges, subnet, nameservers, hosts }: BoxSpec): Program {
   const at = (file: string): string => `${directoryOf("coredns")}/${file}`;
   const corefile = `.:53 {
-  bind ${bridgeAddressOf(subnet)}
+  bind ${bridgeAddressOf(ranges, subnet)}
   errors
   ready 127.0.0.1:${PORTS.dnsHealth}
   hosts ${at("hosts")} {
@@ -351,10 +349,21 @@ function dns({ subnet, nameservers, hosts }: BoxSpec): Program {
 }
 
 /** The configuration of `addons/main.ts`. */
-export type AddonsConfig = Pick<BoxSpec, "name" | "subnet" | "addons" | "siteAddress" | "reservedPorts">;
+export type AddonsConfig = Pick<
+  BoxSpec,
+  "name" | "ranges" | "subnet" | "addons" | "siteAddress" | "reservedPorts"
+>;
 
-function addons({ name, subnet, addons, siteAddress, reservedPorts, certificates }: BoxSpec): Program {
-  const config: AddonsConfig = { name, subnet, addons, siteAddress, reservedPorts };
+function addons({
+  name,
+  ranges,
+  subnet,
+  addons,
+  siteAddress,
+  reservedPorts,
+  certificates,
+}: BoxSpec): Program {
+  const config: AddonsConfig = { name, ranges, subnet, addons, siteAddress, reservedPorts };
   return {
     files: {
       "config.json": JSON.stringify(config, null, 2),
@@ -368,7 +377,7 @@ function addons({ name, subnet, addons, siteAddress, reservedPorts, certificates
 }
 
 /** Trivet runs its own containerd, so a Docker installation on the same box is unaffected. */
-function containerd({ subnet }: BoxSpec, host: HostFacts): Program {
+function containerd({ ranges, subnet }: BoxSpec, host: HostFacts): Program {
   const directory = directoryOf("containerd");
   const cri = 'plugins."io.containerd.grpc.v1.cri"';
   const unused = ["aufs", "btrfs", "zfs", "devmapper"].map((name) => `io.containerd.snapshotter.v1.${name}`);
@@ -395,7 +404,7 @@ conf_dir = "${directory}"
 `;
   const ipam = {
     type: "host-local",
-    ranges: [[{ subnet: podNetworkOf(subnet) }]],
+    ranges: [[{ subnet: podNetworkOf(ranges, subnet) }]],
     routes: [{ dst: "0.0.0.0/0" }],
     // `directory` is on a tmpfs. If the allocations were on disk, each power cut would leak the addresses of all pods.
     dataDir: `${directory}/addresses`,

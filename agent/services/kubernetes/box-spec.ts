@@ -1,4 +1,5 @@
 import { isIPv4 } from "node:net";
+import { isOverlapping, isPodRange, isServiceRange } from "../../core/config/address-range.ts";
 import { isAddress, isHostEntry, isHostName } from "../../core/config/setting-kind.ts";
 import {
   bool,
@@ -28,20 +29,37 @@ export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
 /** Holds the image archives. The agent only lists them. Only root reads and writes them, so the agent cannot plant a symbolic link here. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 
-/** The address ranges are the same as in k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
-export const POD_NETWORK = "10.42.0.0/16";
-export const SERVICE_NETWORK = "10.43.0.0/16";
-export const API_SERVICE_ADDRESS = "10.43.0.1";
-export const DNS_SERVICE_ADDRESS = "10.43.0.10";
+/** The address ranges of a cluster, such as `10.42.0.0/16`. They satisfy `isPodRange` and `isServiceRange`, and do not overlap. */
+export interface Ranges {
+  readonly pods: string;
+  readonly services: string;
+}
+
 export const SUBNET_MAX = 254;
 
-export function podNetworkOf(subnet: number): string {
-  return `10.42.${subnet}.0/24`;
+/** Returns the /24 of a box's pods. */
+export function podNetworkOf({ pods }: Ranges, subnet: number): string {
+  return pods.replace(/0\.0\/16$/, `${subnet}.0/24`);
 }
 
 /** Returns the box's address on its pod bridge, where the pods reach DNS and SQL. Unlike the LAN address, it does not depend on DHCP. */
-export function bridgeAddressOf(subnet: number): string {
-  return `10.42.${subnet}.1`;
+export function bridgeAddressOf(ranges: Ranges, subnet: number): string {
+  return addressIn(podNetworkOf(ranges, subnet), 1);
+}
+
+/** Kubernetes gives its own Service the first address. */
+export function apiServiceAddressOf({ services }: Ranges): string {
+  return addressIn(services, 1);
+}
+
+/** By convention, DNS has the tenth address. */
+export function dnsServiceAddressOf({ services }: Ranges): string {
+  return addressIn(services, 10);
+}
+
+/** `range` is a /24 or larger. */
+function addressIn(range: string, lastByte: number): string {
+  return range.replace(/0\/\d+$/, `${lastByte}`);
 }
 
 export const PORTS = {
@@ -109,6 +127,7 @@ export interface AuthorityCertificates {
 export interface BoxSpec extends BoxPlace {
   /** A new cluster id means a different datastore, so changing it restarts the API server and its clients. */
   readonly clusterId: string;
+  readonly ranges: Ranges;
   /** The secret from which `KubernetesAuthority` derives its keys, as 64 hex digits. */
   readonly secret: string;
   readonly certificates: AuthorityCertificates;
@@ -162,6 +181,14 @@ const BOX_SPEC = object<BoxSpec>({
   ...PLACE,
   // The id gets longer with each `trivet recover`.
   clusterId: matching("clusterId", /^[0-9a-f]{32,}$/),
+  ranges: where(
+    object({
+      pods: matching("pod range", { test: isPodRange }),
+      services: matching("Service range", { test: isServiceRange }),
+    }),
+    "ranges that do not overlap",
+    ({ pods, services }) => !isOverlapping(pods, services),
+  ),
   secret: matching("secret", /^[0-9a-f]{64}$/),
   certificates: object({
     root: matching("root", CERTIFICATE),

@@ -6,6 +6,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import t from "tap";
+import { DEFAULT_RANGES } from "../../../agent/core/config/address-range.ts";
 import { KEYS_FILE } from "../../../agent/core/security/keys/cluster-keys.ts";
 import type { BoxSpec } from "../../../agent/services/kubernetes/box-spec.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
@@ -69,6 +70,7 @@ t.test("trivet image import writes nowhere that the agent can plant a link", asy
   const box: BoxSpec = {
     name: "a",
     address: "192.0.2.1",
+    ranges: DEFAULT_RANGES,
     subnet: 1,
     clusterId: "0".repeat(32),
     secret: "0".repeat(64),

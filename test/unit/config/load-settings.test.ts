@@ -58,6 +58,8 @@ t.test("loadSettings() has a default for everything", async (t) => {
     siteAddress: null,
     kubernetes: "auto",
     kubernetesDatastore: [],
+    kubernetesClusterCidr: "10.42.0.0/16",
+    kubernetesServiceCidr: "10.43.0.0/16",
     kubernetesNames: [],
     kubernetesAudit: "off",
     addons: null,
@@ -540,3 +542,18 @@ t.test(
     });
   },
 );
+
+t.test("loadSettings() rejects ranges for Kubernetes that are invalid or overlap", async (t) => {
+  const problemsWith = (flags: SettingsInput["flags"]) => problemsOf(() => load({ flags }));
+  t.strictSame(problemsWith({ "kubernetes-cluster-cidr": "10.50.0.0/24" }), [
+    '--kubernetes-cluster-cidr: "10.50.0.0/24"',
+  ]);
+  t.strictSame(problemsWith({ "kubernetes-cluster-cidr": "10.43.0.0/16" }), [
+    'kubernetes-service-cidr (default): "10.43.0.0/16"',
+  ]);
+  for (const range of ["10.32.0.0/12", "10.42.7.0/24"])
+    t.strictSame(problemsWith({ "kubernetes-service-cidr": range }), [
+      `--kubernetes-service-cidr: "${range}"`,
+    ]);
+  t.strictSame(problemsWith({ "kubernetes-service-cidr": "10.96.0.0/12" }), []);
+});

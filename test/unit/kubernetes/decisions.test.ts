@@ -233,6 +233,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
     },
     ...{ datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"], nameservers: ["::1"] },
     ...{ hasApiServed: true, runsControllers: true, siteAddress: "192.168.1.50", others: [place] },
+    ranges: { pods: "172.20.0.0/16", services: "10.96.0.0/12" },
     reservedPorts: [22],
     secretKeys: [secret],
     hasAuditLog: true,
@@ -244,7 +245,7 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const text = JSON.stringify(spec);
   // The end offset of each string value.
   const ends = [...text.matchAll(/"(?=[,\]}])/g)].map(({ index }) => index);
-  t.equal(ends.length, 17);
+  t.equal(ends.length, 19);
   for (const addition of [" --flag", "\\nLINE", '\\"', "$HOME", "%eth0 x"])
     t.strictSame(
       ends.filter((at) => isTaken(JSON.parse(text.slice(0, at) + addition + text.slice(at)))),
@@ -252,6 +253,8 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
       addition,
     );
   for (const subnet of [0, 255, 1.5, "1"]) t.notOk(isTaken({ ...spec, others: [{ ...place, subnet }] }));
+  for (const pods of ["0.0.0.0/0", "127.0.0.0/16", "10.100.0.0/16"])
+    t.notOk(isTaken({ ...spec, ranges: { ...spec.ranges, pods } }), pods);
   for (const name of ["..", `pvc-${"0".repeat(33)}/..`, null])
     t.throws(() => parseVolumeName(name), { code: "bad-request" });
   const programs = describePrograms(spec, {

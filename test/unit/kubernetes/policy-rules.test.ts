@@ -1,4 +1,5 @@
 import t from "tap";
+import { DEFAULT_RANGES } from "../../../agent/core/config/address-range.ts";
 import {
   buildAllowChains,
   buildIsolation,
@@ -94,14 +95,17 @@ t.test("a policy allows only the ports that it lists", async (t) => {
 t.test("an unknown address is blocked, unless no policy selects a starting pod", async (t) => {
   const lastRules = (...starting: readonly string[]) => {
     const local = [...CLUSTER.local, ...starting.map((app) => podOf(app, ""))];
-    const rules = rulesOf("ingress", buildIsolation({ ...CLUSTER, local, policies: [protectDb()] }, 1));
+    const rules = rulesOf(
+      "ingress",
+      buildIsolation({ ...CLUSTER, local, policies: [protectDb()] }, DEFAULT_RANGES, 1),
+    );
     return rules.slice(rules.indexOf("jump allow_ingress") + 1);
   };
   const onlyTill = ["ip daddr { 10.42.1.3 } accept", "drop"];
   t.strictSame(lastRules(), onlyTill);
   t.strictSame(lastRules("till", "db"), onlyTill);
   t.strictSame(lastRules("till"), ["ip daddr { 10.42.1.2 } drop", "meta nfproto ipv4 accept", "drop"]);
-  t.strictSame(buildIsolation(CLUSTER, 1), [], "without a policy, nothing is filtered");
+  t.strictSame(buildIsolation(CLUSTER, DEFAULT_RANGES, 1), [], "without a policy, nothing is filtered");
 });
 
 t.test("a policy that is too large allows nothing", async (t) => {

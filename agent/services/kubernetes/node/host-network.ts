@@ -4,7 +4,7 @@ import { isAddress } from "../../../core/config/setting-kind.ts";
 import { type ServedNetwork, servedNetworks } from "../../../core/discovery/served-networks.ts";
 import { addressInProc, systemFilesAt } from "../../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
-import { type BoxPlace, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
+import { type BoxPlace, podNetworkOf, type Ranges } from "../box-spec.ts";
 
 /** glibc uses only the first three DNS servers. */
 const NAMESERVERS_MAX = 3;
@@ -42,32 +42,22 @@ export class HostNetwork {
   }
 
   /** True if there is a route to the given box's pods. The kernel drops our routes when an interface goes down, however briefly. */
-  hasRouteTo({ subnet }: BoxPlace): boolean {
-    return this.#destinations.includes(podNetworkOf(subnet).replace("/24", ""));
+  hasRouteTo(ranges: Ranges, { subnet }: BoxPlace): boolean {
+    return this.#destinations.includes(podNetworkOf(ranges, subnet).replace("/24", ""));
   }
 
   isOnLink(address: string): boolean {
     return this.links?.some((link) => link.has(address)) === true;
   }
 
-  /** Returns one message for each problem that keeps this box's pods from reaching those of `others`. */
+  /** Returns one message for each of `others` whose pods this box's pods cannot reach. */
   problems(others: readonly BoxPlace[]): readonly string[] {
-    const taken = [POD_NETWORK, SERVICE_NETWORK];
-    const overlaps = (this.links ?? []).flatMap(({ name, via }) =>
-      taken
-        .filter((network) => via.startsWith(network.replace("0.0/16", "")))
-        .map(
-          (network) =>
-            `Interface ${name} has an address in ${network}, which is reserved for Kubernetes. Use a different range for that network.`,
-        ),
-    );
-    const offLink = others
+    return others
       .filter(({ address }) => !this.isOnLink(address))
       .map(
         ({ name, address }) =>
           `Pods on this box cannot reach pods on ${name} (${address}). Put both boxes on the same subnet.`,
       );
-    return [...overlaps, ...offLink];
   }
 }
 

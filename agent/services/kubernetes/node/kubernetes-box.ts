@@ -45,18 +45,21 @@ import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { serveVolumeDeletion } from "./local-path.ts";
 import { deletePods, drain } from "./move-pods.ts";
+import { describeIgnoredRanges, describeOverlaps, wantedRanges } from "./ranges.ts";
 import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { type LoopContext, Reconciler } from "./reconciler.ts";
 import {
   addressOr,
   changeRoster,
   EMPTY_ROSTER,
+  hasStarted,
   KnownSecrets,
   parseRoster,
   ROSTER_KEY,
   type Roster,
   withAuthority,
   withBox,
+  withRanges,
 } from "./roster.ts";
 import { routesOf } from "./routes.ts";
 import { SecretKeys } from "./secret-keys.ts";
@@ -157,8 +160,9 @@ export class KubernetesBox implements Service {
   }
 
   status(): KubernetesReport {
-    const { nodeId, failover } = this.#options;
+    const { nodeId, settings, failover } = this.#options;
     const warnings = [
+      ...describeIgnoredRanges(this.#roster ?? EMPTY_ROSTER, wantedRanges(settings)),
       ...(this.#local?.addons.warnings ?? []),
       ...this.#secretKeys.warnings(this.#roster ?? EMPTY_ROSTER),
     ];
@@ -246,6 +250,12 @@ export class KubernetesBox implements Service {
     return enabledAddons(this.#roster ?? EMPTY_ROSTER, this.#options.settings.siteAddress !== null);
   }
 
+  get #overlaps(): readonly string[] {
+    const roster = this.#roster;
+    if (roster === null) return [];
+    return describeOverlaps(roster, wantedRanges(this.#options.settings), this.#hostNetwork.links ?? []);
+  }
+
   get #states(): BoxStates {
     const { nodeId: self, bus, failover, clusterId } = this.#options;
     const states = new Map([[self, this.#state]]);
@@ -278,6 +288,7 @@ export class KubernetesBox implements Service {
     this.#spared = spared;
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
     const problems = [
+      ...this.#overlaps,
       ...hostNetwork.problems(this.#others(roster, this.#states)),
       ...reconciler.problems,
       ...state.problems,
@@ -293,6 +304,7 @@ export class KubernetesBox implements Service {
   /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has its keys. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
     const { nodeId, settings, objects, reconciler, clock } = this.#options;
+    if (!hasStarted(roster) && this.#overlaps.length > 0) return null;
     const known = roster.boxes[nodeId];
     const address = this.#addresses.choose({
       links: this.#hostNetwork.links ?? [],
@@ -310,7 +322,7 @@ export class KubernetesBox implements Service {
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
       reconciler.ensure("register this box for Kubernetes", [self, secret, roster], () =>
         changeRoster(objects, (newest) => {
-          const entered = withBox(newest, self);
+          const entered = withBox(withRanges(newest, wantedRanges(settings)), self);
           return secret === null ? entered : withAuthority(entered, secret, secrets.all);
         }),
       );
@@ -323,8 +335,9 @@ export class KubernetesBox implements Service {
     return {
       name,
       subnet,
-      address: addressOr(address, subnet),
+      address: addressOr(address, roster.ranges, subnet),
       clusterId,
+      ranges: roster.ranges,
       secret: active,
       certificates,
       secretKeys,
@@ -359,7 +372,8 @@ export class KubernetesBox implements Service {
       runsControllers,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
-    const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? REAPPLY_MS : REROUTE_MS;
+    const isRouted = spec.others.every((box) => hostNetwork.hasRouteTo(spec.ranges, box));
+    const repeatMs = isRouted ? REAPPLY_MS : REROUTE_MS;
     const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
     const hasControllers = runsControllers || (this.#state.hasControllers && applied !== "done");
     // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
@@ -373,7 +387,7 @@ export class KubernetesBox implements Service {
     if (this.#leave !== "leaving" && isCordoned !== null) local.reconcileNode(settings.labels, isCordoned);
     if (local.isServing) local.addons.reconcile(addons, spec.addons);
     this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
-    const host = bridgeAddressOf(installation.subnet);
+    const host = bridgeAddressOf(installation.ranges, installation.subnet);
     if (!this.#sqlAddresses.has(host))
       reconciler.ensure("serve SQL to the pods", host, async () => {
         await this.#options.serveSql({ host, port: PORTS.sql }, async () => this.#sqlCertificate);

@@ -26,7 +26,7 @@ import type { LoopContext } from "./reconciler.ts";
 /** The part of a `BoxSpec` that identifies the box and its cluster. Changing any of these fields restarts the box's programs. */
 export type Installation = Pick<
   BoxSpec,
-  "name" | "address" | "subnet" | "clusterId" | "secret" | "certificates" | "secretKeys"
+  "name" | "address" | "subnet" | "clusterId" | "ranges" | "secret" | "certificates" | "secretKeys"
 >;
 
 interface LocalNodeOptions extends LoopContext {

@@ -9,8 +9,9 @@ import {
   type BoxPlace,
   type BoxSpec,
   bridgeAddressOf,
-  DNS_SERVICE_ADDRESS,
+  dnsServiceAddressOf,
   PORTS,
+  type Ranges,
 } from "../box-spec.ts";
 import { applyAddon } from "./addons.ts";
 import { withdrawOffers } from "./image-share.ts";
@@ -51,7 +52,7 @@ export function reconcileCluster(cluster: Cluster): void {
     ...workloadPolicy(spec.reservedPorts),
     ...nodePortPolicy(spec.reservedPorts),
     ...API_SERVICE_POLICY,
-    ...localServices(Object.values(roster.boxes)),
+    ...localServices(spec.ranges, Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
   const setUp = async (): Promise<void> => {
@@ -138,8 +139,8 @@ function baseObjects(): readonly Manifest[] {
 }
 
 /** Returns the Services that each box provides on its pod bridge. A pod uses only its own box, so it is unaffected if another box dies. */
-function localServices(boxes: readonly BoxPlace[]): readonly Manifest[] {
-  const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
+function localServices(ranges: Ranges, boxes: readonly BoxPlace[]): readonly Manifest[] {
+  const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(ranges, box.subnet) }));
   const service = (id: string, ports: readonly ServicePort[], spec = {}, labels = {}) => [
     { ...head("v1", "Service", id, { labels }), spec: { ...spec, ports, internalTrafficPolicy: "Local" } },
     slice(
@@ -158,7 +159,12 @@ function localServices(boxes: readonly BoxPlace[]): readonly Manifest[] {
     ...service(`${NAMESPACE}/sql`, [{ name: "https", port: 443, targetPort: PORTS.sql }]),
     ...service(`${NAMESPACE}/api`, [{ name: "https", port: 443, targetPort: PORTS.api }]),
     // Pods do not need this Service, but many charts name it as their resolver.
-    ...service("kube-system/kube-dns", dns, { clusterIP: DNS_SERVICE_ADDRESS }, { "k8s-app": "kube-dns" }),
+    ...service(
+      "kube-system/kube-dns",
+      dns,
+      { clusterIP: dnsServiceAddressOf(ranges) },
+      { "k8s-app": "kube-dns" },
+    ),
   ];
 }
 

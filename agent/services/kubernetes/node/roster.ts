@@ -1,11 +1,18 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import { DEFAULT_RANGES } from "../../../core/config/address-range.ts";
 import { type ObjectsService, retryConflict } from "../../../core/replica/objects-service.ts";
 import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
 import { provisionalKey } from "../../../core/security/keys/cluster-keys.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { deriveSecret, KubernetesAuthority } from "../authority.ts";
-import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX } from "../box-spec.ts";
+import {
+  type AuthorityCertificates,
+  type BoxPlace,
+  bridgeAddressOf,
+  type Ranges,
+  SUBNET_MAX,
+} from "../box-spec.ts";
 
 /**
  * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
@@ -16,6 +23,8 @@ export interface Roster {
   readonly boxes: Readonly<Record<string, RosterBox>>;
   /** The CA certificates. They are stored, not re-created, because signatures vary and Kubernetes copies the CA into every namespace. */
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
+  /** The ranges that all boxes use; see `withRanges`. */
+  readonly ranges: Ranges;
   /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
   readonly addons: Readonly<Record<string, boolean>>;
   readonly secretKeys: readonly StoredKey[];
@@ -40,7 +49,13 @@ interface RosterBox extends BoxPlace {
 }
 
 export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } as const;
-export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null, addons: {}, secretKeys: [] };
+export const EMPTY_ROSTER: Roster = {
+  boxes: {},
+  authority: null,
+  ranges: DEFAULT_RANGES,
+  addons: {},
+  secretKeys: [],
+};
 
 const TIMEOUT_MS = 5_000;
 /** How many cross-signed CA certificates to keep. A pod that never rereads `ca.crt` keeps working for this many cluster key rotations. */
@@ -50,8 +65,9 @@ const SECRETS_MAX = 4;
 const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
 
+/** A roster from before the ranges were settings gets the default ones, which its cluster runs on. */
 export function parseRoster({ body }: { readonly body: Uint8Array }): Roster {
-  return JSON.parse(Buffer.from(body).toString());
+  return { ...EMPTY_ROSTER, ...JSON.parse(Buffer.from(body).toString()) };
 }
 
 /** Applies `change` to the latest roster, and writes the result if it differs. Rejects as `ObjectsService` does. */
@@ -65,6 +81,16 @@ export function changeRoster(objects: ObjectsService, change: (roster: Roster) =
     const put = { kind: "put", key: ROSTER_KEY, body, revision: object?.revision ?? 0 } as const;
     await objects.write([put], { timeoutMs: TIMEOUT_MS });
   });
+}
+
+/** True if Kubernetes may have run on some box. It cannot start without the CA. */
+export function hasStarted({ authority }: Roster): boolean {
+  return authority !== null;
+}
+
+/** Returns the roster with these ranges. Once Kubernetes has started, returns the same object, because a Service cannot change its address. */
+export function withRanges(roster: Roster, ranges: Ranges): Roster {
+  return hasStarted(roster) ? roster : { ...roster, ranges };
 }
 
 /**
@@ -88,7 +114,7 @@ export function withBox(
   const box = {
     name: known?.name ?? freeName(name, nodeId, others),
     subnet,
-    address: addressOr(address, subnet),
+    address: addressOr(address, roster.ranges, subnet),
     ports,
     ...(addons && { addons }),
   };
@@ -97,8 +123,8 @@ export function withBox(
 }
 
 /** Returns `address`, or the pod bridge's address if the box has no network. (Kubernetes rejects a loopback address for a Node.) */
-export function addressOr(address: string | null, subnet: number): string {
-  return address ?? bridgeAddressOf(subnet);
+export function addressOr(address: string | null, ranges: Ranges, subnet: number): string {
+  return address ?? bridgeAddressOf(ranges, subnet);
 }
 
 export function withRetired(roster: Roster, nodeId: string): Roster {
