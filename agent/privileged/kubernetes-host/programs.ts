@@ -175,9 +175,10 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "requestheader-group-headers": "X-Remote-Group",
       "requestheader-extra-headers-prefix": "X-Remote-Extra-",
       // The endpoint reconciler and APIServerIdentity are turned off, because each would renew a lease every 10 s. The agent writes the API
-      // servers' endpoints itself, and only when they change.
+      // servers' endpoints itself, and only when they change. From 1.36 on, the proxy between API servers of different versions is on by
+      // default, and an API server refuses to start with it but without APIServerIdentity.
       "endpoint-reconciler-type": "none",
-      "feature-gates": "APIServerIdentity=false",
+      "feature-gates": "APIServerIdentity=false,UnknownVersionInteroperabilityProxy=false",
       // Without this limit, open watches would delay a restart by a minute.
       "shutdown-watch-termination-grace-period": "1s",
       profiling: false,
