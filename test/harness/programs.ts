@@ -3,6 +3,8 @@ import { delimiter, resolve } from "node:path";
 
 /** Where `test/install-programs` puts the programs from conda-forge, and the previous minor version of Kubernetes. */
 export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
+/** Where it puts containerd 2. */
+export const UNSTABLE_BIN = "/opt/trivet-test/unstable/usr/bin";
 /** Where it puts the npm packages that are too large to be dependencies of the project. */
 export const NPM_PACKAGES = "/opt/trivet-test/node_modules";
 

@@ -263,13 +263,19 @@ async function importArchive(open: () => Readable): Promise<readonly string[]> {
   await dropPartialImports();
   await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
-  const lines = await ctr(["images", "import", "-"], open()).finally(async () => {
+  const lines = await ctr(await findImportCommand(), open()).finally(async () => {
     await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
     await rm(UNSYNCED_FILE);
   });
   const names = lines.flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
   if (names.length === 0) throw new Error("the archive has no tagged image; save the image by its tag");
   return names;
+}
+
+/** Without `--local`, containerd 2 prints only a progress display, which cuts the images' names short. containerd 1.6 lacks the flag. */
+async function findImportCommand(): Promise<readonly string[]> {
+  const help = await ctr(["images", "import", "--help"]);
+  return ["images", "import", ...(help.some((line) => line.includes("--local")) ? ["--local"] : []), "-"];
 }
 
 /** Pins the `wanted` images. Resolves with the names of all images that were already pinned before this call. */

@@ -377,7 +377,10 @@ function addons({
   };
 }
 
-/** Trivet runs its own containerd, so a Docker installation on the same box is unaffected. */
+/**
+ * Trivet runs its own containerd, so a Docker installation on the same box is unaffected. That is also why NRI is off: both would claim its
+ * socket. One file serves all versions, because containerd 2 converts this format, and 1.6 ignores the settings that it lacks.
+ */
 function containerd({ ranges, subnet }: BoxSpec, host: HostFacts): Program {
   const directory = directoryOf("containerd");
   const cri = 'plugins."io.containerd.grpc.v1.cri"';
@@ -388,6 +391,8 @@ state = "${directory}/state"
 disabled_plugins = ${JSON.stringify([...unused, "io.containerd.internal.v1.opt"])}
 [grpc]
 address = "${CONTAINERD_SOCKET}"
+[plugins."io.containerd.nri.v1.nri"]
+disable = true
 [${cri}]
 sandbox_image = "${PAUSE_IMAGE}"
 restrict_oom_score_adj = true

@@ -24,8 +24,8 @@ containerEdits:
   mounts: [{ hostPath: /run/libcuda.so, containerPath: /usr/lib/libcuda.so, options: [ro, bind] }]
 END`;
 
-/** CDI needs containerd 1.7, as the package does. Puts that of Debian 13 first on the PATH. */
-async function useContainerdOfPackage(directory: string): Promise<void> {
+/** CDI needs containerd 1.7. Puts that of Debian 13 first on the PATH. */
+async function useContainerdWithCdi(directory: string): Promise<void> {
   await makeBase("trixie+kubernetes");
   mkdirSync(directory);
   for (const name of ["containerd", "containerd-shim-runc-v2", "ctr"])
@@ -41,7 +41,7 @@ function example(name: string): string {
 t.test("add-ons", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   t.teardown(() => shop.close());
-  await useContainerdOfPackage(join(shop.directory, "bin"));
+  await useContainerdWithCdi(join(shop.directory, "bin"));
   const [one, two, three] = shop.boxes as [Box, Box, Box];
   const flags = [
     ...SITE_FLAGS,
