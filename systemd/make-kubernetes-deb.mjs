@@ -13,8 +13,8 @@ const PROGRAMS = [
   "kubelet",
   "kubectl",
 ];
-/** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. 1.35 is the last one for containerd 1. */
-const RELEASES = /^v(1\.3[345]\.\d+)$/;
+/** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. 1.37 is the last one for containerd 1. */
+const RELEASES = /^v(1\.3[3-7]\.\d+)$/;
 const SOURCES = join(PROJECT, "systemd/kubernetes");
 
 const flags = parseFlags("kubernetes");
@@ -23,7 +23,7 @@ for (const arch of flags.arch) {
   const bin = join(unpacked, "kubernetes/server/bin");
   const tag = readFileSync(join(bin, "kube-apiserver.docker_tag"), "utf8").trim();
   const release = RELEASES.exec(tag)?.[1];
-  if (release === undefined) fail(`The archive is Kubernetes ${tag}, but it must be 1.33, 1.34 or 1.35.`);
+  if (release === undefined) fail(`The archive is Kubernetes ${tag}, but it must be from 1.33 to 1.37.`);
 
   const root = scratchDirectory();
   const library = makeDirectory(root, "usr/lib/trivet/kubernetes");

@@ -10,7 +10,7 @@ needPrograms("dpkg-deb");
 const SERVER = "kubernetes-server-linux-amd64.tar.gz";
 
 /** Returns a directory with archives that have a stand-in for each program. */
-function upstream(t: Test, version = "v1.34.3"): string {
+function upstream(t: Test, version = "v1.37.3"): string {
   const directory = t.testdir();
   for (const arch of ["amd64", "arm64"]) writeArchives(directory, arch, version, () => "/bin/true");
   return directory;
@@ -26,19 +26,19 @@ t.test(
     const directory = upstream(t);
     await makePackages(directory);
     const [, arm = ""] = packagesIn(directory);
-    t.match(packagesIn(directory), [/trivet-kubernetes_1\.34\.3\+.*_amd64\.deb$/, /_arm64\.deb$/]);
+    t.match(packagesIn(directory), [/trivet-kubernetes_1\.37\.3\+.*_amd64\.deb$/, /_arm64\.deb$/]);
     const show = (...args: readonly string[]): string => execFileSync("dpkg-deb", args, { encoding: "utf8" });
     t.equal(show("--field", arm, "Architecture"), "arm64\n");
     t.match(show("--contents", arm), /-rwxr-xr-x root\/root .* \.\/usr\/lib\/trivet\/kubernetes\/kubelet\n/);
     const lock = JSON.parse(readFileSync(join(directory, "kubernetes.lock.json"), "utf8"));
     t.equal(Object.keys(lock).length, 4);
-    t.equal(lock[`1.34.3/${SERVER}`], readFileSync(join(directory, `${SERVER}.sha512`), "utf8"));
+    t.equal(lock[`1.37.3/${SERVER}`], readFileSync(join(directory, `${SERVER}.sha512`), "utf8"));
 
     for (const name of [SERVER, `${SERVER}.sha512`, "amd64"])
       rmSync(join(directory, name), { recursive: true });
     await t.resolves(makePackages(directory, "--arch", "amd64"), "a second build needs no download");
     rmSync(join(directory, "cache"), { recursive: true });
-    writeArchives(directory, "amd64", "v1.34.3", () => "/bin/false");
+    writeArchives(directory, "amd64", "v1.37.3", () => "/bin/false");
     await t.rejects(
       makePackages(directory),
       { code: 1, stderr: /does not match the checksum in kubernetes.lock.json/ },
@@ -67,9 +67,9 @@ t.test("deb:kubernetes refuses an archive without a checksum", async (t) => {
 });
 
 t.test("deb:kubernetes refuses a release that the agent does not know", async (t) => {
-  await t.rejects(makePackages(upstream(t, "v1.36.0")), {
+  await t.rejects(makePackages(upstream(t, "v1.38.0")), {
     code: 1,
-    stderr: /v1.36.0, but it must be 1.33, 1.34 or 1.35/,
+    stderr: /v1.38.0, but it must be from 1.33 to 1.37/,
   });
 });
 
