@@ -11,7 +11,6 @@ import {
 import { describeIgnoredRanges, describeOverlaps } from "../../../agent/services/kubernetes/node/ranges.ts";
 import {
   EMPTY_ROSTER,
-  parseRoster,
   withAuthority,
   withRanges,
 } from "../../../agent/services/kubernetes/node/roster.ts";
@@ -54,11 +53,6 @@ t.test("the addresses of a box and of the fixed Services follow the ranges", asy
 t.test("withRanges() changes the ranges only until Kubernetes has started", async (t) => {
   t.strictSame(withRanges(EMPTY_ROSTER, OTHER).ranges, OTHER);
   t.equal(withRanges(STARTED, OTHER), STARTED);
-});
-
-t.test("parseRoster() gives an older cluster the ranges that it runs on", async (t) => {
-  const body = Buffer.from(JSON.stringify({ ...STARTED, ranges: undefined }));
-  t.strictSame(parseRoster({ body }).ranges, { pods: "10.42.0.0/16", services: "10.43.0.0/16" });
 });
 
 t.test("describeOverlaps() names the way out that is still open", async (t) => {

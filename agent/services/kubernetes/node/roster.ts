@@ -65,9 +65,8 @@ const SECRETS_MAX = 4;
 const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
 
-/** A roster from before the ranges were settings gets the default ones, which its cluster runs on. */
 export function parseRoster({ body }: { readonly body: Uint8Array }): Roster {
-  return { ...EMPTY_ROSTER, ...JSON.parse(Buffer.from(body).toString()) };
+  return JSON.parse(Buffer.from(body).toString());
 }
 
 /** Applies `change` to the latest roster, and writes the result if it differs. Rejects as `ObjectsService` does. */
