@@ -76,6 +76,11 @@ export const kubeconfigCommand: Command = {
       doc: "view: read most objects; edit: also change the namespace `default`; admin: do anything (default: view if --user is set, otherwise admin)",
     },
     DAYS_FLAG,
+    {
+      name: "server",
+      placeholder: "URL",
+      doc: "use this address in place of the boxes' own, such as a load balancer or a forwarded port",
+    },
   ],
   examples: {
     "(umask 077; trivet kubeconfig > shop.yaml)": "creates an admin kubeconfig with a context for each box",
@@ -88,6 +93,11 @@ export const kubeconfigCommand: Command = {
       parseChoice(args, "role", Object.keys(CLUSTER_ROLES)) ?? (args.has("user") ? "view" : "admin");
     if (!/^[\w.@-]{1,60}$/.test(user))
       throw new UsageError(`--user: found ${JSON.stringify(user)}, but it must be a name such as "ana"`);
+    const server = args.text("server");
+    if (server !== undefined && !(server.startsWith("https://") && URL.canParse(server)))
+      throw new UsageError(
+        `--server: found ${JSON.stringify(server)}, but it must be a URL such as https://127.0.0.1:${PORTS.api}`,
+      );
     const untilMs = readExpiryMs(args);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
@@ -96,7 +106,7 @@ export const kubeconfigCommand: Command = {
       spec.siteAddress === null
         ? []
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
-    const servers = new Map([...site, ...apiServerUrls(spec)]);
+    const servers = new Map(server === undefined ? [...site, ...apiServerUrls(spec)] : [["trivet", server]]);
     process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
   },
 };
