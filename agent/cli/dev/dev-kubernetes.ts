@@ -1,7 +1,7 @@
 import { execFile, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
-import { createServer } from "node:net";
+import { createServer, type ListenOptions } from "node:net";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import type { Scope } from "../../platform/async/scope.ts";
@@ -13,6 +13,7 @@ import {
   setForwarding,
 } from "../../privileged/kubernetes-host/pod-network.ts";
 import { runTool } from "../../privileged/kubernetes-host/run-tool.ts";
+import { PORTS } from "../../services/kubernetes/box-spec.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
 import type { DevNodePlan } from "./dev-plan.ts";
 
@@ -26,9 +27,9 @@ const CLUSTERS_MAX = 10;
 const FORWARDING = "/proc/sys/net/ipv4/ip_forward";
 const MQTT_PORT = 8883;
 
-/** A Node script that runs in a box's network namespace. It forwards connections from a socket on the host to the box's loopback. */
+/** A Node script that forwards the connections of a socket on the host to the same port of the address in its argument. */
 const RELAY = `process.on("disconnect", process.exit).on("message", (_, server) => server.on("connection", (outer) => {
-  const inner = net.connect(outer.localPort, "127.0.0.1");
+  const inner = net.connect(outer.localPort, process.argv[1]);
   stream.pipeline(outer, inner, outer, () => outer.destroy());
 }));`;
 
@@ -43,8 +44,15 @@ export interface BoxNetwork {
 /**
  * Creates the boxes' network, and removes it when `scope` closes. All boxes must have ended by then. Rejects with `command-failed` if a
  * prerequisite is missing, or if `CLUSTERS_MAX` dev clusters with Kubernetes are already running.
+ *
+ * A container's published ports cannot reach its loopback or the boxes. So with `isPublished`, the nodes' APIs and the site address's API
+ * server are served on all addresses.
  */
-export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[]): Promise<BoxNetwork> {
+export async function setUpBoxNetwork(
+  scope: Scope,
+  plans: readonly DevNodePlan[],
+  isPublished: boolean,
+): Promise<BoxNetwork> {
   const missing = missingForBoxes();
   if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
   const network = await claimNetwork(scope);
@@ -63,14 +71,17 @@ export async function setUpBoxNetwork(scope: Scope, plans: readonly DevNodePlan[
   await writeFile(FORWARDING, "1");
   await replaceTable(`ip ${name}`, [masquerade(`ip saddr ${subnet}.0/24 oifname != "${name}"`)]);
   await setForwarding(name, true);
+  const host = isPublished ? "0.0.0.0" : "127.0.0.1";
   for (const plan of plans) {
     const { namespace, address } = locateBox(network, plan, plans);
     const cable = `link add ${namespace} master ${name} up type veth peer name eth0 netns ${namespace}`;
     await runIp([`netns add ${namespace}`, cable]);
     const up = ["link set lo up", "link set eth0 up", `address add ${address}/24 dev eth0`];
     await runIp([...up, `route add default via ${router}`], ["-netns", namespace]);
-    await startRelay(scope, namespace, plan.http);
+    await startRelay(scope, { host, port: plan.http }, "127.0.0.1", `/run/netns/${namespace}`);
   }
+  if (isPublished)
+    await startRelay(scope, { host, port: PORTS.api }, network.siteAddress, "/proc/self/ns/net");
   return network;
 }
 
@@ -114,10 +125,11 @@ function locateBox({ name, subnet }: BoxNetwork, plan: DevNodePlan, plans: reado
   return { namespace: `${name}-${number}`, address: `${subnet}.${number}` };
 }
 
-async function startRelay(scope: Scope, namespace: string, port: number): Promise<void> {
+/** Listens at `from`, and forwards to the address `to` in the network namespace with the path `namespace`. */
+async function startRelay(scope: Scope, from: ListenOptions, to: string, namespace: string): Promise<void> {
   const server = createServer();
-  await once(server.listen(port, "127.0.0.1"), "listening");
-  const relay = spawn("nsenter", [`--net=/run/netns/${namespace}`, process.execPath, "-e", RELAY], {
+  await once(server.listen(from), "listening");
+  const relay = spawn("nsenter", [`--net=${namespace}`, process.execPath, "-e", RELAY, to], {
     detached: true,
     stdio: ["ignore", "ignore", "inherit", "ipc"],
   });

@@ -42,6 +42,10 @@ export const devCommand: Command = {
       doc: "run each node as a simulated box with Kubernetes (needs root on Linux)",
     },
     {
+      name: "publish",
+      doc: "with --kubernetes, only in a container: serve Kubernetes and the nodes' APIs on all addresses; the APIs ask for no token",
+    },
+    {
       name: "http-origin",
       placeholder: "URL",
       isList: true,
@@ -60,6 +64,8 @@ export const devCommand: Command = {
     if (site !== undefined && !existsSync(site)) throw new UsageError(`--site: file not found: ${site}`);
     const siteId = site === undefined ? null : basename(site, ".site");
     const hasKubernetes = args.has("kubernetes");
+    const isPublished = args.has("publish");
+    if (isPublished && !hasKubernetes) throw new UsageError("--publish needs --kubernetes");
     const place = join(DATA_DEFAULT, "..", siteId ?? (hasKubernetes ? "kubernetes" : "dev"));
     const directory = resolve(args.text("data") ?? place);
     const plan = await loadDevPlan(directory, count, siteId);
@@ -87,7 +93,7 @@ export const devCommand: Command = {
     const failures: unknown[] = [];
     const scope = new Scope(systemClock, (error) => failures.push(error));
     try {
-      const network = hasKubernetes ? await setUpBoxNetwork(scope, plan.nodes) : null;
+      const network = hasKubernetes ? await setUpBoxNetwork(scope, plan.nodes, isPublished) : null;
       const notices = [...(network ? [`Site       ${network.siteAddress}`] : []), ...plan.notices];
       const view = isLive ? liveView([...intro, ...notices, ""]) : lineView([about, ...notices], hint);
       const flags = [
