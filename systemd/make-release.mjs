@@ -47,6 +47,8 @@ for (const name of UPSTREAM.filter((each) => !flags.without.includes(each)))
   );
 for (const script of ["make-npm.mjs", "make-sbom.mjs", "make-deb.mjs"]) make(script);
 
+cpSync(join(import.meta.dirname, "Containerfile"), join(release, "Containerfile"));
+
 const signing = process.env.TRIVET_ARTIFACT_KEY ? ["--key", process.env.TRIVET_ARTIFACT_KEY] : [];
 trivet(
   "artifact",

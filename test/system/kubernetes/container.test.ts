@@ -10,14 +10,15 @@ import {
   writeFileSync,
 } from "node:fs";
 import { tmpdir } from "node:os";
-import { basename, dirname, join } from "node:path";
+import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { makeKubernetesPackage } from "../../cluster/kubernetes/archives.ts";
-import { BUNDLE, makePackage } from "../../harness/bundle.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
+import { CACHE } from "../hosts/debian-base.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
+import { buildRelease } from "../release.ts";
 import { BUSYBOX, writeBusyboxImage } from "./images.ts";
 import { eventually, stepsOf } from "./shop.ts";
 
@@ -25,7 +26,7 @@ needPrograms("podman", "runc", "mmdebstrap", "kubectl", "curl");
 
 const run = promisify(execFile);
 
-const BASE = "/var/cache/trivet-test/trixie-minbase.tar";
+const BASE = join(CACHE, "trixie-minbase.tar");
 const PAGE = readFileSync(projectPath("docs/kubernetes.md"), "utf8");
 const [START = "", RUN_IMAGE = "", DELETE = ""] = Array.from(
   PAGE.matchAll(/^```sh container\n(.*?)^```$/gms),
@@ -72,11 +73,9 @@ async function makeBase(): Promise<void> {
   renameSync(unfinished, BASE);
 }
 
-async function makeRelease(directory: string): Promise<string> {
+async function copyRelease(directory: string): Promise<string> {
   const release = join(directory, "release");
-  const kubernetes = await makeKubernetesPackage(join(directory, "build"), pathOf);
-  for (const path of [projectPath("systemd/Containerfile"), makePackage("deb"), kubernetes.path])
-    cpSync(path, join(release, basename(path)));
+  cpSync(await buildRelease(), release, { recursive: true, filter: (path) => !/\.(?:img|tvt)$/.test(path) });
   // apt would reject these, so the build fails if it picks one.
   for (const name of ["trivet-kubernetes_1_riscv64.deb", "trivet-node_1_amd64.deb"])
     writeFileSync(join(release, name), "");
@@ -94,7 +93,7 @@ t.test("the container, with the commands of docs/kubernetes.md", async (t) => {
   const network = await VirtualNetwork.create(1, "192.168.9");
   const directory = mkdtempSync(join(tmpdir(), "trivet-container-"));
   const programs = definePrograms(directory);
-  const [cwd] = await Promise.all([makeRelease(directory), makeBase()]);
+  const [cwd] = await Promise.all([copyRelease(directory), makeBase()]);
   const enter = `--net=${network.hosts[0]?.namespace}`;
   const sh = async (script: string): Promise<string> =>
     (await run("nsenter", [enter, "sh", "-ec", programs + script], { cwd })).stdout;
