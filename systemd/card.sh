@@ -19,8 +19,19 @@ take() {
     mv "$card/$1" "$card/$1.taken"
 }
 
+# A failure here must not stop the setup, because another link may work.
+apply_network() {
+    [ -e /etc/trivet/network.yaml ] || return 0
+    # These settings replace those of cloud-init, and the copies that NetworkManager has made of them.
+    rm -f /etc/netplan/90-NM-*.yaml
+    install -m 600 /etc/trivet/network.yaml /etc/netplan/50-cloud-init.yaml
+    sync --file-system /etc/netplan
+    # Raspberry Pi OS starts with its radio off. Other systems may lack these programs.
+    if grep -q wifis: /etc/trivet/network.yaml; then { rfkill unblock wifi; nmcli radio wifi on; } 2>/dev/null || true; fi
+    netplan apply || true
+}
+
 import() {
-    has_network_file=$([ ! -e $card/network.yaml ] || echo yes)
     # cloud-init has read its copy of the network settings by now.
     if cmp -s $card/network.yaml $card/../network-config; then mv $card/../network-config $card/network-config.taken; fi
     take trivet-key /etc/credstore/trivet-key 600
@@ -31,17 +42,14 @@ import() {
     take hostname /etc/trivet/hostname 644
     take artifact-key.pem /etc/trivet/artifact-keys/fleet.pem 644
     take authorized_keys /root/.ssh/authorized_keys 600
-    # These settings replace the ones that cloud-init has written, so they use its file name.
-    take network.yaml /etc/netplan/50-cloud-init.yaml 600
+    take network.yaml /etc/trivet/network.yaml 600
+    # Raspberry Pi OS rewrites netplan's files at each boot, so a power cut can leave them empty.
+    if [ -e $card/network.yaml.taken ] || find /etc/netplan -name '90-NM-*' -empty 2>/dev/null | grep -q .; then apply_network; fi
     for file in "$card"/*.taken; do
         [ -e "$file" ] || continue
         sync --file-system $card
         shred --iterations=1 --remove=unlink "$file"
     done
-    [ -n "$has_network_file" ] || return 0
-    # Raspberry Pi OS starts with its radio off. Other systems may lack these programs.
-    if grep -q wifis: /etc/netplan/50-cloud-init.yaml; then { rfkill unblock wifi; nmcli radio wifi on; } 2>/dev/null || true; fi
-    netplan apply
 }
 
 # Writes the status file: a summary $1, and the details $2. The file is rewritten only for a new summary, because FAT has no journal.
@@ -71,6 +79,7 @@ has_address() {
         if ip -4 -brief address show scope global | grep -qv '^trivet0 '; then return 0; fi
         sleep 1
     done
+    journalctl --boot --identifier=card.sh --output=cat
     ip -brief address
     echo "Check the cable and the DHCP server. To change the network settings, run trivet card again."
     return 1
@@ -80,7 +89,9 @@ install_packages() {
     # A power cut may have interrupted the previous attempt.
     dpkg --force-confold --configure --pending || true
     set -- $card/packages/trivet-kubernetes_*
-    if [ -e "$1" ]; then sh $card/packages/install.sh; else sh $card/packages/install.sh --no-kubernetes; fi
+    if [ -e "$1" ]; then set --; else set -- --no-kubernetes; fi
+    # With exit code 3, the packages are installed.
+    sh $card/packages/install.sh "$@" || [ $? = 3 ]
 }
 
 agent_runs() {
@@ -93,8 +104,11 @@ finish() {
     check "This box has no network address." has_address
     if [ -d $card/packages ]; then
         check "The packages cannot be installed." install_packages
-        rm -r $card/packages
+        sync
+        mv $card/packages $card/installed
+        sync --file-system $card
     fi
+    rm -rf $card/installed
     check "The agent does not run, or has not found its cluster." agent_runs
     if [ -e /etc/credstore/trivet-site ]; then check "The site cannot reach head office." trivet status --wait fleet --timeout 2m; fi
     if [ -d /usr/lib/trivet/kubernetes ]; then check "Kubernetes is not ready." trivet status --wait kubernetes --timeout 5m; fi

@@ -18,6 +18,8 @@ Install Trivet $version with Kubernetes on Debian 12 or 13, Raspberry Pi OS or U
   --artifact-key FILE  the public key that verifies updates
   --no-kubernetes      install only the agent
   --from URL|DIR       where the release's files are (default: beside this script${release_url:+, or $release_url})
+
+It exits with 3 if Trivet is installed, but the box has not found its cluster.
 END
 }
 
@@ -105,7 +107,7 @@ apt_install() {
 }
 
 save() {
-    [ -z "$1" ] || { echo "$1" | install -D -m "$3" /dev/stdin "$2" && sync "$2"; }
+    [ -z "$1" ] || { printf '%s\n' "$1" | install -D -m "$3" /dev/stdin "$2" && sync "$2"; }
 }
 
 main() {
@@ -137,7 +139,9 @@ main() {
 The installation has failed. Remove the cause, and run this script again."
     # An agent that was already installed must read its new credentials.
     [ -z "$key$token$site" ] || systemctl restart trivet || true
-    trivet status --wait leader --timeout 2m || fail "Trivet is installed, but this box has no cluster yet. See journalctl -u trivet."
+    trivet status --wait leader --timeout 2m && return
+    echo "Trivet is installed, but this box has no cluster yet. See journalctl -u trivet." >&2
+    exit 3
 }
 
 # Nothing runs until the shell has read the whole script, so a download that breaks off does no harm. The commands must not read the

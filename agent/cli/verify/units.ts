@@ -18,8 +18,8 @@ export interface Unit {
 }
 
 const ALL = ["*.service", "*.socket", "*.timer", "*.path"];
-/** The agent starts, stops and checks the Kubernetes programs itself. The boot deadline ends by itself. */
-const IGNORED = /^trivet-(?:kube@|boot-deadline\.)/;
+/** The agent starts, stops and checks the Kubernetes programs itself. The boot deadline and the first boot's report end by themselves. */
+const IGNORED = /^trivet-(?:kube@|boot-deadline\.|card-status\.)/;
 const PROPERTIES = [
   ...([
     "Id",

@@ -85,8 +85,8 @@ function readAddressing(args: ParsedArguments): object {
 
 function describeModem(apn: string): object {
   if (!isHostName(apn)) throw new UsageError("--apn must be a name such as internet.example");
-  // networkd cannot dial a modem.
-  return { renderer: "NetworkManager", match: { name: "*" }, apn, dhcp4: true };
+  // networkd cannot dial a modem. The empty match stands for any modem, whereas the name "*" would also claim the pods' links.
+  return { renderer: "NetworkManager", match: {}, apn, dhcp4: true };
 }
 
 async function readWifi(ssid: string, country: string | undefined): Promise<object> {

@@ -21,7 +21,7 @@ const [KEY, STATUS, PACKAGES] = ["trivet/trivet-key", "trivet/status.txt", "triv
 const LABEL = "trivet/card.json";
 const NEW_STATUS = `NEW: The box has not read this card yet.
 
-If it has booted and this text is still here, cloud-init has not run. It runs only at an image's first boot, so flash the card again.
+If it has booted and this text is still here, cloud-init has not read it. It does so only at an image's first boot, so flash the card again.
 `;
 const SSH_KEY = /^(?:\S+ )?(?:ssh|ecdsa|sk)-[\w@.-]+ AAAA/;
 
@@ -29,19 +29,19 @@ const SSH_KEY = /^(?:\S+ )?(?:ssh|ecdsa|sk)-[\w@.-]+ AAAA/;
 interface Owner {
   /** Null for a cluster without a fleet. */
   readonly site: string | null;
-  /** A hash of the cluster key. Unlike the site's id, it differs between fleets. */
-  readonly keyHash: string;
+  /** Tells this owner from all others, including a site with the same id in another fleet. */
+  readonly ownerId: string;
   readonly files: CardFiles;
 }
 
 /** Writes all that a box needs for its first boot to its card. It checks all input first, and changes nothing if any is bad. */
 export async function prepareCard(args: ParsedArguments): Promise<void> {
   const card = new BootPartition(args.operand);
-  const { site, keyHash, files } = readOwner(args, card);
+  const { site, ownerId, files } = readOwner(args, card);
   const label = card.has(LABEL) ? parseJsonObject(card.read(LABEL)) : null;
   // The box has taken the key, so it has an identity and data by now.
   const isUsed = card.has(STATUS) && !card.has(KEY);
-  if ((label !== null || isUsed) && label?.["keyHash"] !== keyHash) {
+  if ((label !== null || isUsed) && label?.["ownerId"] !== ownerId) {
     const other =
       label?.["site"] && label["site"] !== site
         ? `site ${printable(String(label["site"]))}`
@@ -55,12 +55,14 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     throw new UsageError(
       "This box has already booted under another name. To rename it, flash the card again",
     );
-  const sshKeys = readSshKeys(args);
+  card.assertSupported(args);
+  // A used card keeps its keys, unless the user names others.
+  const sshKeys = args.has("ssh-key") ? readSshKeys(args.list("ssh-key")) : isUsed ? null : readSshKeys(findOwnSshKeys());
   const needsPackages = !card.hasTrivet && (!isUsed || card.has(PACKAGES));
   const packages = needsPackages ? await findPackages(args, card.isRaspberryPi ? "arm64" : null) : null;
   if (packages !== null) await assertRoom(packages, card.path, join(card.path, PACKAGES));
   const network = await readNetworkFlags(args);
-  const cloudInit = card.hasTrivet ? {} : card.cloudInitFiles({ network, hasSshKeys: sshKeys.length > 0 });
+  const cloudInit = card.hasTrivet ? {} : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
 
   await card.write({
     // A used card is here for new network settings or SSH keys. Its box may have changed the rest.
@@ -69,21 +71,22 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
       "trivet/trivet.yaml": formatYaml({ name, ...(site !== null && { cluster: site }) }),
       ...(card.hasTrivet && { "trivet/hostname": `${name}\n` }),
     }),
-    ...(sshKeys.length > 0 && { "trivet/authorized_keys": `${sshKeys.join("\n")}\n` }),
+    ...(sshKeys !== null && { "trivet/authorized_keys": sshKeys.map((line) => `${line}\n`).join("") }),
     ...(network !== null && { "trivet/network.yaml": network }),
     ...cloudInit,
-    [LABEL]: toText({ site, keyHash, name }),
+    [LABEL]: toText({ site, ownerId, name }),
     [STATUS]: NEW_STATUS,
   });
   if (packages !== null) await copyPackages(packages, join(card.path, PACKAGES));
+  const keys = sshKeys === null ? "" : `, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}`;
   const lines = [
-    `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}.`,
+    `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}${keys}.`,
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",
     `If the box does not come up, read ${STATUS} on the card.`,
   ];
   printResult(
     args,
-    { name, site, sshKeys: sshKeys.length, packages: packages?.names ?? [] },
+    { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] },
     lines.join("\n"),
   );
 }
@@ -105,16 +108,19 @@ function readOwner(args: ParsedArguments, card: BootPartition): Owner {
       ...(card.hasTrivet && { "trivet/console-password": readTextFile(paths.consolePassword) }),
     }),
   };
-  return { site, keyHash: createHash("sha256").update(key).digest("hex").slice(0, 16), files };
+  // A site's cluster key may change, but the fleet's first public key does not.
+  const owner = site === null ? key : `${site} ${knownFleet().operators[0]}`;
+  return { site, ownerId: createHash("sha256").update(owner).digest("hex").slice(0, 16), files };
+}
+
+function findOwnSshKeys(): readonly string[] {
+  const home = join(homedir(), ".ssh");
+  const names = existsSync(home) ? readdirSync(home) : [];
+  return names.filter((name) => /^id_.*(?<!-cert)\.pub$/.test(name)).map((name) => join(home, name));
 }
 
 /** Returns the lines for `authorized_keys`. Throws a `UsageError`, which never quotes the file, since that may be a private key. */
-function readSshKeys(args: ParsedArguments): readonly string[] {
-  const home = join(homedir(), ".ssh");
-  const own = (existsSync(home) ? readdirSync(home) : []).filter((name) =>
-    /^id_.*(?<!-cert)\.pub$/.test(name),
-  );
-  const paths = args.has("ssh-key") ? args.list("ssh-key") : own.map((name) => join(home, name));
+function readSshKeys(paths: readonly string[]): readonly string[] {
   return paths
     .filter((path) => path !== "none")
     .flatMap((path) => {

@@ -22,6 +22,7 @@ async function openDesk(t: Test) {
     TRIVET: { trivet: { "README.txt": "" } },
     bootfs: { "cmdline.txt": "rootwait\n", "meta-data": "instance_id: pi\n", "user-data": "#cloud-config\n" },
     old: { "cmdline.txt": "rootwait\n" },
+    armhf: { "cmdline.txt": "rootwait\n", "meta-data": "", "kernel7.img": "" },
     CIDATA: {},
   });
   const trivet = (line: string, input?: string) =>
@@ -58,6 +59,8 @@ t.test("card refuses bad input, and changes nothing", async (t) => {
     [`release ${site}`, /release is not a boot partition/],
     [`nowhere/CIDATA ${site}`, /is not a boot partition/],
     [`old ${site}`, /has no cloud-init/],
+    [`armhf ${site}`, /is for 32 bits/],
+    [`CIDATA ${site} --wifi Shop`, /does not support --wifi/],
     ["TRIVET", /Pass either --site SITE, or --key FILE/],
     ["TRIVET --site 0412", /no site 0412.*0421/],
     [`TRIVET ${site} --name Till_1`, /--name must be/],
@@ -78,7 +81,7 @@ t.test("card prepares Raspberry Pi OS, and keeps the user's own cloud-init data"
   const line = "card bootfs --site 0421 --wifi 0815 --country AT --address 10.0.0.5/24 --gateway 10.0.0.1";
   for (const _ of ["first", "again"])
     t.match(await trivet(line, "12345678\n"), { code: 0, stdout: /at site 0421, with 1 SSH key\./ });
-  t.equal(await read("bootfs/cmdline.txt"), "rootwait cgroup_enable=memory\n");
+  t.equal(await read("bootfs/cmdline.txt"), "rootwait cgroup_enable=memory cfg80211.ieee80211_regdom=AT\n");
   t.equal(await read("bootfs/user-data"), "#cloud-config\n");
   t.equal(await read("bootfs/trivet/authorized_keys"), SSH_KEY);
   t.equal(await read("bootfs/trivet/trivet-key"), await read("secrets/0421.cluster-key"));
@@ -105,6 +108,7 @@ t.test("card makes an empty CIDATA drive a seed for cloud-init, also without a f
   });
   t.strictSame(await list("CIDATA"), ["meta-data", "trivet", "user-data", "vendor-data"]);
   t.strictSame(await list("CIDATA/trivet"), [
+    "authorized_keys",
     "card.json",
     "packages",
     "status.txt",
@@ -113,8 +117,8 @@ t.test("card makes an empty CIDATA drive a seed for cloud-init, also without a f
   ]);
 });
 
-t.test("a card stays with its site, and a used one gets only network settings and SSH keys", async (t) => {
-  const { trivet, list, remove, assertRefused } = await openDesk(t);
+t.test("a card stays with its site, and a used one gets only what the flags name", async (t) => {
+  const { trivet, list, remove, write, assertRefused } = await openDesk(t);
   await trivet("card TRIVET --site 0421 --name till-1");
   await assertRefused([["TRIVET --site 0007", /belongs to site 0421. To reuse it, flash it again/]]);
   const kept = ["README.txt", "card.json", "status.txt"];
@@ -124,6 +128,8 @@ t.test("a card stays with its site, and a used one gets only network settings an
     ["TRIVET --key secrets/0007.cluster-key", /belongs to site 0421/],
     ["TRIVET --site 0421 --name till-2", /has already booted under another name/],
   ]);
+  // The site has changed its cluster key since.
+  await write("secrets/0421.cluster-key", "0".repeat(64));
   t.match(await trivet("card TRIVET --site 0421 --apn internet"), { code: 0, stdout: /for till-1 / });
-  t.strictSame(await list("TRIVET/trivet"), [...kept, "authorized_keys", "network.yaml"].sort());
+  t.strictSame(await list("TRIVET/trivet"), [...kept, "network.yaml"].sort());
 });

@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { readdir, readFile } from "node:fs/promises";
+import { readdir, readFile, symlink } from "node:fs/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { runTrivet } from "../../harness/run-trivet.ts";
@@ -30,6 +30,8 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
   await sh(member, "trivet status --wait leader; trivet sql 'CREATE TABLE sale AS SELECT 42 AS cents'");
 
   await box.download("nodejs", ...TRIVET_NEEDS, ...KUBERNETES_NEEDS);
+  // netplan wants to talk to udev, which a container lacks.
+  await symlink("/bin/true", box.pathOf("usr/local/bin/udevadm"));
   await box.write("etc/cloud/cloud.cfg.d/99-card.cfg", SEED_FROM_CARD);
   await box.write("boot/firmware/meta-data", "instance-id: stock\n");
   await box.write("boot/firmware/user-data", USER_DATA);
