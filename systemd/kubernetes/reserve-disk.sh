@@ -5,12 +5,11 @@
 # filled. The box's own root programs can still use the reserve, because they have CAP_SYS_RESOURCE. The setting ends with a reboot.
 set -eu
 
-findmnt --noheadings --output FSTYPE,FSROOT,TARGET --target "$1" | tail -n 1 | {
-  read -r type root target
-  # If only a part of the file system is mounted, this is a container, and the disk belongs to its host.
-  if [ "$type $root" = "ext4 /" ]; then
-    mount --options-source mtab -o "remount,resuid=$(stat -c %u "$2")" "$target"
-  else
-    echo "No disk space is reserved for the agent: $1 is not on an ext4 file system of this box." >&2
-  fi
-}
+device=$(findmnt --noheadings --nofsroot --output SOURCE --target "$1" | tail -n 1)
+# If only parts of the file system are mounted, this is a container, and the disk belongs to its host.
+whole=$(findmnt --noheadings --raw --types ext4 --output FSROOT,TARGET --source "$device" | sed -n 's,^/ ,,p' | head -n 1)
+if [ -n "$whole" ]; then
+  mount --options-source mtab -o "remount,resuid=$(stat -c %u "$2")" "$whole"
+else
+  echo "No disk space is reserved for the agent: $1 is not on an ext4 file system of this box." >&2
+fi
