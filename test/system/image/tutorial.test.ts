@@ -77,7 +77,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
       throw new Error(`${command}\n${error.stdout}`);
     });
     typed.add(command);
-    t.comment(`$ ${command}\n${output}`);
+    t.comment(`$ ${edit(command)}\n${output}`);
     return output;
   };
   const untilShown = (words: string, wanted: RegExp, edit?: (command: string) => string) =>
@@ -142,11 +142,11 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
     await sell("Thank you!");
   });
 
-  await step("the till sells while each box in turn has no power", async () => {
+  await step("the till sells while each box in turn has no power", async (t) => {
     for (const box of boxes) {
       machines.network.setCable(machines.hosts.indexOf(box), "down");
       await box.kill();
-      await sell("Thank you!");
+      t.ok(await sell("Thank you!"), box.name);
       await switchOn(box);
       await untilShown("fleet status", /^0421 +ok +applied +\d+ +- +3 /m);
     }
@@ -165,7 +165,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
       "all sales arrive",
       async () => {
         const text = await readFile(office.pathOf(`${FLEET}/sales.jsonl`), "utf8");
-        const found = new Set(text.match(/(?<="receipt":")[^"]+/g));
+        const found = new Set(text.match(/receipt-\d+/g));
         if (found.size >= sales) t.comment(text);
         return found.size >= sales && [...found];
       },
