@@ -27,6 +27,7 @@ buildDeb(root, "systemd/debian", { VERSION }, { to: flags.to, compression: "xz" 
 
 function addProgram() {
   add("dist", LIBRARY, (path) => !isPackage(path));
+  for (const name of readdirSync(join(root, LIBRARY))) chmodSync(join(root, LIBRARY, name), 0o644);
   add("firmware-hooks", `${LIBRARY}/firmware-hooks`);
   add("systemd/node.sh", `${LIBRARY}/node`);
   add("systemd/card.sh", `${LIBRARY}/card.sh`);

@@ -42,6 +42,9 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: test/install-programs all && npm ci && npm test -- system/${{ matrix.folder }}
+        env:
+          # The test files of a folder share one release and one image.
+          TEST_BUILDS: /tmp/builds
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

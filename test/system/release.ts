@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { existsSync, readdirSync } from "node:fs";
+import { existsSync, mkdirSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { ARCH, makeRelease } from "../cluster/kubernetes/archives.ts";
@@ -10,6 +10,7 @@ import { CACHE } from "./hosts/debian-base.ts";
 
 /** Builds take minutes. With `TEST_BUILDS=DIR`, they stay in that directory, and later runs use them as they are. */
 const BUILDS = process.env["TEST_BUILDS"] || newDirectory("builds");
+mkdirSync(BUILDS, { recursive: true });
 
 function runScript(name: string, ...flags: readonly string[]): Promise<unknown> {
   return promisify(execFile)(process.execPath, [projectPath(`systemd/${name}`), ...flags]);
