@@ -100,6 +100,7 @@ agent_runs() {
 
 finish() {
     ! grep -qs '^OK' $card/status.txt || return 0
+    grep -qs '^FAILED' $card/status.txt || report "STARTED: The box is setting itself up." "If it was switched off early, it continues at the next boot."
     check "The files on this card cannot be applied." has_imported
     check "This box has no network address." has_address
     if [ -d $card/packages ]; then

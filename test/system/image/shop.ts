@@ -1,6 +1,5 @@
 import { execFile } from "node:child_process";
-import { appendFile, copyFile, mkdtemp, writeFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
+import { appendFile, copyFile, mkdir, writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
@@ -44,7 +43,8 @@ export interface ShopOptions {
 
 /** The network of a site, with its head office and any agents on this machine. Emulated boxes can be added to it. */
 export class Shop {
-  readonly cluster: TestCluster;
+  /** The agents on this machine. */
+  readonly agents: readonly AgentProcess[];
   readonly office: HeadOffice;
   readonly #network: VirtualNetwork;
   readonly #options: ShopOptions;
@@ -53,12 +53,12 @@ export class Shop {
   private constructor(
     network: VirtualNetwork,
     office: HeadOffice,
-    cluster: TestCluster,
+    agents: readonly AgentProcess[],
     options: ShopOptions,
   ) {
     this.#network = network;
     this.office = office;
-    this.cluster = cluster;
+    this.agents = agents;
     this.#options = options;
   }
 
@@ -77,7 +77,7 @@ export class Shop {
     await office.enrol(SITE);
     await run("ssh-keygen", ["-q", "-t", "ed25519", "-N", "", "-f", office.path("login")]);
 
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
+    const directory = office.path("agents");
     const key = office.path(`secrets/${SITE}.cluster-key`);
     const pace = Object.entries(PACE).flatMap(([name, value]) => [`--${name}`, String(value)]);
     const agents = clients.map((place, nth) => {
@@ -88,9 +88,12 @@ export class Shop {
         deadlineMs: DEADLINE_MS,
       });
     });
-    const cluster = await TestCluster.startAll(directory, agents);
-    t.teardown(() => cluster.end());
-    const shop = new Shop(network, office, cluster, options);
+    if (agents.length > 0) {
+      await mkdir(directory);
+      const cluster = await TestCluster.startAll(directory, agents);
+      t.teardown(() => cluster.end());
+    }
+    const shop = new Shop(network, office, agents, options);
     t.teardown(async () => {
       if (!t.passing()) await shop.#keepLogs();
       await Promise.all(shop.#boxes.map((box) => box.cutPower()));
@@ -111,7 +114,7 @@ export class Shop {
   async addBox(...flags: readonly string[]): Promise<EmulatedBox> {
     const { emulator, image, agents } = this.#options;
     const nth = this.#boxes.length;
-    const card = await Card.flash(image, join(this.cluster.directory, `card-${nth}`));
+    const card = await Card.flash(image, this.office.path(`card-${nth}`));
     const mounted = `${card.path}.mounted`;
     await card.insert(mounted);
     await this.office.run("card", mounted, "--site", SITE, "--ssh-key", "login.pub", ...flags);

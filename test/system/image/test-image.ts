@@ -53,7 +53,7 @@ export async function testImage(t: Test, arch: keyof typeof EMULATORS): Promise<
   const { image, artifact } = await buildImage(arch);
   const shop = await Shop.open(t, { emulator: EMULATORS[arch], image, agents: 2 });
   const step = stepsOf(t);
-  const [first, second] = shop.cluster.agents;
+  const [first, second] = shop.agents;
   if (first === undefined || second === undefined) throw new Error("two agents");
   // The box is reachable at this address only while it has its network settings.
   const box = await shop.addBox("--address", `${SUBNET}.50/24`, "--gateway", `${SUBNET}.1`);
