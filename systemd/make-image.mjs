@@ -283,10 +283,23 @@ function writeImage(directory, rootType, image) {
   const startOf = (nth) => sizes.slice(0, nth).reduce((sum, mib) => sum + mib, 1);
   writeFileSync(image, "");
   truncateSync(image, (startOf(sizes.length) + 1) * MIB);
-  const table = partitions.map(({ name, type }, nth) => `start=${startOf(nth)}MiB, size=${sizes[nth]}MiB, type=${type}, name=${name}\n`);
-  execFileSync("sfdisk", ["--quiet", image], { input: `label: gpt\n${table.join("")}`, stdio: ["pipe", "ignore", "inherit"] });
+  const table = partitions.map(
+    ({ name, type }, nth) => `start=${startOf(nth)}MiB, size=${sizes[nth]}MiB, type=${type}, name=${name}\n`,
+  );
+  execFileSync("sfdisk", ["--quiet", image], {
+    input: `label: gpt\n${table.join("")}`,
+    stdio: ["pipe", "ignore", "inherit"],
+  });
   for (const [nth, { file }] of partitions.entries())
-    run("dd", `if=${file}`, `of=${image}`, "bs=1M", `seek=${startOf(nth)}`, "conv=notrunc,sparse", "status=none");
+    run(
+      "dd",
+      `if=${file}`,
+      `of=${image}`,
+      "bs=1M",
+      `seek=${startOf(nth)}`,
+      "conv=notrunc,sparse",
+      "status=none",
+    );
 }
 
 /** Returns the path of the artifact. */

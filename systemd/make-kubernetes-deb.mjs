@@ -30,7 +30,10 @@ for (const arch of flags.arch) {
   for (const name of PROGRAMS) renameSync(join(bin, name), join(library, name));
   renameSync(join(unpacked, "coredns"), join(library, "coredns"));
   cpSync(join(SOURCES, "reserve-disk.sh"), join(library, "reserve-disk.sh"));
-  cpSync(join(SOURCES, "networkd.conf"), join(root, "usr/lib/systemd/networkd.conf.d/trivet-kubernetes.conf"));
+  cpSync(
+    join(SOURCES, "networkd.conf"),
+    join(root, "usr/lib/systemd/networkd.conf.d/trivet-kubernetes.conf"),
+  );
   cpSync(join(SOURCES, "units"), join(root, "usr/lib/systemd/system"), { recursive: true });
   writeFileSync(
     join(makeDirectory(root, "usr/lib/sysusers.d"), "trivet-kubernetes.conf"),

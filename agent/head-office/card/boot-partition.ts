@@ -108,7 +108,10 @@ export class BootPartition {
   /** Raspberry Pi OS turns off the memory cgroup, which Kubernetes needs, and does not keep the country of a netplan file. */
   #kernelOptions(country: string | undefined): string {
     const regdom = "cfg80211.ieee80211_regdom=";
-    const kept = this.read("cmdline.txt").trim().split(" ").filter((option) => !(country && option.startsWith(regdom)));
+    const kept = this.read("cmdline.txt")
+      .trim()
+      .split(" ")
+      .filter((option) => !(country && option.startsWith(regdom)));
     const added = ["cgroup_enable=memory", ...(country ? [regdom + country] : [])];
     return `${[...kept, ...added.filter((option) => !kept.includes(option))].join(" ")}\n`;
   }

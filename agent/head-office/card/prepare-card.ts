@@ -57,12 +57,18 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     );
   card.assertSupported(args);
   // A used card keeps its keys, unless the user names others.
-  const sshKeys = args.has("ssh-key") ? readSshKeys(args.list("ssh-key")) : isUsed ? null : readSshKeys(findOwnSshKeys());
+  const sshKeys = args.has("ssh-key")
+    ? readSshKeys(args.list("ssh-key"))
+    : isUsed
+      ? null
+      : readSshKeys(findOwnSshKeys());
   const needsPackages = !card.hasTrivet && (!isUsed || card.has(PACKAGES));
   const packages = needsPackages ? await findPackages(args, card.isRaspberryPi ? "arm64" : null) : null;
   if (packages !== null) await assertRoom(packages, card.path, join(card.path, PACKAGES));
   const network = await readNetworkFlags(args);
-  const cloudInit = card.hasTrivet ? {} : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
+  const cloudInit = card.hasTrivet
+    ? {}
+    : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
 
   await card.write({
     // A used card is here for new network settings or SSH keys. Its box may have changed the rest.
@@ -78,7 +84,8 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     [STATUS]: NEW_STATUS,
   });
   if (packages !== null) await copyPackages(packages, join(card.path, PACKAGES));
-  const keys = sshKeys === null ? "" : `, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}`;
+  const keys =
+    sshKeys === null ? "" : `, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}`;
   const lines = [
     `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}${keys}.`,
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",

@@ -66,9 +66,19 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
 
   await t.test("join with the key or a token, from a directory or a web server", async (t) => {
     await sh(first, `${INSTALL} --key /root/trivet-key --no-kubernetes`);
-    await sh(first, "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet fleet enrol 0421");
-    await sh(first, `cd /root/shop/secrets; ${INSTALL} --site 0421.site --artifact-key artifact.key.pem --no-kubernetes`);
-    await t.rejects(sh(first, "trivet status --wait fleet --timeout 20s"), /broker on shop-1 unreachable/, "it is a site now");
+    await sh(
+      first,
+      "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet fleet enrol 0421",
+    );
+    await sh(
+      first,
+      `cd /root/shop/secrets; ${INSTALL} --site 0421.site --artifact-key artifact.key.pem --no-kubernetes`,
+    );
+    await t.rejects(
+      sh(first, "trivet status --wait fleet --timeout 20s"),
+      /broker on shop-1 unreachable/,
+      "it is a site now",
+    );
     await first.put("/bin/busybox", "root/busybox");
     await sh(first, "systemd-run /root/busybox httpd -f -p 8080 -h /root/release");
     const piped = `cat ${INSTALL} | sh -s -- --from http://${first.place.address}:8080 --no-kubernetes`;

@@ -43,7 +43,11 @@ t.test("a box with the amd64 image", async (t) => {
     logElapsed("head office sees it healthy");
     t.match(await untilShown(box, "cat /boot/card/trivet/status.txt", /^OK/), "till-1");
     t.equal(await box.run("stat --file-system --format=%T /sys/fs/cgroup"), "cgroup2fs");
-    t.match(await box.run("findmnt --noheadings --output OPTIONS /data"), "resuid=", "the agent has the disk's reserve");
+    t.match(
+      await box.run("findmnt --noheadings --output OPTIONS /data"),
+      "resuid=",
+      "the agent has the disk's reserve",
+    );
     t.equal(await box.run("systemctl --failed --no-legend --plain"), "", "no service has failed");
   });
 

@@ -9,11 +9,7 @@ import {
   podNetworkOf,
 } from "../../../agent/services/kubernetes/box-spec.ts";
 import { describeIgnoredRanges, describeOverlaps } from "../../../agent/services/kubernetes/node/ranges.ts";
-import {
-  EMPTY_ROSTER,
-  withAuthority,
-  withRanges,
-} from "../../../agent/services/kubernetes/node/roster.ts";
+import { EMPTY_ROSTER, withAuthority, withRanges } from "../../../agent/services/kubernetes/node/roster.ts";
 
 const OTHER = { pods: "172.20.0.0/16", services: "192.168.100.0/24" };
 const STARTED = withAuthority(EMPTY_ROSTER, deriveSecret(randomBytes(32)), []);
