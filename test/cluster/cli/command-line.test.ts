@@ -231,7 +231,7 @@ t.test("trivet status --check and --wait report the cluster's health to a script
   });
   t.match(await runTrivet(["status", "--wait", "3"]), {
     code: 2,
-    stderr: /must be leader, ha or kubernetes/,
+    stderr: /must be leader, ha, kubernetes or fleet/,
   });
 });
 
