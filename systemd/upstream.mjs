@@ -80,7 +80,9 @@ function findChecksum(text, name) {
 }
 
 async function get(url) {
-  const response = await fetch(url, { signal: AbortSignal.timeout(DOWNLOAD_MS) }).catch((error) => ({
+  // The build blocks between two downloads, so it would not notice that the server has closed an idle connection.
+  const options = { headers: { connection: "close" }, signal: AbortSignal.timeout(DOWNLOAD_MS) };
+  const response = await fetch(url, options).catch((error) => ({
     status: (error.cause ?? error).message,
   }));
   return response.ok ? response : fail(`Cannot download ${url}: ${response.status}`);
