@@ -79,7 +79,7 @@ check_credentials() {
     [ -z "$site" ] || echo "$site" | grep -q '"identity":' || refuse "--site is not a site file from trivet fleet enrol."
     [ -z "$artifact_key" ] || echo "$artifact_key" | grep -q 'BEGIN PUBLIC KEY' || refuse "--artifact-key is not a public key. Pass the .pem file."
     [ -z "$key" ] || [ ! -s /etc/credstore/trivet-key ] || [ "$(grep . /etc/credstore/trivet-key)" = "$key" ] ||
-        refuse "This box already has another cluster key. To move it to another cluster, pass a join token with --token."
+        refuse "This box already has another cluster key. To keep that one, omit --key. To start afresh, run apt purge trivet, which deletes its data, and remove /etc/credstore/trivet-key."
 }
 
 has_recent_node() {

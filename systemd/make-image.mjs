@@ -2,7 +2,7 @@
 // that boot by UEFI. It writes a disk image to flash, and the same system as an artifact that updates flashed boxes. `--key` signs the
 // artifact, and `--package` adds a package to the system. Each box creates its own identity at its first boot.
 //
-// `--release DIR` and `--to DIR` name other folders than release/. `--no-kubernetes` leaves Kubernetes out. For tests, `--fast`
+// `--release DIR` names another folder than release/. `--no-kubernetes` leaves Kubernetes out. For tests, `--fast`
 // skips most of the compression, and `--cache DIR` reuses Debian's packages from the previous build, without their newer security fixes.
 //
 // It needs root, mmdebstrap (which has apt check Debian's signatures), dosfstools, mtools and fdisk. For another architecture than this
@@ -128,10 +128,8 @@ const { values: flags } = parseArgs({
     "no-kubernetes": { type: "boolean" },
     fast: { type: "boolean" },
     cache: { type: "string" },
-    to: { type: "string" },
   },
 });
-const to = flags.to ?? flags.release;
 for (const arch of checkArchitectures(flags.arch)) {
   const packages = [...findPackages(arch), ...flags.package];
   const base = installDebian(arch, packages);
@@ -143,7 +141,7 @@ for (const arch of checkArchitectures(flags.arch)) {
   const kernel = nameSystem(root);
   addLoaders(arch, join(base, "loaders/usr"), root, kernel);
 
-  const image = join(makeDirectory(to), `trivet-${VERSION}-${arch}.img`);
+  const image = join(flags.release, `trivet-${VERSION}-${arch}.img`);
   writeImage(directory, PLATFORMS[arch].rootType, image);
   if (!flags.fast) run("xz", "--force", "--threads=0", "-1", image);
   printSize(flags.fast ? image : `${image}.xz`);
@@ -304,7 +302,10 @@ function writeImage(directory, rootType, image) {
 
 /** Returns the path of the artifact. */
 function writeArtifact(directory, arch) {
-  const [slot, artifact] = [join(directory, `root_${NUMBER}`), join(to, `system-${NUMBER}-${arch}.tvt`)];
+  const [slot, artifact] = [
+    join(directory, `root_${NUMBER}`),
+    join(flags.release, `system-${NUMBER}-${arch}.tvt`),
+  ];
   renameSync(join(directory, "root.img"), slot);
   // A small board unpacks gzip several times faster than xz.
   run("gzip", flags.fast ? "-1" : "-6", slot);

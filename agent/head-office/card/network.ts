@@ -73,13 +73,11 @@ function readAddressing(args: ParsedArguments): object {
   if (gateway !== undefined && !(isIPv4(gateway) && subnet.check(gateway) && gateway !== address))
     throw new UsageError(`--gateway must be another address in the network of ${cidr}`);
   if (!args.list("dns").every(isIP)) throw new UsageError("--dns must be an IP address");
+  const routers = gateway === undefined ? [] : [gateway];
   return {
     addresses: [cidr],
-    routes: args
-      .list("gateway")
-      .slice(-1)
-      .map((via) => ({ to: "default", via })),
-    nameservers: { addresses: args.has("dns") ? args.list("dns") : args.list("gateway").slice(-1) },
+    routes: routers.map((via) => ({ to: "default", via })),
+    nameservers: { addresses: args.has("dns") ? args.list("dns") : routers },
   };
 }
 

@@ -45,8 +45,9 @@ export function reserveSpace(directory: Directory): Promise<void> {
 export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
 
 /**
- * Durably copies the installer and its built-in hooks from the directory `program`. systemd runs the copy during an update, so the update
- * can be rolled back after a power cut even if it has broken the installer. Rejects with `no-space` if the disk is full.
+ * Durably copies the installer, its built-in hooks and the script `node` that starts it from the directory `program`. systemd runs the copy
+ * during an update, so the update can be rolled back after a power cut even if it has broken the installer. Rejects with `no-space` if the
+ * disk is full.
  */
 export async function saveProgram(directory: Directory, program: string): Promise<void> {
   const copy = join(directory.path, PROGRAM_COPY);
