@@ -273,7 +273,9 @@ t.test("trivet status and sql exit with 1 if there is no agent at the address", 
     stdout: "",
     stderr: /No agent responded/,
   });
-  const other = createServer((socket) => socket.end("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"));
+  const other = createServer((socket) =>
+    socket.on("error", () => undefined).end("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"),
+  );
   other.listen(0, "127.0.0.1");
   await once(other, "listening");
   t.teardown(() => other.close());

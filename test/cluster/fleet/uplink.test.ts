@@ -389,6 +389,8 @@ async function startProxy(t: Test): Promise<{ readonly url: string; readonly ask
   const asked: string[] = [];
   const server = createServer((_, response) => response.writeHead(404).end());
   server.on("connect", ({ url = "", headers }, client) => {
+    // An uplink that closes with the response unread resets the connection.
+    client.on("error", () => undefined);
     const login = headers["proxy-authorization"];
     if (login !== `Basic ${Buffer.from("me:secret").toString("base64")}`) {
       client.end("HTTP/1.1 403 Forbidden\r\n\r\n");
@@ -401,7 +403,7 @@ async function startProxy(t: Test): Promise<{ readonly url: string; readonly ask
       target.pipe(client).pipe(target);
     });
     target.on("error", () => client.destroy());
-    client.on("error", () => target.destroy());
+    client.on("close", () => target.destroy());
   });
   await new Promise<void>((resolve) => server.listen(0, "127.0.0.1", resolve));
   t.teardown(() => server.close());

@@ -237,7 +237,10 @@ t.test("a command fails if the API switches protocols", async (t) => {
 t.test("an agent survives a redirect to another protocol, whose server resets the connection", async (t) => {
   const port = await listen(
     t,
-    createServer((socket) => setTimeout(() => socket.resetAndDestroy(), 500)),
+    createServer((socket) => {
+      socket.on("error", () => undefined);
+      setTimeout(() => socket.resetAndDestroy(), 500);
+    }),
   );
   const { host } = await serve(t, [redirect(`ws://127.0.0.1:${port}`)]);
   const agent = await startAgent(t, t.testdir(), ["--update-channel", `http://${host}/stable.json`]);

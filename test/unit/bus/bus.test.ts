@@ -374,7 +374,10 @@ t.test("routes and brokers", async (t) => {
   await t.test(
     "a link to a broker that accepts the connection and stays silent is unresponsive",
     async (t) => {
-      const silent = createServer((socket) => socket.resume()).listen(0, "127.0.0.1");
+      const silent = createServer((socket) => socket.on("error", () => undefined).resume()).listen(
+        0,
+        "127.0.0.1",
+      );
       await once(silent, "listening");
       const url = `mqtt://127.0.0.1:${(silent.address() as AddressInfo).port}`;
       const a = await openBus("a", { listen: null, seeds: [url] });

@@ -108,7 +108,9 @@ t.test(
       requestCert: true,
       rejectUnauthorized: false,
     };
-    const server = createServer(options, (socket) => socket.end(`${socket.authorized}`));
+    const server = createServer(options, (socket) =>
+      socket.on("error", () => undefined).end(`${socket.authorized}`),
+    );
     await once(server.listen(0, "127.0.0.1"), "listening");
     t.teardown(() => server.close());
     const isLetIn = async (ca: string | undefined, secret: string): Promise<boolean> => {
