@@ -27,22 +27,18 @@ const [NEW_QEMU, LIBRARIES] = [`${TRIXIE}/bin/qemu-system-aarch64`, `${TRIXIE}/l
 /** The arguments for a machine with paravirtualized devices. */
 function virtualDevices(card: Card, nic: string, memoryMib: number): readonly string[] {
   return [
-    ...["-smp", "2", "-m", `${memoryMib}`, "-device", "virtio-rng-pci", "-serial", "chardev:serial"],
+    ...["-m", `${memoryMib}`, "-device", "virtio-rng-pci", "-serial", "chardev:serial"],
     ...["-drive", `file=${card.path},format=raw,if=virtio`, "-nic", `${nic},model=virtio-net-pci`],
   ];
 }
 
 /** The emulator for each image architecture. */
 export const EMULATORS = {
+  // The emulator is too slow for Kubernetes' timeouts. With `-icount`, the clock advances by 1 ns for each instruction, however long that takes.
   amd64: {
     ...{ program: "qemu-system-x86_64", files: [OVMF], console: "ttyS0", hasNetwork: true },
     argsFor: async (card, nic) => [
-      "-machine",
-      "q35",
-      "-cpu",
-      "max",
-      "-bios",
-      OVMF,
+      ...["-machine", "q35", "-cpu", "Westmere", "-icount", "shift=0", "-bios", OVMF],
       ...virtualDevices(card, nic, 3072),
     ],
   },

@@ -26,10 +26,12 @@ const PACE = {
   "election-timeout-max-ms": 30_000,
   "request-timeout-ms": 25_000,
 };
+/** Kernel options that turn off the hardening that costs an emulator most. With random addresses, it translates each program at each start. */
+const FASTER = "norandmaps mitigations=off init_on_alloc=0";
 const BOXES_MAX = 9;
 export const SITE = "0421";
 /** The deadline for every wait. */
-export const DEADLINE_MS = 1_800_000;
+export const DEADLINE_MS = 3_600_000;
 /** A login costs an emulated box seconds of CPU time. */
 const POLL_MS = 10_000;
 
@@ -126,7 +128,7 @@ export class Shop {
     await card.eject(mounted);
     await writeFile(
       `${card.path}.cfg`,
-      `set options="console=${emulator.console},115200 ${emulator.options ?? ""}"\n`,
+      `set options="console=${emulator.console},115200 ${FASTER} ${emulator.options ?? ""}"\n`,
     );
     await card.mtools("trivet-boot", "mcopy", `${card.path}.cfg`, "::EFI/debian/custom.cfg");
     const box = new EmulatedBox({
