@@ -13,6 +13,8 @@ import { parseStatus } from "../fetch-status.ts";
 
 /** How long to wait for each agent. It is short, so that the command finishes within a second even if the first of several agents hangs. */
 const RESPONSE_TIMEOUT_MS = 800;
+/** The timeout of a second attempt if no agent has responded, because a busy box is slow but not dead. */
+const SLOW_TIMEOUT_MS = 5_000;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });
 
@@ -127,9 +129,13 @@ interface FoundStatus {
 }
 
 /** Queries all APIs in parallel. If several respond, returns the status from the one that comes first in `apis`. */
-export async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
+export function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
+  return queryAll(apis, RESPONSE_TIMEOUT_MS).catch(() => queryAll(apis, SLOW_TIMEOUT_MS));
+}
+
+async function queryAll(apis: readonly ApiAddress[], timeoutMs: number): Promise<FoundStatus> {
   const responses = apis.map(async (api) => {
-    const response = await getApi([api], "/status", RESPONSE_TIMEOUT_MS);
+    const response = await getApi([api], "/status", timeoutMs);
     return { text: response.text, status: parseStatus(response) };
   });
   const reasons: string[] = [];

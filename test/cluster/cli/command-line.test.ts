@@ -261,6 +261,17 @@ t.test("trivet status gives up on agents that hang", async (t) => {
   });
 });
 
+t.test("trivet status waits for a slow agent if no other responds", async (t) => {
+  const slow = createServer((socket) => {
+    socket.on("error", () => undefined).resume();
+    setTimeout(() => socket.end(`HTTP/1.1 200 OK\r\n\r\n${JSON.stringify(sampleStatus())}`), 1_000);
+  });
+  await once(slow.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => slow.close());
+  const api = `http://127.0.0.1:${(slow.address() as AddressInfo).port}`;
+  t.match(await runTrivet(["status", "--api", api]), { code: 0, stdout: /HA: yes/ });
+});
+
 t.test("trivet status and sql exit with 1 if there is no agent at the address", async (t) => {
   const api = await deadUrl(t);
   t.match(await runTrivet(["status", "--api", api]), {
