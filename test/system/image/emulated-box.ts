@@ -52,8 +52,8 @@ export class EmulatedBox {
         "-chardev",
         `socket,id=serial,path=${card.path}.serial,server=on,wait=off,logfile=${this.#console}`,
       ],
-      // Force software emulation: qemu does not always fall back if KVM is present but broken.
-      ...["-accel", "tcg", "-display", "none", "-monitor", "none"],
+      // Force software emulation: qemu does not always fall back if KVM is present but broken. One thread is enough for one core.
+      ...["-accel", "tcg,thread=single", "-display", "none", "-monitor", "none"],
     ];
     this.#machine = spawn(program, args, { stdio: ["ignore", "ignore", "inherit"] });
     if (hasNoise) this.#noise = setInterval(() => this.type(NOISE), NOISE_MS);

@@ -85,7 +85,7 @@ t.test("a box with the amd64 image", async (t) => {
     await untilShown(box, running, /^httpd\nsleep$/);
     await box.run("systemctl stop trivet");
     t.ok(await untilShown(box, running, /^httpd$/));
-    t.comment(await box.run("journalctl --identifier=trivet-fence"));
+    t.match(await box.run("journalctl --identifier=trivet-fence"), "Lease expired: killing");
     await box.run("systemctl start trivet");
     t.ok(await untilShown(box, running, /^httpd\nsleep$/), "the pod comes back with the agent");
   });

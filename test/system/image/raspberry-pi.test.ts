@@ -19,10 +19,10 @@ t.test("a Raspberry Pi 4 with noise on its serial pins gives up on a system that
   await box.card.mtools("trivet-boot", "mcopy", "-o", edited, grubenv);
 
   const logElapsed = await switchOn(t, box);
-  await until("its agent serves", DEADLINE_MS, () =>
-    box.hasWritten(/Machine model: Raspberry Pi 4 .* Serving\. /s),
+  await until("its kernel has booted", DEADLINE_MS, () =>
+    box.hasWritten(/Machine model: Raspberry Pi 4 .* Run \/init as init process/s),
   );
-  logElapsed("its agent serves");
+  logElapsed("its kernel has booted");
   t.match(await readGrubenv(), /^tries=0$/m, "GRUB has counted both tries on U-Boot");
   t.ok(await box.hasWritten(/Loading the device tree bcm2711-rpi-4-b/), "the kernel has its own device tree");
 });

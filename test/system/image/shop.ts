@@ -26,8 +26,11 @@ const PACE = {
   "election-timeout-max-ms": 30_000,
   "request-timeout-ms": 25_000,
 };
-/** Kernel options that turn off the hardening that costs an emulator most. With random addresses, it translates each program at each start. */
-const FASTER = "norandmaps mitigations=off init_on_alloc=0";
+/**
+ * Kernel options that spare the emulator. With random addresses, it would translate a program again at each start. Each login would start
+ * a user's systemd, and fill the console with audit records.
+ */
+const FASTER = "norandmaps mitigations=off init_on_alloc=0 audit=0 systemd.mask=user@.service";
 const BOXES_MAX = 9;
 export const SITE = "0421";
 /** The deadline for every wait. */
@@ -126,10 +129,7 @@ export class Shop {
       settings.map((pair) => `${pair.join(": ")}\n`).join(""),
     );
     await card.eject(mounted);
-    await writeFile(
-      `${card.path}.cfg`,
-      `set options="console=${emulator.console},115200 ${FASTER} ${emulator.options ?? ""}"\n`,
-    );
+    await writeFile(`${card.path}.cfg`, `set options="${emulator.options} ${FASTER}"\n`);
     await card.mtools("trivet-boot", "mcopy", `${card.path}.cfg`, "::EFI/debian/custom.cfg");
     const box = new EmulatedBox({
       ...{
