@@ -4,17 +4,17 @@ import { LiveScreen, printable } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import { formatStatus, type StatusResponse } from "../../services/format-status.ts";
-import { getApi } from "../api-client.ts";
+import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { parseStatus } from "../fetch-status.ts";
 
-/** How long to wait for each agent. It is short, so that the command finishes within a second even if the first of several agents hangs. */
-const RESPONSE_TIMEOUT_MS = 800;
-/** The timeout of a second attempt if no agent has responded, because a busy box is slow but not dead. */
-const SLOW_TIMEOUT_MS = 5_000;
+/** How long to wait for each agent while none has responded. A busy box is slow, but not dead. */
+const RESPONSE_TIMEOUT_MS = 5_000;
+/** The timeout once any agent has responded. It is short, so that the command finishes within a second even if the first agent hangs. */
+const FAILOVER_MS = 800;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });
 
@@ -129,15 +129,22 @@ interface FoundStatus {
 }
 
 /** Queries all APIs in parallel. If several respond, returns the status from the one that comes first in `apis`. */
-export function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
-  return queryAll(apis, RESPONSE_TIMEOUT_MS).catch(() => queryAll(apis, SLOW_TIMEOUT_MS));
-}
-
-async function queryAll(apis: readonly ApiAddress[], timeoutMs: number): Promise<FoundStatus> {
+export async function firstStatus(apis: readonly ApiAddress[]): Promise<FoundStatus> {
+  const others = new AbortController();
+  const request = {
+    path: "/status",
+    timeoutMs: RESPONSE_TIMEOUT_MS,
+    retry: "safe",
+    signal: others.signal,
+  } as const;
   const responses = apis.map(async (api) => {
-    const response = await getApi([api], "/status", timeoutMs);
+    const response = await requestApi([api], request);
     return { text: response.text, status: parseStatus(response) };
   });
+  Promise.all([Promise.any(responses), delay(FAILOVER_MS, null, { ref: false })]).then(
+    () => others.abort(),
+    () => undefined,
+  );
   const reasons: string[] = [];
   for (const result of await Promise.allSettled(responses)) {
     if (result.status === "fulfilled") return result.value;
