@@ -23,6 +23,12 @@ export function isOverlapping(one: string, other: string): boolean {
   return isWithin(one, other) || isWithin(other, one);
 }
 
+/** False for the first and the last address of a network, such as `192.168.1.0/24` and `192.168.1.255/24`. */
+export function isHostAddress(cidr: string): boolean {
+  const { first, size } = boundsOf(cidr);
+  return ![0, size - 1].includes(first % size);
+}
+
 /** False also for a range that does not begin at its first address, such as `10.42.0.1/16`. */
 function isPrivateRange(text: string): boolean {
   if (!isIPv4(text.replace(/\/\d+$/, ""))) return false;

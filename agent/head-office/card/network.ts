@@ -2,6 +2,7 @@ import { BlockList, isIP, isIPv4 } from "node:net";
 import { createInterface } from "node:readline";
 import { Writable } from "node:stream";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { isHostAddress } from "../../core/config/address-range.ts";
 import { isHostName } from "../../core/config/setting-kind.ts";
 import { formatYaml } from "../fleet/document-file.ts";
 
@@ -65,6 +66,8 @@ function readAddressing(args: ParsedArguments): object {
     throw new UsageError(
       "--address must be an IPv4 address with a prefix length from 8 to 30, such as 192.168.1.21/24",
     );
+  if (!isHostAddress(cidr))
+    throw new UsageError(`--address: ${cidr} is the network's first or last address, which no box can have`);
   // A site whose uplink is a modem may have no router.
   if (gateway === undefined && !args.has("apn"))
     throw new UsageError("--address needs --gateway, the address of the router");

@@ -41,7 +41,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const label = card.has(LABEL) ? parseJsonObject(card.read(LABEL)) : null;
   // The box has taken the key, so it has an identity and data by now.
   const isUsed = card.has(STATUS) && !card.has(KEY);
-  if ((label !== null || isUsed) && label?.["ownerId"] !== ownerId) {
+  if ((label !== null || card.has(KEY) || isUsed) && label?.["ownerId"] !== ownerId) {
     const other =
       label?.["site"] && label["site"] !== site
         ? `site ${printable(String(label["site"]))}`
@@ -62,7 +62,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     : isUsed
       ? null
       : readSshKeys(findOwnSshKeys());
-  const needsPackages = !card.hasTrivet && (!isUsed || card.has(PACKAGES));
+  const needsPackages = !card.hasTrivet && !isUsed;
   const packages = needsPackages ? await findPackages(args, card.isRaspberryPi ? "arm64" : null) : null;
   if (packages !== null) await assertRoom(packages, card.path, join(card.path, PACKAGES));
   const network = await readNetworkFlags(args);
@@ -71,6 +71,8 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
 
   await card.write({
+    // The label comes first, so that a failure cannot leave secrets that belong to nobody.
+    [LABEL]: toText({ site, ownerId, name }),
     // A used card is here for new network settings or SSH keys. Its box may have changed the rest.
     ...(!isUsed && {
       ...files,
@@ -80,7 +82,6 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     ...(sshKeys !== null && { "trivet/authorized_keys": sshKeys.map((line) => `${line}\n`).join("") }),
     ...(network !== null && { "trivet/network.yaml": network }),
     ...cloudInit,
-    [LABEL]: toText({ site, ownerId, name }),
     [STATUS]: NEW_STATUS,
   });
   if (packages !== null) await copyPackages(packages, join(card.path, PACKAGES));

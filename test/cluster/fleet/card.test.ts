@@ -67,6 +67,8 @@ t.test("card refuses bad input, and changes nothing", async (t) => {
     [`TRIVET ${site} --ssh-key .ssh/id_ed25519`, /id_ed25519 is not an SSH public key/],
     [`TRIVET ${site} --address 192.168.1.21`, /with a prefix length/],
     [`TRIVET ${site} --address 192.168.1.21/24 --gateway 192.168.2.1`, /another address in the network/],
+    [`TRIVET ${site} --address 192.168.1.0/24`, /first or last address/],
+    [`TRIVET ${site} --address 192.168.1.255/24`, /first or last address/],
     [`TRIVET ${site} --dns 9.9.9.9`, /--dns needs --address/],
     [`TRIVET ${site} --wifi Shop`, /password of 8 to 63/, "short\n"],
     [`bootfs ${site} --release nowhere`, /nowhere has no SHA256SUMS/],
@@ -132,4 +134,22 @@ t.test("a card stays with its site, and a used one gets only what the flags name
   await write("secrets/0421.cluster-key", "0".repeat(64));
   t.match(await trivet("card TRIVET --site 0421 --apn internet"), { code: 0, stdout: /for till-1 / });
   t.strictSame(await list("TRIVET/trivet"), [...kept, "network.yaml"].sort());
+});
+
+t.test("a card that was written only in part does not give its secrets to another cluster", async (t) => {
+  const { trivet, write, assertRefused } = await openDesk(t);
+  await write("TRIVET/trivet/trivet.yaml/obstacle", "");
+  t.match(await trivet("card TRIVET --site 0421"), { code: 1, stderr: /Cannot write/ });
+  await assertRefused([["TRIVET --key secrets/0007.cluster-key", /belongs to site 0421/]]);
+  await write("TRIVET/trivet/card.json", "");
+  await assertRefused([["TRIVET --site 0007", /belongs to another cluster/]]);
+});
+
+t.test("a used card keeps the packages that its box has not installed yet", async (t) => {
+  const { trivet, list, remove } = await openDesk(t);
+  await trivet("card bootfs --site 0421 --no-kubernetes");
+  await remove("bootfs/trivet/trivet-key");
+  const before = await list("bootfs/trivet/packages");
+  t.match(await trivet("card bootfs --site 0421 --address 10.0.0.5/24 --gateway 10.0.0.1"), { code: 0 });
+  t.strictSame(await list("bootfs/trivet/packages"), before);
 });
