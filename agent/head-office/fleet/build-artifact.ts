@@ -1,9 +1,10 @@
+import { execFile } from "node:child_process";
 import type { KeyObject } from "node:crypto";
 import { createReadStream } from "node:fs";
 import { mkdtemp, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
-import { basename, join } from "node:path";
-import { isDeepStrictEqual } from "node:util";
+import { basename, join, resolve } from "node:path";
+import { isDeepStrictEqual, promisify } from "node:util";
 import { boolYaml11Tag, CORE_SCHEMA, intYaml11Tag, loadAll, mergeTag } from "js-yaml";
 import { type FlagSpec, type ParsedArguments, parseChoice, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
@@ -97,6 +98,7 @@ async function prepareWorkload(files: readonly string[], objectsPath: string): P
   const images = files.filter((path) => !YAML.test(path));
   const stray = images.find((path) => !isArchiveName(basename(path)));
   if (stray) throw new UsageError(`${stray} is neither YAML nor an image archive (.tar, .tar.gz or .tgz)`);
+  for (const path of images) await checkImageArchive(path);
   const objects = files.filter((path) => YAML.test(path)).flatMap(readManifests);
   if (objects.length === 0)
     throw new UsageError(
@@ -104,6 +106,25 @@ async function prepareWorkload(files: readonly string[], objectsPath: string): P
     );
   await writeFile(objectsPath, JSON.stringify(objects));
   return [objectsPath, ...images];
+}
+
+/** Rejects with a `UsageError` unless the file is a complete tar archive with the index of Docker's or the OCI's format. */
+async function checkImageArchive(path: string): Promise<void> {
+  const refuse = (why: string): never => {
+    throw new UsageError(
+      `${path} is not an image archive (${why}). Create it with docker save or skopeo copy`,
+    );
+  };
+  // GNU tar would take a relative path with a colon for one on another machine.
+  const { stdout } = await promisify(execFile)("tar", ["-tf", resolve(path)]).catch(({ stderr, message }) =>
+    refuse(
+      String(stderr || message)
+        .split("\n", 1)
+        .join(),
+    ),
+  );
+  if (!/^(?:\.\/)?(?:manifest|index)\.json\r?$/m.test(stdout))
+    refuse("it has no manifest.json or index.json");
 }
 
 function readManifests(path: string): readonly unknown[] {
