@@ -51,10 +51,10 @@ export async function enrol(args: ParsedArguments): Promise<void> {
     const credentials = issue(fleet, site, args, fleet.hasServer || args.has("generate-password"));
     return { ...credentials, files: { ...credentials.files, ...newBoxSecrets(site) } };
   });
-  const existing = all.flatMap(({ files }) => Object.keys(files)).find((path) => existsSync(path));
-  if (existing !== undefined)
+  const existing = all.flatMap(({ files }) => Object.keys(files)).filter((path) => existsSync(path));
+  if (existing.length > 0)
     throw new UsageError(
-      `${existing} already exists, but the site is not in fleet.json. Remove the file first`,
+      `${existing[0]} already exists, but its site is not in fleet.json. If an interrupted run has left it behind, run rm ${existing.join(" ")}`,
     );
   await save(fleet, all);
   const name = sites.length > 1 ? "SITE" : args.operand;

@@ -58,9 +58,15 @@ export async function init(args: ParsedArguments): Promise<void> {
   const where = parseServerFlags(args);
   const hasServer = typeof where === "string";
   const directories = hasServer ? [SECRETS, SERVER] : [SECRETS];
-  const taken = [FLEET_FILE, ...directories].find((path) => existsSync(path));
-  if (taken !== undefined)
-    throw new UsageError(`This directory already has ${taken}. Create each fleet in a directory of its own`);
+  if (existsSync(FLEET_FILE))
+    throw new UsageError(
+      `This directory already has ${FLEET_FILE}. Create each fleet in a directory of its own`,
+    );
+  const taken = directories.filter((path) => existsSync(path)).join(" and ");
+  if (taken !== "")
+    throw new UsageError(
+      `This directory already has ${taken}, but no ${FLEET_FILE}. Use another directory, or remove ${taken} if an interrupted run has left that behind`,
+    );
   // An operator may have written the document first.
   const created = existsSync(DOCUMENT_FILE) ? directories : [...directories, DOCUMENT_FILE];
   try {
