@@ -72,13 +72,25 @@ check_system() {
         refuse "Kubernetes needs the memory cgroup. On a Raspberry Pi, add cgroup_enable=memory to the line in /boot/firmware/cmdline.txt, and reboot."
 }
 
+# Succeeds if all of the text $1, and not just one of its lines, matches the pattern $2.
+matches() {
+    printf %s "$1" | grep -qzEx "$2"
+}
+
+# Succeeds if the text $1 would replace another credential with the name $2.
+conflicts() {
+    [ -n "$1" ] && [ -s "/etc/credstore/$2" ] && [ "$(grep . "/etc/credstore/$2")" != "$1" ]
+}
+
 check_credentials() {
     [ -z "$key" ] || [ -z "$token" ] || refuse "Pass either --key or --token, not both."
-    [ -z "$key" ] || echo "$key" | grep -qEx '([0-9a-fA-F]{64}|[A-Za-z0-9+/_-]{43}=?)\s*' || refuse "--key is not a cluster key. Create one with trivet key."
-    [ -z "$token" ] || echo "$token" | grep -qEx 'trivet-[A-Za-z0-9_-]{40,}' || refuse "--token is not a join token. Create one with trivet token create."
+    [ -z "$key" ] || matches "$key" '([0-9a-fA-F]{64}|[A-Za-z0-9+/_-]{43}=?)\s*' || refuse "--key is not a cluster key. Create one with trivet key."
+    [ -z "$token" ] || matches "$token" 'trivet-[A-Za-z0-9_-]{40,}' || refuse "--token is not a join token. Create one with trivet token create."
     [ -z "$site" ] || echo "$site" | grep -q '"identity":' || refuse "--site is not a site file from trivet fleet enrol."
     [ -z "$artifact_key" ] || echo "$artifact_key" | grep -q 'BEGIN PUBLIC KEY' || refuse "--artifact-key is not a public key. Pass the .pem file."
-    [ -z "$key" ] || [ ! -s /etc/credstore/trivet-key ] || [ "$(grep . /etc/credstore/trivet-key)" = "$key" ] ||
+    ! conflicts "$site" trivet-site ||
+        refuse "This box already has another site file. To replace the site's credentials, run trivet fleet join FILE."
+    ! conflicts "$key" trivet-key ||
         refuse "This box already has another cluster key. To keep that one, omit --key. To start afresh, run apt purge trivet, which deletes its data, and remove /etc/credstore/trivet-key."
 }
 

@@ -87,6 +87,7 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
     await box.boot();
     t.comment(await untilStatus(/^OK/));
     t.strictSame(await readdir(`${card}/trivet`), ["card.json", "status.txt"]);
+    t.strictSame(await readdir(card), ["meta-data", "trivet", "user-data", "vendor-data"]);
     t.match(await sh(box, "trivet sql 'SELECT cents FROM sale'"), "42");
     t.match(
       await sh(box, "trivet kubectl get nodes -o wide"),

@@ -49,6 +49,10 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
         /trivet-kubernetes_\S+ from \S+ does not match its checksum/,
       ],
       [`${INSTALL} --key /etc/passwd`, /--key is not a cluster key/],
+      [
+        `sed '1i # mine' /root/trivet-key > /tmp/key; ${INSTALL} --key /tmp/key`,
+        /--key is not a cluster key/,
+      ],
       [`${INSTALL} --key /nowhere`, /--key needs a file/],
       [`${INSTALL} --token 'a b'`, /--token is not a join token/],
       [`${install} --site /root/trivet-key`, /--site is not a site file/],
@@ -58,7 +62,8 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
       // This host has not downloaded containerd, and cannot reach a mirror.
       [install, /apt cannot get the packages/],
     ] as const;
-    const state = () => sh(second, "dpkg-query --show; find /etc /var/tmp -type f | sort");
+    const state = () =>
+      sh(second, "dpkg-query --show; find /etc /var/tmp -type f -exec sha256sum {} + | sort");
     const before = await state();
     for (const [script, stderr] of cases) await t.rejects(sh(second, script), { code: 1, stderr }, script);
     t.equal(await state(), before);
@@ -68,7 +73,7 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
     await sh(first, `${INSTALL} --key /root/trivet-key --no-kubernetes`);
     await sh(
       first,
-      "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet fleet enrol 0421",
+      "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet fleet enrol 0421 0007",
     );
     await sh(
       first,
@@ -78,6 +83,10 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
       sh(first, "trivet status --wait fleet --timeout 20s"),
       /broker on shop-1 unreachable/,
       "it is a site now",
+    );
+    await t.rejects(
+      sh(first, `${INSTALL} --site /root/shop/secrets/0007.site`),
+      /already has another site file/,
     );
     await first.put("/bin/busybox", "root/busybox");
     await sh(first, "systemd-run /root/busybox httpd -f -p 8080 -h /root/release");
