@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { mkdir, readdir, truncate } from "node:fs/promises";
+import { mkdir, readdir, truncate, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 
@@ -7,6 +7,7 @@ const run = promisify(execFile);
 /** Larger than the image, because the box must grow to fill its card. qemu needs a power of two for an SD card. */
 export const CARD_BYTES = 16 * 1024 ** 3;
 const SECTOR_BYTES = 512;
+const GRUBENV = "::EFI/debian/grubenv";
 
 /** An SD card in a file. This kernel cannot mount FAT, so its files are copied in and out. */
 export class Card {
@@ -42,6 +43,17 @@ export class Card {
   ): Promise<string> {
     const { offset } = await this.partition(partition);
     return (await run(program, ["-i", `${this.path}@@${offset}`, ...args])).stdout;
+  }
+
+  readGrubenv(): Promise<string> {
+    return this.mtools("trivet-boot", "mtype", GRUBENV);
+  }
+
+  /** Changes GRUB's variables. A longer text loses some of its padding, because the file's size is fixed. */
+  async editGrubenv(edit: (text: string) => string): Promise<void> {
+    const [text, edited] = [await this.readGrubenv(), `${this.path}.grubenv`];
+    await writeFile(edited, edit(text).slice(0, text.length));
+    await this.mtools("trivet-boot", "mcopy", "-o", edited, GRUBENV);
   }
 
   /** Copies the partition that a desktop shows into the new directory `directory`. */

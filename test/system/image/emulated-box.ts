@@ -82,6 +82,8 @@ export class EmulatedBox {
     const [program = "", ...args] = [
       ...[...host.enter, "ssh", "-i", key, "-o", "BatchMode=yes", "-o", "LogLevel=ERROR"],
       ...["-o", "StrictHostKeyChecking=accept-new", "-o", `UserKnownHostsFile=${key}.hosts`],
+      // Commands share a connection, because a login costs an emulated box seconds of CPU time.
+      ...["-o", "ControlMaster=auto", "-o", "ControlPersist=60", "-o", `ControlPath=${key}.%h`],
       ...[
         "-o",
         `ConnectTimeout=${CONNECT_S}`,

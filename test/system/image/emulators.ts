@@ -19,7 +19,7 @@ export interface Emulator {
 const OVMF = "/usr/share/ovmf/OVMF.fd";
 /** `test/install-programs` unpacks Debian 13's U-Boot and qemu here. That U-Boot has the version of the image's own. */
 const TRIXIE = "/opt/trivet-test/trixie/usr";
-const U_BOOT = `${TRIXIE}/lib/u-boot/qemu_arm64/u-boot.bin`;
+export const U_BOOT = `${TRIXIE}/lib/u-boot/qemu_arm64/u-boot.bin`;
 const [NEW_QEMU, LIBRARIES] = [`${TRIXIE}/bin/qemu-system-aarch64`, `${TRIXIE}/lib/x86_64-linux-gnu`];
 
 /** The arguments for a machine with paravirtualized devices. */

@@ -1,4 +1,3 @@
-import { writeFile } from "node:fs/promises";
 import { t } from "tap";
 import { until } from "../../harness/until.ts";
 import { buildImage } from "../release.ts";
@@ -12,17 +11,13 @@ t.test("a Raspberry Pi 4 with noise on its serial pins gives up on a system that
     agents: 0,
   });
   const box = await shop.addBox();
-  const [grubenv, edited] = ["::EFI/debian/grubenv", `${box.card.path}.grubenv`];
-  const readGrubenv = () => box.card.mtools("trivet-boot", "mtype", grubenv);
-  const flashed = await readGrubenv();
-  await writeFile(edited, flashed.replace("\n", "\ntrial=1\ntries=2\n").slice(0, flashed.length));
-  await box.card.mtools("trivet-boot", "mcopy", "-o", edited, grubenv);
+  await box.card.editGrubenv((text) => text.replace("\n", "\ntrial=1\ntries=2\n"));
 
   const logElapsed = await switchOn(t, box);
   await until("its kernel has booted", DEADLINE_MS, () =>
     box.hasWritten(/Machine model: Raspberry Pi 4 .* Run \/init as init process/s),
   );
   logElapsed("its kernel has booted");
-  t.match(await readGrubenv(), /^tries=0$/m, "GRUB has counted both tries on U-Boot");
+  t.match(await box.card.readGrubenv(), /^tries=0$/m, "GRUB has counted both tries on U-Boot");
   t.ok(await box.hasWritten(/Loading the device tree bcm2711-rpi-4-b/), "the kernel has its own device tree");
 });

@@ -35,7 +35,7 @@ const BOXES_MAX = 9;
 export const SITE = "0421";
 /** The deadline for every wait. */
 export const DEADLINE_MS = 3_600_000;
-/** A login costs an emulated box seconds of CPU time. */
+/** A command costs an emulated box seconds of CPU time. */
 const POLL_MS = 10_000;
 
 export interface ShopOptions {

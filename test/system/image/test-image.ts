@@ -132,13 +132,7 @@ export async function testImage(t: Test, arch: keyof typeof EMULATORS): Promise<
   await step("a second card becomes a different box, although its grubenv is damaged", async (t) => {
     await box.cutPower();
     const other = await shop.addBox();
-    await other.card.mtools(
-      "trivet-boot",
-      "mcopy",
-      "-o",
-      shop.office.path("fleet.json"),
-      "::EFI/debian/grubenv",
-    );
+    await other.card.editGrubenv(() => "junk");
     await joinCluster(t, other, first, 4);
     const others = await identityOf(other, first);
     for (const [what, value] of identity) t.not(others.get(what), value, what);
