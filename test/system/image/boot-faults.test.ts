@@ -27,6 +27,6 @@ t.test("a new system that ends in the emergency shell is rebooted", async (t) =>
   const logElapsed = await switchOn(t, box, { hasNoise: false });
   await until("the second boot", DEADLINE_MS, () => box.hasWritten(/Emergency Shell.*Booting Linux/s));
   logElapsed("it boots again");
-  t.ok(await box.hasWritten(/Forcibly rebooting: unit trivet-boot-deadline/));
+  t.ok(await box.hasWritten(/^\[ *(?:9\d\d|\d{4})\.\d+\] systemd-shutdown/m), "it has had its 15 minutes");
   t.match(await box.card.readGrubenv(), /^tries=0$/m, "this is its last try");
 });
