@@ -34,7 +34,7 @@ const FASTER = "norandmaps mitigations=off init_on_alloc=0 audit=0 systemd.mask=
 const BOXES_MAX = 9;
 export const SITE = "0421";
 /** The deadline for every wait. */
-export const DEADLINE_MS = 3_600_000;
+export const DEADLINE_MS = 1_800_000;
 /** A command costs an emulated box seconds of CPU time. */
 const POLL_MS = 10_000;
 
