@@ -4,7 +4,7 @@ import { checkProposal, PROPOSE_REQUEST } from "../../../agent/core/replica/prop
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { POSITION } from "../../../agent/core/store/data/codecs.ts";
 import type { SqlStatement } from "../../../agent/core/store/data/types.ts";
-import { systemClock } from "../../../agent/platform/clock.ts";
+import { pause, systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
@@ -156,6 +156,8 @@ t.test("a write that waits for an election needs a session only if another node 
     });
   const from = gone.replica.raft.lastIndex + 1;
   gone.stopReplica();
+  // A broker reports a lost node after its last datagram. A heartbeat that arrived later would make it the leader again.
+  await pause(systemClock, trio.network.datagramMs);
   for (const { replica } of others) replica.leadership.nodeLost(gone.nodeId);
   await Promise.all(others.map(({ sql }, id) => sql.execute(insert(id), OPTIONS)));
   const { raft } = trio.get(1).replica;
