@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { Services } from "./core/membership/view/service.ts";
 import type { AgentContext, AgentOptions } from "./core/startup/agent-context.ts";
+import { AuditTrail } from "./core/startup/audit-trail.ts";
 import { measureBox, openData, openMembership, openNetwork } from "./core/startup/core.ts";
 import { ServiceReport } from "./core/startup/service-report.ts";
 import { Scope } from "./platform/async/scope.ts";
@@ -11,24 +12,26 @@ import { isTrivetError, messageOf, TrivetError } from "./platform/trivet-error.t
 import { startServices } from "./services/services.ts";
 
 /** Opens the parts of an agent in order. Each part uses only those opened before it, and they are closed in reverse order. */
-async function openParts(agent: AgentContext) {
+async function openParts(agent: AgentContext, audit: AuditTrail) {
   const own = await openData(agent);
   await agent.live.open(own.directory);
   const network = await openNetwork(agent, own);
   const box = await measureBox(agent, own, network);
   const membership = openMembership(agent, own, network, box);
+  audit.start(agent.scope.child(), membership.stream);
   const node = { ...agent, ...own, ...network, ...box, membership };
   await startServices(node);
   return node;
 }
 
 /**
- * Runs one agent until `signal` aborts, the node leaves its cluster or its settings need a restart, and resolves after a clean stop.
+ * Runs one agent until `signal` aborts, the node leaves its cluster or it needs a restart, and resolves after a clean stop.
  * Rejects if the agent cannot start, or if the disk, the database or an invariant fails. The process must then exit, since its memory may
  * no longer match the disk.
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
-  const { settings, live, manager, logger, signal } = options;
+  const { settings, live, manager, signal } = options;
+  const logger = new AuditTrail(options.logger, clock, settings.name);
   // `failed` keeps only the first error, because later errors may just be its consequences.
   const failed = new AbortController();
   const onFailed = (error: unknown): void => failed.abort(failedRunning(error));
@@ -44,17 +47,21 @@ export async function runAgent(options: AgentOptions): Promise<void> {
   try {
     report?.started();
     await waitForFreeSpace(settings.data, { clock, logger, signal });
-    const { data, bus, membership } = await openParts({
-      ...options,
-      clock,
-      random,
-      scope,
-      services,
-      onFailed,
-      onLeft: () => ended.abort("the node has left its cluster"),
-      restart: () => ended.abort("the fleet's settings need a restart"),
-      hasCrashed: () => isServing && failed.signal.aborted,
-    });
+    const { data, bus, membership } = await openParts(
+      {
+        ...options,
+        logger,
+        clock,
+        random,
+        scope,
+        services,
+        onFailed,
+        onLeft: () => ended.abort("the node has left its cluster"),
+        restart: (why) => ended.abort(why),
+        hasCrashed: () => isServing && failed.signal.aborted,
+      },
+      logger,
+    );
     isServing = true;
     const { nodeId } = data.identity;
     const { api, https } = services.urls;

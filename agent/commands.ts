@@ -13,6 +13,7 @@ import {
   kubernetesHostCommand,
   recoveryKeyCommand,
 } from "./cli/commands/kubernetes.ts";
+import { hardwareCommand, logsCommand, restartCommand } from "./cli/commands/maintenance.ts";
 import { leaveCommand, nodesCommand, removeCommand, transferCommand } from "./cli/commands/nodes.ts";
 import { backupCommand, recoverCommand, restoreCommand } from "./cli/commands/recovery.ts";
 import { scoreCommand } from "./cli/commands/score.ts";
@@ -33,7 +34,9 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   devCommand,
   statusCommand,
   doctorCommand,
+  logsCommand,
   scoreCommand,
+  hardwareCommand,
   nodesCommand,
   sqlCommand,
   importCommand,
@@ -41,6 +44,7 @@ const OTHER_COMMANDS: CommandGroup["subcommands"] = [
   timeZoneCommand,
   backupCommand,
   restoreCommand,
+  restartCommand,
   transferCommand,
   leaveCommand,
   removeCommand,

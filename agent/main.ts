@@ -5,7 +5,9 @@ import {
   exitCodeOf,
   findCommand,
   type Invocation,
+  isForSite,
   parseArguments,
+  splitLeadingFlags,
   UsageError,
 } from "./cli/command.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
@@ -23,9 +25,13 @@ async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   return findCommand({ name: "trivet", summary: "", subcommands }, words);
 }
 
-async function run(invocation: Invocation): Promise<number> {
+async function run(invocation: Invocation, leading: readonly string[]): Promise<number> {
   assertKnownCommand(invocation);
   const { command, path, rest, isHelp } = invocation;
+  if ("run" in command && !isHelp && isForSite(command, leading, rest)) {
+    const { runAtSites } = await import("./head-office/remote/run-at-sites.ts");
+    return (await runAtSites(command, leading, rest, path)) ?? EXIT_CODE.done;
+  }
   if ("run" in command && !isHelp) {
     const args = parseArguments(command, rest, path);
     if (!args.has("help")) return (await command.run(args)) ?? EXIT_CODE.done;
@@ -53,11 +59,14 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 // Keep the process alive until the command finishes. The clock's timers are unref'd, so Node would exit silently during a wait.
 setInterval(() => undefined, TIMER_MS_MAX);
 
-const invocation = resolveInvocation(process.argv.slice(2));
-invocation.then(run).then(exitWhenFlushed, async (error: unknown) => {
-  // The text may come from an agent, so escape any terminal control characters.
-  const lines = messageOf(error).split("\n");
-  process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
-  if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
-  exitWhenFlushed(exitCodeOf(error));
-});
+const { leading, rest } = splitLeadingFlags(process.argv.slice(2));
+const invocation = resolveInvocation(rest);
+invocation
+  .then((found) => run(found, leading))
+  .then(exitWhenFlushed, async (error: unknown) => {
+    // The text may come from an agent, so escape any terminal control characters.
+    const lines = messageOf(error).split("\n");
+    process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
+    if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
+    exitWhenFlushed(exitCodeOf(error));
+  });

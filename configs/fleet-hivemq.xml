@@ -30,14 +30,15 @@
       <permissions>
         <permission><topic>trivet/1/fleet/shop/desired</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/ask</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/revoked</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/desired</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/online</topic></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/data</topic><activity>PUBLISH</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/receipt</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/shop/site/${{username}}/request</topic><activity>SUBSCRIBE</activity></permission>
-        <permission><topic>trivet/1/fleet/shop/site/${{username}}/response</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/tunnel-in</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/tunnel-out</topic><activity>PUBLISH</activity></permission>
       </permissions>
     </role>
   </roles>

@@ -63,6 +63,15 @@
 # default unit). (TRIVET_FLEET_KEEPALIVE)
 #fleet-keepalive: 5m
 
+# What operators may do through the fleet's tunnel: what their grant allows, only read, or nothing.
+# The strictest value among the running boxes applies. The value must be one of on, reader, off.
+# (TRIVET_REMOTE_ACCESS)
+#remote-access: on
+
+# Limit per second for all tunnels that end at this box. The value must be a whole number of bytes
+# from 16384 to 1073741824. (TRIVET_TUNNEL_RATE)
+#tunnel-rate: 262144
+
 # Directory for app configuration from the fleet, one NAME.json per app. Other .json files in it are
 # deleted. Files with secrets are readable only by the agent's group (systemd default: apps in the
 # RuntimeDirectory). The value must be a path or "off". (TRIVET_APP_DIR)

@@ -54,7 +54,7 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
   const { path, body, responseBytesMax, method = body === undefined ? "GET" : "POST" } = request;
   const headers = body === undefined ? {} : { "content-type": "application/json" };
   for (const api of apis) {
-    const deadline = AbortSignal.timeout(request.timeoutMs);
+    const deadline = AbortSignal.timeout(request.timeoutMs + (api.tunnels ? TUNNEL_MS : 0));
     const signal = request.signal ? AbortSignal.any([deadline, request.signal]) : deadline;
     try {
       const incoming = await sendRequest(api, {
@@ -83,6 +83,8 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
   }
   if (lost !== undefined) throw lost;
   if (unavailable !== undefined) return unavailable;
+  if (apis.some(({ tunnels }) => tunnels))
+    throw new TrivetError("unreachable", `No response from ${failures.join("; ")}`);
   throw new TrivetError(
     "unreachable",
     `No agent responded (${failures.join("; ")}).\nIs the agent running? If so, check its log: it may be waiting for its cluster. To use another agent, pass --api URL.`,
@@ -113,6 +115,8 @@ export async function readResponse(api: ApiAddress, incoming: IncomingMessage): 
 
 /** The timeout for opening a connection. It is generous for a host on the same network. */
 const CONNECT_MS = 10_000;
+/** A request through a tunnel gets this much more time, because it crosses the internet and has a rate limit. */
+const TUNNEL_MS = 60_000;
 const RESPONSE_BYTES_MAX = 16 * 1024 * 1024;
 
 interface SentRequest {
@@ -135,7 +139,7 @@ interface SentRequest {
 export async function sendRequest(api: ApiAddress, sent: SentRequest): Promise<IncomingMessage> {
   const { method, path, body, signal, responseBytesMax = RESPONSE_BYTES_MAX } = sent;
   const socketPath = socketPathOf(api);
-  const where = new URL(socketPath === null ? api.url : "http://localhost");
+  const where = new URL(socketPath === null && !api.tunnels ? api.url : "http://localhost");
   const isSecure = where.protocol === "https:";
   const options = { ...(socketPath && { socketPath }), ...(api.authorities && { ca: api.authorities }) };
   const token = api.prove?.({ method, path }) ?? api.token;
@@ -149,9 +153,12 @@ export async function sendRequest(api: ApiAddress, sent: SentRequest): Promise<I
     ...sent.headers,
   };
   const request = isSecure ? requestOverTls : requestPlainly;
-  const outgoing = request(where, { ...options, method, path, headers, signal });
+  const outgoing = request(where, { ...options, agent: api.tunnels, method, path, headers, signal });
   let isConnected = false;
-  const timer = setTimeout(() => outgoing.destroy(new Error("connection timed out")), CONNECT_MS);
+  const timer = setTimeout(
+    () => outgoing.destroy(new Error("connection timed out")),
+    CONNECT_MS + (api.tunnels ? TUNNEL_MS : 0),
+  );
   const onConnected = (): void => {
     isConnected = true;
     clearTimeout(timer);

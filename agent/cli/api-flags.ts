@@ -1,7 +1,8 @@
 import { accessSync, constants, readFileSync } from "node:fs";
+import type { Agent } from "node:http";
 import { hostOfUrl, isLoopbackHost } from "../core/config/setting-kind.ts";
 import { messageOf } from "../platform/trivet-error.ts";
-import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
+import { type FlagSpec, type ParsedArguments, type RemoteSite, UsageError } from "./command.ts";
 
 export const DEFAULT_API = "http://127.0.0.1:4001";
 /** The socket of an agent under systemd. Only root and the agent's user can access it. */
@@ -36,6 +37,7 @@ export const ONE_API_FLAG: FlagSpec = {
 
 /** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
 export function resolveApis(args: ParsedArguments, flag = "api"): readonly ApiAddress[] {
+  if (args.site !== undefined) return [siteApi(args.site)];
   const tokenFile = args.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
   const token =
     (tokenFile ? read(tokenFile, "the access token") : process.env["TRIVET_API_TOKEN"])?.trim() || null;
@@ -105,6 +107,12 @@ export interface ApiAddress {
   readonly clusterId?: string;
   /** The trusted CA certificates as PEM. Null selects Node's built-in Mozilla list. */
   readonly authorities: string | null;
+  /** Makes the connections, if they go through a tunnel. `url` then only names the site. */
+  readonly tunnels?: Agent;
+}
+
+export function siteApi({ name, agent }: Pick<RemoteSite, "name" | "agent">): ApiAddress {
+  return { ...anonymousApi(`site ${name}`), tunnels: agent };
 }
 
 export function anonymousApi(url: string): ApiAddress {
@@ -124,8 +132,8 @@ function parseApiUrl(text: string): string | undefined {
 }
 
 /** Whether the API is a TCP port on a loopback address. */
-export function isLoopbackApi(api: Pick<ApiAddress, "url">): boolean {
-  return socketPathOf(api) === null && isLoopbackHost(hostOfUrl(api.url));
+export function isLoopbackApi(api: Pick<ApiAddress, "url" | "tunnels">): boolean {
+  return !api.tunnels && socketPathOf(api) === null && isLoopbackHost(hostOfUrl(api.url));
 }
 
 /** Returns the path of the API's Unix socket, or null for a TCP address. */

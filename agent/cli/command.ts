@@ -1,3 +1,4 @@
+import type { Agent } from "node:http";
 import { parseArgs } from "node:util";
 import { ConfigError, didYouMean } from "../core/config/config-error.ts";
 import { errorTraits } from "../platform/errors.ts";
@@ -19,11 +20,33 @@ export interface Command
   readonly operands?: string;
   /** True if all arguments, including flags, are passed on to another program. */
   readonly isPassThrough?: true;
+  /** Whether the command accepts `--site`. By default, it does if it has the flag `--api`. */
+  readonly isRemote?: boolean;
   readonly flags?: readonly FlagSpec[];
   /** Examples for the help. Each key is a command line, and its value describes what the command does. */
   readonly examples?: Readonly<Record<string, string>>;
   /** Resolves with the exit code, or with nothing on success. If it rejects, `exitCodeOf` maps the error to an exit code. */
   run(args: ParsedArguments): Promise<number> | Promise<void>;
+  /** Resolves with one site's rows of the table that the command prints for several sites. It must change nothing. */
+  tabulate?(args: ParsedArguments): Promise<Table>;
+}
+
+export interface Table {
+  readonly columns: readonly string[];
+  /** The SQL types of the columns, if they have any. */
+  readonly types?: readonly string[];
+  readonly values: readonly (readonly unknown[])[];
+}
+
+/** The site that `--site` names, as reached through the fleet's broker. Its methods reject with `tunnel-failed`. */
+export interface RemoteSite {
+  readonly name: string;
+  /** Makes the connections to the site's API. */
+  readonly agent: Agent;
+  /** Calls `use` with the path of a kubeconfig that works until `use` settles. */
+  withKubeconfig<T>(use: (path: string) => Promise<T>): Promise<T>;
+  /** Waits for a rotation to finish, and saves the site's cluster key for `trivet card`. Resolves with false if this desk keeps no such key. */
+  saveClusterKey(): Promise<boolean>;
 }
 
 export interface FlagSpec {
@@ -49,6 +72,8 @@ export interface ParsedArguments {
   readonly operands: readonly string[];
   /** The first operand, or "" if it is optional and was left out. */
   readonly operand: string;
+  /** Present if the command runs at a remote site. */
+  readonly site?: RemoteSite;
 }
 
 /** The command that a command line selects. */
@@ -66,6 +91,28 @@ const HELP: FlagSpec = { name: "help", doc: "show this help" };
 
 export function withCompanions(flags: readonly FlagSpec[] = []): readonly FlagSpec[] {
   return flags.flatMap((flag) => [flag, ...(flag.companions ?? [])]);
+}
+
+/** Splits `--site SITE` and the flags that accompany it from the command that follows them. Each of those flags has a value. */
+export function splitLeadingFlags(argv: readonly string[]): Record<"leading" | "rest", readonly string[]> {
+  let end = 0;
+  while (argv[end]?.startsWith("--")) end += argv[end]?.includes("=") ? 1 : 2;
+  if (!argv.slice(0, end).some(isSiteFlag)) end = 0;
+  return { leading: argv.slice(0, end), rest: argv.slice(end) };
+}
+
+/** True if the command is to run at a remote site. `--site` may also follow the command, unless its flags are another program's. */
+export function isForSite(command: Command, leading: readonly string[], rest: readonly string[]): boolean {
+  if (rest.join() === "--help") return false;
+  return leading.length > 0 || (isRemote(command) && !command.isPassThrough && rest.some(isSiteFlag));
+}
+
+export function isRemote({ isRemote, flags = [] }: Command): boolean {
+  return isRemote ?? flags.some(({ name }) => name === "api");
+}
+
+function isSiteFlag(word: string): boolean {
+  return /^--site(?:=|$)/.test(word);
 }
 
 /** Descends from `command` into its subcommands for as long as the words of `argv` match. */

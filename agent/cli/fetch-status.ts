@@ -1,7 +1,7 @@
 import type { AgentStatus } from "../core/membership/view/agent-status.ts";
-import type { StatusResponse } from "../services/format-status.ts";
 import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
+import type { StatusResponse } from "./format-status.ts";
 
 /** Parses a `/status` response. Throws the error from `errorFromResponse` if the response is anything but an agent's status. */
 export function parseStatus(response: ApiResponse): StatusResponse {

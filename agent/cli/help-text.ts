@@ -11,6 +11,7 @@ export function helpText(commands: CommandGroup["subcommands"]): string {
     "Kubernetes and SQL cluster, managed from afar over MQTT",
     "",
     "usage: trivet COMMAND [FLAGS]",
+    "   or: trivet --site SITE [--node BOX] COMMAND [FLAGS]",
     "",
     ...columns([...list, ["help", "show this list, or the help for a command"]]),
     "",

@@ -5,6 +5,9 @@ export type LogLevel = (typeof LOG_LEVELS)[number];
 /** Structured fields of a log message. They must never contain secrets. */
 export type LogFields = Readonly<Record<string, unknown>>;
 
+/** The audit message for a wrong token, password or grant. Anyone can cause it, so `AuditTrail` counts it instead of repeating it. */
+export const REJECTED_LOGIN = "Audit: login rejected.";
+
 /** Receives messages for the operator. A logger is always passed in and is never global. */
 export interface Logger {
   log(level: LogLevel, message: string, fields?: LogFields): void;

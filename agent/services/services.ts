@@ -21,14 +21,16 @@ import type { NodeCertificate } from "../core/tls/node-certificate.ts";
 import type { CertificatePair } from "../core/tls/sign-certificate.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
 import { ScheduledBackups } from "./backup/scheduled-backups.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import type { Failover } from "./failover/failover.ts";
-import type { Inspection, InspectionResult } from "./fleet/private-message.ts";
 import { FleetService } from "./fleet/site/fleet-service.ts";
+import type { FleetSiteOptions } from "./fleet/site/fleet-site.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "./kubernetes/installation.ts";
 import type { KubernetesBox } from "./kubernetes/node/kubernetes-box.ts";
+import { Maintenance } from "./maintenance.ts";
 import { UpdateService } from "./update/update-service.ts";
 
 /**
@@ -73,8 +75,13 @@ export async function startServices(core: CoreParts): Promise<void> {
   const updates = await add("update", installUpdates);
   const backups: (ScheduledBackups | null)[] = [];
   const backupMs = (): number => Math.max(0, ...backups.map((each) => each?.newestMs ?? 0));
-  const fleet = await add("fleet", (context) => followFleet(context, updates, backupMs));
+  let acceptTunnel: ApiServer["acceptTunnel"] = (socket) => socket.destroy();
+  const fleet = await add("fleet", (context) =>
+    followFleet(context, updates, { backupMs, serveApi: (...tunnel) => acceptTunnel(...tunnel) }),
+  );
   const api = await add("api", serveApi);
+  acceptTunnel = api.acceptTunnel;
+  await add("maintenance", (context) => new Maintenance(context));
   await add("etcd", serveEtcd);
   const failover = await add("failover", runFailover);
   await add("devices", (context) => serveDevices(context, fleet));
@@ -117,21 +124,25 @@ function installUpdates(node: ServiceContext): UpdateService {
   return new UpdateService({ ...node, dataPath: data.path, database: membership.database });
 }
 
-function followFleet(node: ServiceContext, updates: UpdateService, backupMs: () => number): FleetService {
-  const { settings, live, manager, access, membership, services, bus, scope } = node;
-  const inspect = async (inspection: Inspection): Promise<InspectionResult> =>
-    (await import("./inspect.ts")).inspect(
-      { ...node, kubernetes: updates.kubernetes?.client ?? null },
-      inspection,
-    );
-  scope.defer(
-    bus.handle("inspect", async (_, body) =>
-      Buffer.from(JSON.stringify(await inspect(JSON.parse(`${Buffer.from(body)}`)))),
-    ),
-  );
+function followFleet(
+  node: ServiceContext,
+  updates: UpdateService,
+  { backupMs, serveApi }: Pick<FleetSiteOptions, "backupMs" | "serveApi">,
+): FleetService {
+  const { settings, live, manager, access, membership, services, keys } = node;
   return new FleetService({
     ...node,
-    inspect,
+    serveApi,
+    connectKubernetes: async ({ who, role }) => {
+      if (updates.kubernetes !== null) return updates.kubernetes.connectAs(who, role);
+      throw new TrivetError(
+        "kubernetes-api",
+        `${settings.name} does not run Kubernetes. Try another box with --node.`,
+      );
+    },
+    remoteAccess: settings.remoteAccess,
+    tunnelBytesPerS: () => settings.tunnelBytesPerS,
+    clusterKeyId: () => keys.idInUse,
     backupMs,
     nodeName: settings.name,
     updates,

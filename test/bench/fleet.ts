@@ -57,6 +57,8 @@ function enter(site: string, url: string): void {
       ...{ site, at: Math.floor(Date.now() / 1_000), state: "applied", etag: String(version), notes: [] },
       ...{
         seen: { fleet: version, site: null },
+        revokedMs: 0,
+        clusterKey: "0".repeat(16),
         nodes: 3,
         voters: 3,
         tolerates: 1,
@@ -123,6 +125,8 @@ const fleet: Fleet = {
   ...{
     fleet: "shop",
     hasServer: false,
+    grantKey: "",
+    grants: [],
     broker: "",
     authorities: certificate,
     updates: null,

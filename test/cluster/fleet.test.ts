@@ -205,11 +205,11 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     await untilAll([cluster], "the site has its secret", ({ seen }) => seen.site === version);
     await stolen.kill();
     const removed = await until("the leader has run long enough to remove a node", RETURN_MS, () =>
-      operate(leader, "remove", "--force", stolen.name).catch((error: Error) =>
+      operate(leader, "remove", "--stolen", stolen.name).catch((error: Error) =>
         /has just started/.test(error.message) ? null : Promise.reject(error),
       ),
     );
-    t.match(removed, /broker password.*trivet fleet rekey SITE/s);
+    t.match(removed, /broker password.*trivet fleet stolen SITE/s);
 
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
     await mosquitto.letIn({ "0421": (await readFile(join(desk, "secrets/0421.password"), "utf8")).trim() });

@@ -83,18 +83,22 @@ t.test("new nodes join with a token", async (t) => {
       t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "its old data is quarantined");
       t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
       await admitted.exited();
-      // The leader removes the node a moment later, which also deletes all join tokens.
-      await untilOneKey([first], 2);
+      await untilOneKey([first], 1);
 
-      // A service manager restarts it. It is then alone, with a key that is no longer valid.
-      const again = await open("n0", ["--cluster", "shop"]);
-      await again.untilStatus("it leads alone once more", ({ raft }) => raft.role === "leader");
-      await again.stop();
+      await rm(join(admitted.directory, "left"));
       await writeFile(tokenFile, await operate(first, "token", "create"));
       const back = await open("n0", ["--token-file", tokenFile]);
       await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
+      await untilOneKey([first, back], 1);
       t.match(await back.administer("/cluster/leave"), { status: 200, left: true });
-      await untilOneKey([first], 3);
+      await untilOneKey([first], 1);
+      await operate(first, "key", "rotate");
+      t.strictSame(
+        JSON.parse(await operate(first, "token", "list", "--json")),
+        [],
+        "a rotation deletes the tokens",
+      );
+      await untilOneKey([first], 2);
     },
   );
 

@@ -17,7 +17,7 @@ import { presenceOf, rawClient } from "../unit/bus/bus-fixture.ts";
 
 const CLUSTER = "removing";
 
-t.test("an attacker with all the data of a removed node", async (t) => {
+t.test("an attacker with all the data of a node that was removed as stolen", async (t) => {
   const key = await newKeyFile(t.testdir());
   // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
   const plain = ["--mqtt-tls", "off"];
@@ -63,7 +63,7 @@ t.test("an attacker with all the data of a removed node", async (t) => {
 
   await t.test("cannot read anything sent after the removal", async (t) => {
     await until("n3 is removed", DEADLINE_MS, async () => {
-      const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
+      const { status } = await first.administer(`/cluster/remove?node=${removed.id}&stolen`);
       return status === 200 ? true : null;
     });
     t.ok((await untilOneKey([first, second], before + 1)) > before);

@@ -1,7 +1,9 @@
+import { readdir, rm } from "node:fs/promises";
+import { basename, join } from "node:path";
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
-import { operate, untilOneKey } from "../harness/key-cluster.ts";
+import { untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { areSettled } from "./are-settled.ts";
@@ -47,9 +49,14 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
     return answer.status === 200 ? true : null;
   });
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
-  // The removal replaces the cluster key.
-  await untilOneKey([first, second], 2);
-  third.start("--token", await operate(first, "token", "create"));
+  third.start();
+  await third.untilStatus("it knows that it is banned", ({ cluster }) =>
+    /was removed from its cluster/.test(cluster.problems.join()),
+  );
+  t.equal((await first.status()).members.length, 2);
+  await third.kill();
+  await rm(third.directory, { recursive: true });
+  third.start();
   const back = await untilMembers(second, agents);
   t.not(back.members.find(({ name }) => name === "n3")?.memberId, before, "it came back as a new member");
 
@@ -58,9 +65,20 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
   t.equal(await first.exited(), 0);
   t.match(await second.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
   await untilMembers(second, [second, third]);
-  await untilOneKey([second, third], 3);
-  first.start("--token", await operate(second, "token", "create"));
+  const files = (await readdir(first.directory, { recursive: true, withFileTypes: true })).filter((entry) =>
+    entry.isFile(),
+  );
+  const kept = files
+    .filter(({ path }) => basename(path) !== "measure")
+    .map(({ name }) => name.replace(/^app\.db.*/, "app.db"));
+  t.strictSame(new Set(kept), new Set(["left", "app.db"]), "it has erased all but the user's tables");
+  first.start();
+  t.equal(await first.exited(), 78, "it does not rejoin with its key file");
+  t.match(first.lines.at(-1), /has left its cluster.*delete .*left/);
+  await rm(join(first.directory, "left"));
+  first.start();
   await untilMembers(second, agents);
+  t.equal(await untilOneKey(agents, 1), 1, "the key has never changed");
   await first.untilStatus("it has its replica", ({ raft }) => raft.leader !== null && raft.appliedIndex > 0);
   t.strictSame((await first.query("SELECT x FROM t ORDER BY x", "linearizable")).results?.[0]?.values, [
     [1],

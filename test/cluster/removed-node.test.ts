@@ -14,7 +14,7 @@ import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
 
 const CLUSTER = "removing";
 
-t.test("a removed node cannot rejoin with its old credentials", async (t) => {
+t.test("a node that was removed as stolen cannot rejoin with its old credentials", async (t) => {
   const key = await newKeyFile(t.testdir());
   const args = ["--cluster", CLUSTER, "--key", key, "--log-level", "debug"];
   const agents = await plugIn(t, 3, { args });
@@ -40,7 +40,7 @@ t.test("a removed node cannot rejoin with its old credentials", async (t) => {
   await eventually("the thief sees who leads", () => announcedLeaders(thief.peers(), clusterId).length > 0);
 
   await until("it is removed", DEADLINE_MS, async () => {
-    const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
+    const { status } = await first.administer(`/cluster/remove?node=${removed.id}&stolen`);
     return status === 200 ? true : null;
   });
   const asker = { bus: thief, nodeId: disguise.nodeId, clusterId, signal: AbortSignal.timeout(DEADLINE_MS) };
@@ -82,7 +82,7 @@ t.test("a removed node cannot rejoin with its old credentials", async (t) => {
 
     const remove = (how: string) => first.administer(`/cluster/remove?node=${removed.id}${how}`);
     t.match(await remove(""), { status: 409, code: "node-alive" });
-    t.match(await remove("&force"), { status: 200 }, "a running node can be removed by force");
+    t.match(await remove("&stolen"), { status: 200 }, "a running node can be removed as stolen");
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);
     await untilOneKey([first, second], number + 1);
     await again.untilStatus("it knows why", ({ cluster }) =>

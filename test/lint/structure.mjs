@@ -113,14 +113,16 @@ const FOLDERS = {
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
   "services/fleet": {
-    layers: [".", "document", "broker-stream.ts", "site"],
+    layers: [".", "document", "tunnel", "broker-stream.ts", "site"],
     folders: [
       ...[
         "core/config",
         "core/replica",
         "core/bus/mqtt-frames.ts",
         "core/tls",
+        "core/security/access-tokens.ts",
         "core/security/keys/wrapped-key.ts",
+        "core/store/data/stream.ts",
       ],
       ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "platform"],
     ],
@@ -170,7 +172,11 @@ const FOLDERS = {
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
   },
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
-  "head-office": { layers: ["fleet", "card", "collector", "commands"], folders: ["*"], packages: ["*"] },
+  "head-office": {
+    layers: ["fleet", "remote", "card", "collector", "commands"],
+    folders: ["*"],
+    packages: ["*"],
+  },
 };
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;

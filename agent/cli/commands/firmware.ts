@@ -74,6 +74,7 @@ const status: Command = {
 
 const working: Command = {
   name: "working",
+  isRemote: false,
   summary: "list the parts of this box that work; a hook runs this before an update",
   flags: [
     { name: "save", placeholder: "FILE", doc: "also write a file for trivet firmware verify" },
@@ -100,6 +101,7 @@ const DEADLINE = durationFlag({
 
 const verify: Command = {
   name: "verify",
+  isRemote: false,
   summary:
     "check that the parts in a file from `working --save` still work; a hook runs this after an update",
   operands: "FILE",

@@ -9,6 +9,7 @@ import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-s
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, JSON_FLAG, type ParsedArguments, printResult, UsageError } from "../command.ts";
+import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG, readActiveKey, readKeyRing, resolveDataPath } from "../operator-keys.ts";
 
@@ -26,11 +27,13 @@ const show: Command = {
 const rotate: Command = {
   name: "rotate",
   summary: "replace the cluster key while the cluster keeps running",
-  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  flags: [YES_FLAG, JSON_FLAG, DATA_FLAG, API_FLAG],
   async run(args) {
-    const response = await callAgent(apisForAdmin(args), "/cluster/key/rotate");
-    const text = `Rotating cluster key ${response["replacing"]}. Run \`trivet status\` to see when it is done.`;
-    printResult(args, response, text);
+    const apis = apisForAdmin(args);
+    await confirmNewKey(apis, args);
+    const response = await callAgent(apis, "/cluster/key/rotate");
+    const done = (await followNewKey(args)) || " Run `trivet status` to see when it is done.";
+    printResult(args, response, `Rotating cluster key ${response["replacing"]}.${done}`);
   },
 };
 

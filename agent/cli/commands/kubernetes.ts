@@ -2,7 +2,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { copyFile, open, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { constants } from "node:os";
-import { basename, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import { dump } from "js-yaml";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -12,7 +12,7 @@ import {
   SPEC_FILE,
   stopKubernetes,
 } from "../../privileged/kubernetes-host/host.ts";
-import { requireTool } from "../../privileged/kubernetes-host/run-tool.ts";
+import { findTool, requireTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import { Children, SYSTEMD } from "../../privileged/kubernetes-host/supervisor.ts";
 import { isArchiveName } from "../../services/kubernetes/archives.ts";
 import {
@@ -45,25 +45,41 @@ import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",
-  summary: "run kubectl against this box's API server (needs root)",
+  summary: "run kubectl against this box's API server (needs root), or against a site's",
   operands: "[ARGUMENTS]",
   isPassThrough: true,
-  examples: { "trivet kubectl get nodes": "runs as the cluster admin, unless KUBECONFIG is set" },
-  async run({ operands }) {
-    const { env } = process;
-    const path = requireTool("kubectl");
-    if (!env["KUBECONFIG"] && !operands.some((word) => word.startsWith("--kubeconfig"))) await readSpec();
-    const child = spawn(path, operands, {
-      env: { ...env, KUBECONFIG: env["KUBECONFIG"] || ADMIN_KUBECONFIG },
-      stdio: "inherit",
-    });
-    for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const)
-      process.on(signal, () => child.kill(signal));
-    const [code, signal] = await once(child, "exit");
-    // If a signal killed kubectl, exit with 128 plus the signal's number, as a shell does.
-    return code ?? 128 + constants.signals[signal as NodeJS.Signals];
+  isRemote: true,
+  examples: {
+    "trivet kubectl get nodes": "runs as the cluster admin, unless KUBECONFIG is set",
+    "trivet --site 0421 kubectl get pods": "runs this machine's kubectl against a remote site",
+  },
+  async run({ operands, site }) {
+    if (site !== undefined) {
+      const path = findTool("kubectl");
+      if (path === null)
+        throw new TrivetError(
+          "command-failed",
+          "kubectl is not installed on this machine. See https://kubernetes.io/docs/tasks/tools/",
+        );
+      // kubectl caches by port, which differs each time.
+      return site.withKubeconfig((file) =>
+        runProgram(path, operands, { KUBECONFIG: file, KUBECACHEDIR: dirname(file) }),
+      );
+    }
+    const [path, own] = [requireTool("kubectl"), process.env["KUBECONFIG"]];
+    if (!own && !operands.some((word) => word.startsWith("--kubeconfig"))) await readSpec();
+    return runProgram(path, operands, { KUBECONFIG: own || ADMIN_KUBECONFIG });
   },
 };
+
+/** Runs a program on this terminal, and resolves with its exit code. */
+async function runProgram(path: string, words: readonly string[], env: NodeJS.ProcessEnv): Promise<number> {
+  const child = spawn(path, words, { env: { ...process.env, ...env }, stdio: "inherit" });
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) process.on(signal, () => child.kill(signal));
+  const [code, signal] = await once(child, "exit");
+  // If a signal killed the program, exit with 128 plus the signal's number, as a shell does.
+  return code ?? 128 + constants.signals[signal as NodeJS.Signals];
+}
 
 export const kubeconfigCommand: Command = {
   name: "kubeconfig",

@@ -2,9 +2,10 @@ import { type NodeSummary, partOf } from "../../core/membership/view/node-summar
 import { describeBytes } from "../../core/placement/score.ts";
 import { alignedRight, drawTable, printable } from "../../platform/text-table.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
-import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress, ONE_API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printResult, UsageError } from "../command.ts";
+import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
 const COLUMNS = [
@@ -23,17 +24,42 @@ export const nodesCommand: Command = {
   flags: [JSON_FLAG, API_FLAG],
   examples: { "trivet nodes --json | jq '.[] | select(.isUp | not).name'": "lists the unreachable nodes" },
   async run(args) {
-    const response = parseResponse(await getApi(await resolveClusterApis(args), "/overview"));
-    const nodes = (response["nodes"] ?? []) as readonly NodeSummary[];
-    const rows = nodes.map((node) => {
-      const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
-      const cells = [node.name || "-", ...known, node.id.slice(0, 8)];
-      const free = node.freeBytes == null ? "-" : describeBytes(node.freeBytes);
-      return [...cells.map(printable), String(node.score ?? "-"), String(node.behind ?? "-"), free];
-    });
-    printResult(args, nodes, drawTable(COLUMNS, rows).join("\n"));
+    const nodes = await fetchNodes(args);
+    printResult(
+      args,
+      nodes,
+      drawTable(
+        COLUMNS,
+        nodes.map((node) => cellsOf(node).map(printable)),
+      ).join("\n"),
+    );
+  },
+  async tabulate(args) {
+    const columns = COLUMNS.map((column) => (typeof column === "string" ? column : column.title));
+    return { columns, values: (await fetchNodes(args)).map(cellsOf) };
   },
 };
+
+async function fetchNodes(args: ParsedArguments): Promise<readonly NodeSummary[]> {
+  const response = parseResponse(await getApi(await resolveClusterApis(args), "/overview"));
+  return (response["nodes"] ?? []) as readonly NodeSummary[];
+}
+
+function cellsOf(node: NodeSummary): readonly string[] {
+  const { name, host, domain, version, id, score, behind, freeBytes } = node;
+  const free = freeBytes == null ? null : describeBytes(freeBytes);
+  return [name || null, partOf(node), host, domain, version, id.slice(0, 8), score, behind, free].map(
+    (cell) => String(cell ?? "-"),
+  );
+}
+
+/** Returns the API of the one agent that a command acts on. `which` describes that agent. Throws a `UsageError`. */
+function oneApi(args: ParsedArguments, which: string): readonly ApiAddress[] {
+  const apis = apisForAdmin(args);
+  if (apis.length > 1) throw new UsageError(`--api: specify only one agent, ${which}`);
+  if (args.site && !args.has("node")) throw new UsageError(`Add --node with the name of a box, ${which}`);
+  return apis;
+}
 
 export const transferCommand: Command = {
   name: "transfer",
@@ -44,32 +70,31 @@ export const transferCommand: Command = {
       "takes over from a leader that needs maintenance; leadership later returns to the best node",
   },
   async run(args) {
-    const apis = apisForAdmin(args);
-    if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
-    const response = await callAgent(apis, "/cluster/lead");
+    const response = await callAgent(oneApi(args, "the one that should lead"), "/cluster/lead");
     printResult(args, response, "This node is now the leader.");
   },
 };
 
 export const leaveCommand: Command = {
   name: "leave",
-  summary: "leave the cluster: hand over this node's data, then stop its agent",
+  summary: "leave the cluster: hand over this node's data, erase its keys, and stop its agent",
   flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: { "trivet leave": "removes the local node from its cluster" },
   async run(args) {
-    const apis = apisForAdmin(args);
-    if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
-    const response = await callAgent(apis, "/cluster/leave");
+    const response = await callAgent(oneApi(args, "the one that should leave"), "/cluster/leave");
     const text =
-      "The node has left the cluster, and its agent is stopping.\nIf restarted, it joins as a new node, and needs a join token.";
+      "The node has left the cluster, and has erased its keys. Its agent is stopping.\nTo use the box again, flash its card.";
     printResult(args, response, withWarning(text, response));
   },
 };
 
 const IF_STOLEN = [
-  "If the box was stolen, its disk still holds all data written so far and every secret it used.",
-  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet fleet rekey SITE` in the directory with fleet.json.",
+  "Its disk still holds all data written so far and every secret it used.",
+  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet fleet stolen SITE BOX` in the fleet's directory.",
 ].join("\n");
+
+const IF_KEPT =
+  "Its card still has the cluster key, so destroy the card.\nA box that you cannot find counts as stolen, and needs --stolen. To make up for that now, run `trivet key rotate`, or in a fleet, `trivet fleet stolen SITE BOX`.";
 
 export const removeCommand: Command = {
   name: "remove",
@@ -77,21 +102,25 @@ export const removeCommand: Command = {
   operands: "NODE",
   flags: [
     {
-      name: "force",
-      doc: "remove a node that is still running, such as a stolen box",
+      name: "stolen",
+      doc: "also replace the cluster key and the CA; for a box that is stolen, lost or compromised, even if it is still running",
     },
+    YES_FLAG,
     JSON_FLAG,
     DATA_FLAG,
     API_FLAG,
   ],
   examples: { "trivet remove shop-3": "removes shop-3; an id or id prefix also works" },
   async run(args) {
-    const node = args.operand;
+    const [node, isStolen] = [args.operand, args.has("stolen")];
+    const apis = apisForAdmin(args, await resolveClusterApis(args));
+    if (isStolen) await confirmNewKey(apis, args);
     const response = await callAgent(
-      apisForAdmin(args, await resolveClusterApis(args)),
-      `/cluster/remove?node=${encodeURIComponent(node)}${args.has("force") ? "&force" : ""}`,
+      apis,
+      `/cluster/remove?node=${encodeURIComponent(node)}${isStolen ? "&stolen" : ""}`,
     );
-    const text = `Removed ${node} from the cluster. If it comes back, it joins as a new node, and needs a join token.\n${IF_STOLEN}`;
+    const advice = isStolen ? `${await followNewKey(args)}\n${IF_STOLEN}` : `\n${IF_KEPT}`;
+    const text = `Removed ${node} from the cluster. If it comes back, the others ignore it.${advice}`;
     printResult(args, response, withWarning(text, response));
   },
 };

@@ -1,34 +1,32 @@
 import { createReadStream, createWriteStream } from "node:fs";
 import { open, rm, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { createInterface } from "node:readline/promises";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createGunzip } from "node:zlib";
+import type { RecoveryPlan } from "../../core/membership/lifecycle/recovery.ts";
 import type { Loaded, LoadRequest } from "../../core/replica/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
+import { printable } from "../../platform/text-table.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { callAgent, getApi } from "../api-client.ts";
-import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
+import { callAgent, getApi, parseResponse } from "../api-client.ts";
+import { API_FLAG, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import {
   type Command,
-  type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
   parseChoice,
   printResult,
   UsageError,
 } from "../command.ts";
-import { parseStatus } from "../fetch-status.ts";
+import { confirm, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { readTextFile } from "../read-text-file.ts";
 import { createTemporaryDirectory, fetchBackup, sendDatabase } from "../whole-database.ts";
 
 /** The first line of an encrypted backup. */
 const AGE_VERSION = "age-encryption.org/v1";
-
-const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
 
 export const backupCommand: Command = {
   name: "backup",
@@ -113,7 +111,7 @@ async function restore(args: ParsedArguments, database: string, only: LoadReques
   const path = args.operand;
   const apis = apisForAdmin(args, await resolveClusterApis(args));
   const warning = `All ${only ? `${only} ` : ""}data in the cluster will be replaced with the contents of ${path}.`;
-  await confirmCluster(warning, apis, args);
+  await confirm(warning, apis, args);
   const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
   const isBackedUp = !args.has("no-backup");
   if (isBackedUp) await fetchBackup(apis, { hasKeys: true }, replaced);
@@ -148,9 +146,11 @@ function unfinished(path: string): string {
   return `${path} is incomplete: its newest data is in ${path}-wal.\nStop the program that uses it, run \`sqlite3 ${path} "PRAGMA wal_checkpoint(TRUNCATE)"\`, then retry.`;
 }
 
+const PLAN_MS = 10_000;
+
 /** The confirmation warning for each value of `--keep`. */
 const WARNINGS: Readonly<Record<string, string>> = {
-  "": "The cluster will be rebuilt from this node's data, without the lost voters. Writes stored only on those voters will be lost.",
+  "": "The cluster will be rebuilt from this node's data, without the lost voters. Writes stored only on those voters will be lost. If they are only cut off, they may still be taking writes.",
   own: "The cluster will be rebuilt from this node's data. Writes stored only on other nodes will be quarantined there.",
   others:
     "This node's data will be replaced with the other nodes' data. Writes stored only on this node will be moved to its quarantine/ directory.",
@@ -177,8 +177,13 @@ export const recoverCommand: Command = {
     const apis = apisForAdmin(args);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");
     const keep = args.text("keep");
-    await confirmCluster(WARNINGS[keep ?? ""] ?? "", apis, args);
     const query = keep === undefined ? "" : `?keep=${encodeURIComponent(keep)}`;
+    const plan = parseResponse<RecoveryPlan>(
+      await getApi(apis, `/cluster/recover${query}`, PLAN_MS),
+      "node",
+      "lost",
+    );
+    await confirm(`${describePlan(plan)}\n${WARNINGS[keep ?? ""]}`, apis, args);
     const response = await callAgent(apis, `/cluster/recover${query}`);
     const { recovered } = response as { readonly recovered?: { readonly backup?: unknown } };
     const text =
@@ -189,21 +194,7 @@ export const recoverCommand: Command = {
   },
 };
 
-/** On a terminal, shows the warning `what` and asks the user to type the cluster name. Rejects with `command-failed` on a mismatch. */
-async function confirmCluster(
-  what: string,
-  apis: readonly ApiAddress[],
-  args: ParsedArguments,
-): Promise<void> {
-  const { stdin, stdout } = process;
-  if (args.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
-  const { name } = parseStatus(await getApi(apis, "/status")).cluster;
-  const prompt = createInterface({ input: stdin, output: stdout });
-  try {
-    const typed = await prompt.question(`${what}\nType the cluster name (${name}) to continue: `);
-    if (typed.trim() !== name)
-      throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
-  } finally {
-    prompt.close();
-  }
+function describePlan({ node, lastWriteMs, lost }: RecoveryPlan): string {
+  const last = lastWriteMs > 0 ? ` Its last write is from ${new Date(lastWriteMs).toISOString()}.` : "";
+  return printable(`This node is ${node}.${last} Unreachable: ${lost.join(", ") || "none"}.`);
 }

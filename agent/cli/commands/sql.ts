@@ -2,15 +2,16 @@ import { UNIT_MS } from "../../core/config/duration.ts";
 import { READ_LEVELS } from "../../core/replica/sql-service.ts";
 import { offsetAt } from "../../core/store/data/time-zone.ts";
 import { printable } from "../../platform/text-table.ts";
-import { SQL_MODES } from "../../services/sql-mode.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, parseChoice, printResult } from "../command.ts";
+import { type Command, JSON_FLAG, parseChoice, printResult, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { importRows } from "../sql/import-rows.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { fetchTimeZone, SqlClient } from "../sql/sql-client.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
+import { isReadOnly } from "../sql/sql-script.ts";
+import { SQL_MODES } from "../sql-mode.ts";
 
 const TIMEOUT = durationFlag({
   name: "timeout",
@@ -51,6 +52,18 @@ export const sqlCommand: Command = {
     const [statement] = args.operands;
     if (statement === undefined && process.stdin.isTTY) return new SqlPrompt(shell).run();
     return new ScriptRunner(shell).run(statement);
+  },
+  async tabulate(args) {
+    if (!isReadOnly(args.operand))
+      throw new UsageError("With several sites, pass one statement that only reads");
+    const client = new SqlClient(
+      await resolveClusterApis(args),
+      TIMEOUT.readMs(args),
+      parseChoice(args, "level", READ_LEVELS),
+    );
+    const { results } = await client.run({ statements: [args.operand], isTransaction: false });
+    const { columns = [], types = [], values = [] } = results[0] ?? {};
+    return { columns, types, values };
   },
 };
 

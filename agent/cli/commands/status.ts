@@ -3,13 +3,13 @@ import { describeHealth } from "../../core/membership/view/health.ts";
 import { LiveScreen, printable } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
-import { formatStatus, type StatusResponse } from "../../services/format-status.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { parseStatus } from "../fetch-status.ts";
+import { formatStatus, type StatusResponse } from "../format-status.ts";
 
 /** How long to wait for each agent while none has responded. A busy box is slow, but not dead. */
 const RESPONSE_TIMEOUT_MS = 5_000;
@@ -61,6 +61,15 @@ export const statusCommand: Command = {
           .then(draw)
           .catch((error: unknown) => [messageOf(error)]),
       );
+  },
+  async tabulate(args) {
+    const flag = ["watch", "check", "wait"].find(args.has);
+    if (flag !== undefined) throw new UsageError(`--${flag} needs a single site`);
+    const { cluster, raft } = (await firstStatus(await resolveClusterApis(args))).status;
+    return {
+      columns: ["HEALTH", "LEADER", "PROBLEMS"],
+      values: [[cluster.health, raft.leader?.name ?? "-", cluster.problems.join(" ")]],
+    };
   },
 };
 

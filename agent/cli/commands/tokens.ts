@@ -2,7 +2,7 @@ import { UNIT_MS } from "../../core/config/duration.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
@@ -86,6 +86,22 @@ interface ListedAccess {
   readonly name: string;
   readonly role: string;
   readonly topics?: readonly string[];
+  readonly expiresMs?: number;
+}
+
+const ACCESS_TTL = {
+  ...durationFlag({ name: "ttl", doc: "", default: "90d", maxMs: 3_650 * UNIT_MS.d }),
+  doc: "how long the token is valid, such as 90d (default: until it is revoked)",
+};
+const ACCESS_COLUMNS = ["NAME", "ROLE", "EXPIRES"];
+
+async function fetchAccess(args: ParsedArguments): Promise<readonly ListedAccess[]> {
+  return (await callAgent(apisForAdmin(args), "/cluster/access", "GET"))["tokens"] as readonly ListedAccess[];
+}
+
+function accessCells({ name, role, topics, expiresMs }: ListedAccess): readonly string[] {
+  const expiry = expiresMs === undefined ? "never" : new Date(expiresMs).toISOString();
+  return [name, topics ? `${role}, only on ${topics.join(", ")}` : role, expiry].map(printable);
 }
 
 const createAccess: Command = {
@@ -103,6 +119,7 @@ const createAccess: Command = {
       placeholder: "FILTER,...",
       doc: "make a token for an MQTT device: it works only on these topics, and not for the API",
     },
+    ACCESS_TTL,
     JSON_FLAG,
     DATA_FLAG,
     API_FLAG,
@@ -116,6 +133,7 @@ const createAccess: Command = {
   async run(args) {
     const query = new URLSearchParams({ name: args.operand, role: args.text("role") ?? "reader" });
     if (args.has("topics")) query.set("topics", args.text("topics") ?? "");
+    if (args.has("ttl")) query.set("ttl", `${ACCESS_TTL.readMs(args)}ms`);
     const response = await callAgent(apisForAdmin(args), `/cluster/access?${query}`);
     printResult(args, response, String(response["token"]));
   },
@@ -126,13 +144,10 @@ const listAccess: Command = {
   summary: "list the access tokens and their roles",
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   async run(args) {
-    const { tokens } = await callAgent(apisForAdmin(args), "/cluster/access", "GET");
-    const rows = (tokens as readonly ListedAccess[]).map(({ name, role, topics }) => [
-      name,
-      topics ? `${role}, only on ${printable(topics.join(", "))}` : role,
-    ]);
-    printResult(args, tokens, drawTable(["NAME", "ROLE"], rows).join("\n"));
+    const tokens = await fetchAccess(args);
+    printResult(args, tokens, drawTable(ACCESS_COLUMNS, tokens.map(accessCells)).join("\n"));
   },
+  tabulate: async (args) => ({ columns: ACCESS_COLUMNS, values: (await fetchAccess(args)).map(accessCells) }),
 };
 
 const revokeAccess: Command = {

@@ -5,12 +5,12 @@ import { formatHostPort } from "../../core/config/setting-kind.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import type { AgentScore } from "../../core/membership/view/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { StatusResponse } from "../../services/format-status.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
 import { anonymousApi } from "../api-flags.ts";
 import type { ParsedArguments } from "../command.ts";
 import { parseStatus } from "../fetch-status.ts";
+import type { StatusResponse } from "../format-status.ts";
 import { apisForAdmin, readIdentity, resolveDataPath } from "../operator-keys.ts";
 
 /** The facts about this box that the checks and the report use. A field holds an `Error` if its value could not be obtained. */

@@ -8,13 +8,23 @@ import { printable } from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printResult } from "../command.ts";
+import { getApi, parseResponse } from "../api-client.ts";
+import { resolveApis } from "../api-flags.ts";
+import {
+  type Command,
+  EXIT_CODE,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+  UsageError,
+} from "../command.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type NamedFinding, runChecks } from "./checks.ts";
 
 export const doctorCommand: Command = {
   name: "doctor",
   summary: "check this box and its network, and say what to fix",
+  isRemote: true,
   flags: [
     { name: "report", placeholder: "FILE", doc: "also write a file for a bug report, without secrets" },
     { name: "log-file", placeholder: "FILE", doc: "the agent's log, for --report (default: the journal)" },
@@ -27,20 +37,20 @@ export const doctorCommand: Command = {
     "trivet doctor --config my.yaml": "checks an agent that uses my.yaml",
   },
   async run(args) {
-    const box = await readBox(args);
-    const findings = await runChecks(box);
+    const box = args.site ? null : await readBox(args);
+    const findings = box ? await runChecks(box) : await fetchFindings(args);
     const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
     const problems = count("problem");
     const lines = [
-      ...findings.map(
-        ({ result, check, text }) => `${result.padEnd(9)}${check.padEnd(11)}${printable(text)}`,
+      ...findings.map(({ result, check, text }) =>
+        printable(`${result.padEnd(9)}${check.padEnd(11)}${text}`),
       ),
       "",
       `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
     ];
     printResult(args, { problems, findings }, lines.join("\n"));
     const path = args.text("report");
-    if (path !== undefined) {
+    if (box !== null && path !== undefined) {
       await writeReport(path, box, findings, args.text("log-file"));
       process.stderr.write(
         `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
@@ -48,7 +58,21 @@ export const doctorCommand: Command = {
     }
     return problems > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   },
+  async tabulate(args) {
+    const values = (await fetchFindings(args)).map(({ result, check, text }) => [result, check, text]);
+    return { columns: ["RESULT", "CHECK", "FOUND"], values };
+  },
 };
+
+const REMOTE_MS = 45_000;
+
+/** Has the agent at a remote site run `doctor` on its box. */
+async function fetchFindings(args: ParsedArguments): Promise<readonly NamedFinding[]> {
+  const local = doctorCommand.flags?.find((flag) => flag !== JSON_FLAG && args.has(flag.name));
+  if (local !== undefined) throw new UsageError(`--${local.name} does not work with --site`);
+  const response = await getApi(resolveApis(args), "/doctor", REMOTE_MS);
+  return parseResponse<{ readonly findings: readonly NamedFinding[] }>(response, "findings").findings;
+}
 
 /**
  * Two measures keep secrets out of a report. First, the report includes nothing from key files, the environment, the text of the settings

@@ -6,7 +6,7 @@ import { type Measures, NOTHING_MEASURED } from "../../core/placement/measure/me
 import { describeBytes } from "../../core/placement/score.ts";
 import { voteObstacles } from "../../core/placement/score-note.ts";
 import { NO_CLUSTER_KEY } from "../../core/security/keys/key-manager.ts";
-import type { StatusResponse } from "../../services/format-status.ts";
+import type { StatusResponse } from "../format-status.ts";
 
 /** Pure functions that turn the measurements of `trivet doctor` into findings. */
 

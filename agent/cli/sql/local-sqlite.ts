@@ -7,8 +7,8 @@ import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
 import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { SqlResult } from "../../services/sql-mode.ts";
 import type { ApiAddress } from "../api-flags.ts";
+import type { SqlResult } from "../sql-mode.ts";
 import { Progress } from "../transfer.ts";
 import {
   createTemporaryDirectory,

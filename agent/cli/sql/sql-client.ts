@@ -2,7 +2,6 @@ import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../core/store/d
 import { parseErrorCode } from "../../platform/errors.ts";
 import { parseJson } from "../../platform/json/parse-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { SqlResult } from "../../services/sql-mode.ts";
 import {
   type ApiResponse,
   errorFromResponse,
@@ -14,6 +13,7 @@ import {
   rotateTo,
 } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
+import type { SqlResult } from "../sql-mode.ts";
 import { isFrame, isReadOnly, type SqlRequest } from "./sql-script.ts";
 
 const BROKEN_KEY = "FOREIGN KEY constraint failed";

@@ -1,8 +1,8 @@
 import { once } from "node:events";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { formatResult, type SqlMode, type SqlResult } from "../../services/sql-mode.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import { printLines } from "../command.ts";
+import { formatResult, type SqlMode, type SqlResult } from "../sql-mode.ts";
 import { querySnapshot } from "./local-sqlite.ts";
 import type { SqlClient } from "./sql-client.ts";
 import type { SqlRequest } from "./sql-script.ts";

@@ -1,5 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { createServer, ServerResponse } from "node:http";
+import type { Socket } from "node:net";
 import type { Scope } from "../../platform/async/scope.ts";
 import { Budget } from "../../platform/budget.ts";
 import { formatUrl, type ListenAddress, ListenerGroup, listenOn } from "../../platform/listen.ts";
@@ -7,7 +8,7 @@ import { fitToMemory } from "../../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { createRouter, isHotRoute, type RouterOptions, takesLongBody } from "./create-router.ts";
-import type { Incoming, Outgoing } from "./http/api-request.ts";
+import type { Caller, Incoming, Outgoing } from "./http/api-request.ts";
 import { Authorizer, createRequestGuard } from "./http/authorizer.ts";
 import {
   ConnectionLimiter,
@@ -16,7 +17,7 @@ import {
   refuseTunnel,
   runInOrder,
 } from "./http/connections.ts";
-import { listenerKind, openNetwork, openSocket } from "./http/extra-listeners.ts";
+import { acceptTunnel, listenerKind, openNetwork, openSocket } from "./http/extra-listeners.ts";
 import { HttpFastPath } from "./http/fast-path.ts";
 import { handleRequest } from "./http/handle-request.ts";
 import { type Handler, refuseExpectation } from "./http/router.ts";
@@ -32,6 +33,8 @@ export interface ApiServer {
   readonly networkUrl: string | null;
   /** Adds another HTTPS listener. See `openNetwork`. */
   openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number>;
+  /** Serves a connection whose `caller` a tunnel has authenticated. */
+  acceptTunnel(socket: Socket, caller: Caller): void;
 }
 
 /** Each kind of listener may have this many connections, so that flooding one kind leaves the others usable. */
@@ -100,7 +103,12 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const listeners = { scope, logger, server, group: new ListenerGroup() };
   const newLimiter = (): ConnectionLimiter =>
     new ConnectionLimiter(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
-  const limiters = { loopback: newLimiter(), socket: newLimiter(), network: newLimiter() };
+  const limiters = {
+    loopback: newLimiter(),
+    socket: newLimiter(),
+    network: newLimiter(),
+    tunnel: newLimiter(),
+  };
   const fastPath = new HttpFastPath({ server, isHot, onRequest: (...request) => handle(...request), clock });
   server.on("connection", (socket) => limiters[listenerKind(socket)].accept(socket));
   const port = await listenOn(server, listen, "--http");
@@ -169,5 +177,6 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     url: formatUrl("http", listen.host, port),
     networkUrl: network && networkPort ? formatUrl("https", network.listen.host, networkPort) : null,
     openNetwork: (...args) => openNetwork(listeners, ...args),
+    acceptTunnel: (...args) => acceptTunnel(server, ...args),
   };
 }

@@ -58,6 +58,8 @@ export interface Setting<T> {
 /** Keepalive to the fleet's broker. A ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 s. */
 export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
 
+export type RemoteAccess = "on" | "reader" | "off";
+
 /** The facts about this machine that defaults may depend on. */
 export interface Machine {
   readonly hostname: string;
@@ -180,6 +182,19 @@ export const SETTINGS = {
     kind: duration({ ...FLEET_KEEPALIVE_S, unit: "seconds" }),
     defaultOf: (): number => FLEET_KEEPALIVE_S.default,
     doc: "keepalive interval for the connection to the fleet's broker. Shortened automatically if idle connections get dropped",
+  },
+  remoteAccess: {
+    name: "remote-access",
+    kind: choice(["on", "reader", "off"]),
+    defaultOf: (): RemoteAccess => "on",
+    doc: "what operators may do through the fleet's tunnel: what their grant allows, only read, or nothing. The strictest value among the running boxes applies",
+  },
+  tunnelBytesPerS: {
+    name: "tunnel-rate",
+    remote: "live",
+    kind: integer({ min: 16 * 1024, max: 1024 * MIB, unit: "bytes" }),
+    defaultOf: () => 256 * 1024,
+    doc: "limit per second for all tunnels that end at this box",
   },
   appDirectory: {
     name: "app-dir",

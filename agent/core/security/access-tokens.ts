@@ -1,6 +1,7 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Context } from "../../platform/async/context.ts";
-import { type Codec, json, list, object, optional, text } from "../../platform/codec.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
+import { type Codec, json, list, object, optional, text, uint } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -14,6 +15,8 @@ const TIMEOUT_MS = 5_000;
 const TOKENS_MAX = 200;
 /** The limit for listing tokens. It exceeds `TOKENS_MAX`, because concurrent requests can create a few tokens too many. */
 const LISTED_MAX = 2 * TOKENS_MAX;
+/** While a token is due to expire, the time is checked at least this often, because the clock may be set. */
+const EXPIRY_CHECK_MS = 60_000;
 
 /** The stored form of a token. It does not contain the secret. */
 export interface RecordedAccess {
@@ -23,11 +26,18 @@ export interface RecordedAccess {
   readonly hash: string;
   /** If present, the token works only for MQTT, and only on the topics that match one of these filters. */
   readonly topics?: readonly string[] | undefined;
+  /** If present, the token works only until this Unix time in milliseconds, by the clock of the node that checks it. */
+  readonly expiresMs?: number | undefined;
 }
 
 /** The role is not validated, since a later release may add roles. See `includesRole`. */
 const ACCESS_BODY = json(
-  object({ role: text as Codec<TokenRole>, hash: text, topics: optional(list(text)) }),
+  object({
+    role: text as Codec<TokenRole>,
+    hash: text,
+    topics: optional(list(text)),
+    expiresMs: optional(uint),
+  }),
 );
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
@@ -46,9 +56,11 @@ export class AccessTokens {
   /** The tokens that the fleet's documents define, by name. Null until this node knows the documents, or that it has none. */
   #defined: ReadonlyMap<string, RecordedAccess> | null = null;
   readonly #listeners: (() => void)[] = [];
+  readonly #nextExpiry: Timeout;
 
   constructor(options: AccessTokensOptions) {
     this.#options = options;
+    this.#nextExpiry = options.scope.timeout();
     this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: readAccess });
     this.#mirror.onChanged(() => this.#notify());
   }
@@ -64,20 +76,20 @@ export class AccessTokens {
   }
 
   /** Replaces the tokens that the fleet's documents define. They are kept only in memory, and work only for MQTT. */
-  define(tokens: readonly Required<RecordedAccess>[]): void {
+  define(tokens: readonly Required<Omit<RecordedAccess, "expiresMs">>[]): void {
     this.#defined = new Map(tokens.map((token) => [token.name, token]));
     this.#notify();
   }
 
   /** Returns the token's role in the HTTP API, or null if it has none. Throws like `find`. */
   findRole(token: string): TokenRole | null {
-    const record = findIn(this.#mirror.all, token);
+    const record = findIn(this.#mirror.all, token, this.#wallMs);
     return record && !record.topics ? record.role : null;
   }
 
   /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   find(token: string): RecordedAccess | null {
-    return findIn(this.#mirror.all, token) ?? findIn(this.#defined, token);
+    return findIn(this.#mirror.all, token, this.#wallMs) ?? findIn(this.#defined, token, this.#wallMs);
   }
 
   /** Calls `listener` whenever the result of `find` or `findRole` may have changed. Spurious calls are possible. */
@@ -100,8 +112,9 @@ export class AccessTokens {
   }
 
   /** Resolves with the token. Only its hash is stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
-  create(name: string, role: TokenRole, topics?: readonly string[]): Promise<string> {
-    return this.#put({ name, role, topics }, 0);
+  create(name: string, role: TokenRole, topics?: readonly string[], ttlMs?: number): Promise<string> {
+    const expiresMs = ttlMs === undefined ? undefined : Math.ceil(this.#wallMs + ttlMs);
+    return this.#put({ name, role, topics, expiresMs }, 0);
   }
 
   /** Like `create`, but invalidates any stored token of that name. */
@@ -109,7 +122,10 @@ export class AccessTokens {
     return this.#put(token, null);
   }
 
-  async #put({ name, role, topics }: Omit<RecordedAccess, "hash">, revision: 0 | null): Promise<string> {
+  async #put(
+    { name, role, topics, expiresMs }: Omit<RecordedAccess, "hash">,
+    revision: 0 | null,
+  ): Promise<string> {
     const token = newAccessToken(name);
     if (parseTokenName(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
@@ -122,7 +138,7 @@ export class AccessTokens {
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
       );
-    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token), topics });
+    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token), topics, expiresMs });
     const taken = new TrivetError(
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
@@ -142,7 +158,18 @@ export class AccessTokens {
     await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
   }
 
+  get #wallMs(): number {
+    return this.#options.scope.clock.wallMs();
+  }
+
+  /** Calls the listeners, now and when the next token expires. */
   #notify(): void {
+    const wallMs = this.#wallMs;
+    const leftMs = Array.from(
+      this.#mirror.all?.values() ?? [],
+      ({ expiresMs = 0 }) => expiresMs - wallMs,
+    ).filter((ms) => ms > 0);
+    if (leftMs.length > 0) this.#nextExpiry.set(Math.min(EXPIRY_CHECK_MS, ...leftMs), () => this.#notify());
     for (const listener of this.#listeners) listener();
   }
 
@@ -156,7 +183,11 @@ export class AccessTokens {
 }
 
 /** `known` is null while the tokens are not loaded. */
-function findIn(known: ReadonlyMap<string, RecordedAccess> | null, token: string): RecordedAccess | null {
+function findIn(
+  known: ReadonlyMap<string, RecordedAccess> | null,
+  token: string,
+  wallMs: number,
+): RecordedAccess | null {
   const name = parseTokenName(token);
   if (name === undefined) return null;
   if (known === null)
@@ -165,7 +196,8 @@ function findIn(known: ReadonlyMap<string, RecordedAccess> | null, token: string
       "This node has not loaded the access tokens yet. Try again, or use another node.",
     );
   const record = known.get(name);
-  return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
+  if (record === undefined || (record.expiresMs ?? Infinity) <= wallMs) return null;
+  return isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
 }
 
 function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
@@ -208,7 +240,7 @@ export function isSameSecret(one: string, other: string): boolean {
 
 /** The roles of access tokens. Each includes the rights of those before it. A `monitor` can read status and metrics, but no data. */
 export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
-type TokenRole = (typeof ROLES)[number];
+export type TokenRole = (typeof ROLES)[number];
 
 /**
  * The role that a route requires or that a caller has. `local` allows everything except managing keys and tokens. No token has that role:

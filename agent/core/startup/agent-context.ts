@@ -19,7 +19,7 @@ export interface AgentOptions {
   /** Null if no service manager has started this process. */
   readonly manager: ServiceManager | null;
   readonly logger: Logger;
-  /** The newest lines of the log, for `trivet fleet ask`. */
+  /** The newest lines of the log, for `trivet logs`. */
   readonly logLines: readonly string[];
   /** Node names by node ID. The agent fills this map, and the logger uses it to replace IDs with names. */
   readonly nodeNames: Map<string, string>;
@@ -33,8 +33,8 @@ export interface AgentContext extends AgentOptions, Context {
   readonly onFailed: (error: unknown) => void;
   /** Stops the agent cleanly, because the node has left its cluster. */
   readonly onLeft: () => void;
-  /** Stops the agent cleanly, so that `manager` starts it again with other settings. */
-  readonly restart: () => void;
+  /** Stops the agent cleanly, so that `manager` starts it again. `why` goes into the log. */
+  readonly restart: (why: string) => void;
   /** True if the agent is stopping because of an error that occurred after it had finished starting. */
   readonly hasCrashed: () => boolean;
 }

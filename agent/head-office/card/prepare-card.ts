@@ -12,6 +12,7 @@ import { formatYaml } from "../fleet/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/fleet-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/secrets.ts";
 import { BootPartition, type CardFiles } from "./boot-partition.ts";
+import { refreshClusterKey } from "./cluster-key.ts";
 import { readNetworkFlags } from "./network.ts";
 import { assertRoom, copyPackages, findPackages } from "./packages.ts";
 
@@ -37,7 +38,7 @@ interface Owner {
 /** Writes all that a box needs for its first boot to its card. It checks all input first, and changes nothing if any is bad. */
 export async function prepareCard(args: ParsedArguments): Promise<void> {
   const card = new BootPartition(args.operand);
-  const { site, ownerId, files } = readOwner(args, card);
+  const { site, ownerId } = readOwner(args, card);
   const label = card.has(LABEL) ? parseJsonObject(card.read(LABEL)) : null;
   // The box has taken the key, so it has an identity and data by now.
   const isUsed = card.has(STATUS) && !card.has(KEY);
@@ -69,6 +70,8 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const cloudInit = card.hasTrivet
     ? {}
     : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
+  if (site !== null && !isUsed) await refreshClusterKey(args, site);
+  const { files } = readOwner(args, card);
 
   await card.write({
     // The label comes first, so that a failure cannot leave secrets that belong to nobody.

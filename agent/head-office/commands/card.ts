@@ -2,6 +2,7 @@ import { type Command, JSON_FLAG } from "../../cli/command.ts";
 import { NETWORK_FLAGS } from "../card/network.ts";
 import { PACKAGE_FLAGS } from "../card/packages.ts";
 import { prepareCard } from "../card/prepare-card.ts";
+import { LOGIN_FLAGS } from "../fleet/with-broker.ts";
 
 export const cardCommand: Command = {
   name: "card",
@@ -27,6 +28,7 @@ export const cardCommand: Command = {
     },
     ...NETWORK_FLAGS,
     ...PACKAGE_FLAGS,
+    ...LOGIN_FLAGS,
     JSON_FLAG,
   ],
   examples: {

@@ -13,28 +13,20 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { printable } from "../../platform/text-table.ts";
 import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
-import { ask } from "../fleet/ask.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { createDeviceToken, TOKEN_FLAGS } from "../fleet/device-token.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
+import { GRANT_FLAGS, grant, listGrants, revoke } from "../fleet/grants.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { ARTIFACT_KEY, add, ENTRY_FLAGS, install } from "../fleet/install.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
-import { COLLECTOR_KEY, FLEET_KEY, makeKey } from "../fleet/secrets.ts";
+import { COLLECTOR_KEY, FLEET_KEY, GRANT_KEY, makeKey } from "../fleet/secrets.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
-
-const CLIENT_KEY: FlagSpec = {
-  name: "client-key",
-  placeholder: "FILE",
-  doc: "the private key of --client-cert (PEM)",
-};
-const BROKER_CA: FlagSpec = {
-  name: "broker-ca",
-  placeholder: "FILE",
-  doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
-};
+import { stolen } from "../fleet/stolen.ts";
+import { BROKER_CA, CLIENT_KEY, LOGIN_FLAGS } from "../fleet/with-broker.ts";
+import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
 
 /** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [
@@ -55,19 +47,7 @@ const SITE_FLAGS: readonly FlagSpec[] = [
   JSON_FLAG,
 ];
 
-/** The flags of commands that connect to the broker as the operator. */
-const BROKER_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "broker",
-    placeholder: "MQTT-URL",
-    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json, with a password from secrets/)",
-  },
-  BROKER_CA,
-  { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
-  CLIENT_KEY,
-  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
-  JSON_FLAG,
-];
+const BROKER_FLAGS = [...LOGIN_FLAGS, JSON_FLAG];
 
 const SKIP: FlagSpec = {
   name: "skip",
@@ -162,20 +142,33 @@ export const fleetCommand: CommandGroup = {
       run: showSites,
     },
     {
-      name: "ask",
-      summary:
-        "run a read-only command at a site: status, doctor, hardware, pods, log [POD] or sql STATEMENT",
-      operands: "SITE COMMAND [ARGUMENT]",
-      flags: [
-        FLEET_KEY,
-        { name: "node", placeholder: "NAME", doc: "the box to ask (default: the one that holds the uplink)" },
-        ...BROKER_FLAGS,
-      ],
+      name: "connect",
+      summary: "make a site's dashboard, Kubernetes and SSH available on this machine, until it is stopped",
+      operands: "SITE",
+      flags: [...CONNECT_FLAGS, ...BROKER_FLAGS],
+      examples: { "trivet fleet connect 0421": "prints a URL, a kubeconfig and an ssh command" },
+      run: connect,
+    },
+    {
+      name: "grant",
+      summary: "give a person remote access to sites, or renew it",
+      operands: "NAME",
+      flags: [...GRANT_FLAGS, JSON_FLAG],
       examples: {
-        "trivet fleet ask 0421 log --node till-2": "prints the last 500 lines of that agent's log",
-        "trivet fleet ask 0421 log shop/menu-0": "prints a pod's log; name it as [NAMESPACE/]POD[:CONTAINER]",
+        "trivet fleet grant ana --key ana.key.pem --role reader --sites 0421,0007":
+          "writes ana.grant, which only Ana can use",
+        "trivet fleet grant bo --role admin": "renews your own grant, if your name is bo",
       },
-      run: ask,
+      run: exclusively(grant),
+    },
+    { name: "grants", summary: "list who has remote access", flags: [JSON_FLAG], run: listGrants },
+    {
+      name: "revoke",
+      summary: "revoke all grants of a person, and end that person's tunnels",
+      operands: "NAME",
+      flags: [FLEET_KEY, ...BROKER_FLAGS],
+      examples: { "trivet fleet revoke ana": "exits with 3 if a site has not confirmed the revocation yet" },
+      run: exclusively(revoke),
     },
     {
       name: "collect",
@@ -194,7 +187,7 @@ export const fleetCommand: CommandGroup = {
           placeholder: "HOST:PORT",
           doc: "serve Prometheus metrics about all sites at this address",
         },
-        ...BROKER_FLAGS.filter((flag) => flag !== JSON_FLAG),
+        ...LOGIN_FLAGS,
       ],
       examples: {
         "trivet fleet collect --into http://127.0.0.1:4001": "fills the tables `message` and `site`",
@@ -336,7 +329,7 @@ export const fleetCommand: CommandGroup = {
     },
     {
       name: "keygen",
-      summary: "create a key, to replace the fleet's or the collector's",
+      summary: "create a key: a person's own, or one to replace the fleet's or the collector's",
       operands: "KEY",
       flags: [JSON_FLAG],
       examples: {
@@ -348,10 +341,21 @@ export const fleetCommand: CommandGroup = {
       },
     },
     {
+      name: "stolen",
+      summary:
+        "lock stolen boxes out of the fleet; the site's next card then locks them out of their cluster",
+      operands: "SITE BOX...",
+      flags: [GRANT_KEY, ...SITE_FLAGS],
+      examples: {
+        "trivet fleet stolen 0421 till-3": "the site is offline until a box with a new card is plugged in",
+      },
+      run: exclusively(stolen),
+    },
+    {
       name: "rekey",
-      summary: "replace a site's key and broker password, for example after a theft",
+      summary: "replace a site's key and broker password, without removing a box",
       operands: "SITE",
-      flags: SITE_FLAGS,
+      flags: [GRANT_KEY, ...SITE_FLAGS],
       examples: {
         "trivet fleet rekey 0421":
           "writes a new secrets/0421.site, and changes the site's password in server/",

@@ -1,12 +1,15 @@
-import { generateKeyPairSync, randomBytes } from "node:crypto";
+import { createPublicKey, generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { newClusterKey } from "../../cli/commands/keys.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { type Order, signOrder } from "../../services/fleet/order.ts";
+import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../services/fleet/site/fleet-objects.ts";
-import { type Fleet, knownFleet, knownSite, toText, writeFleet } from "./fleet-file.ts";
+import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText, writeFleet } from "./fleet-file.ts";
+import { readGrantKey } from "./grants.ts";
 import {
   newPassword,
   OFFICE_USERS,
@@ -16,12 +19,11 @@ import {
   SECRETS,
   sitePaths,
 } from "./secrets.ts";
-import { assertServerPresent, letIn, listPrivilegedUsers, SERVER } from "./server.ts";
+import { assertServerPresent, COPY_SERVER, letIn, listPrivilegedUsers } from "./server.ts";
 import { describeSites } from "./site-progress.ts";
 import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
 
 const CONSOLE_PASSWORD_BYTES = 10;
-const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 
 /** A site's credentials, held in memory until all input has been validated. */
 interface Credentials {
@@ -101,24 +103,38 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
   }
 }
 
-/**
- * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
- * a stolen box can read everything that the site can.
- */
 export async function rekey(args: ParsedArguments): Promise<void> {
   const site = args.operand;
+  const { file, passwordFile, steps } = await replaceCredentials(args, site, []);
+  const lines = [
+    `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
+    ...steps,
+    `- Plug in a box with a card from trivet card --site ${site}. Or copy the file to a box of the site, and run trivet fleet join ${site}.site there.`,
+    "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
+  ];
+  printResult(args, { site, file, passwordFile }, lines.join("\n"));
+}
+
+/**
+ * Replaces a site's key and broker password, and adds an `Order` to remove the `stolen` boxes. Resolves with the `steps` that are left to
+ * disable the old login. The new credentials are delivered in a file, because a stolen box can read all that the broker sends to the site.
+ */
+export async function replaceCredentials(args: ParsedArguments, site: string, stolen: readonly string[]) {
   const fleet = knownFleet();
-  const { flags = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
+  const { key = "", flags = [], replaced = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
   const missing = flags.find((flag) => flag !== "password-file" && !args.has(flag));
   if (missing !== undefined)
     throw new UsageError(
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
-  const credentials = issue(fleet, site, args, fleet.hasServer || flags.includes("password-file"));
+  const order = {
+    grantKey: readGrantKey(args, fleet),
+    replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), stolen }],
+  };
+  const credentials = issue(fleet, site, args, fleet.hasServer || flags.includes("password-file"), order);
   await save(fleet, [credentials]);
-  const [file, { passwordFile }] = [sitePaths(site).credentials, credentials];
+  const { passwordFile } = credentials;
   const steps = [
-    `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
     ...(fleet.hasServer ? [`- ${COPY_SERVER} Until then, the old password still works.`] : []),
     ...(passwordFile
       ? [
@@ -128,17 +144,21 @@ export async function rekey(args: ParsedArguments): Promise<void> {
     ...(args.has("client-cert")
       ? ["- On the broker, revoke the old certificate. Until then, it still works."]
       : []),
-    `- Copy the file to one box of the site, and run trivet fleet join ${site}.site there.`,
-    "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printResult(args, { site, file, passwordFile }, steps.join("\n"));
+  return { file: sitePaths(site).credentials, passwordFile, steps };
 }
 
 /**
  * Creates a site's key. If the site `needsPassword`, also creates that, unless `--password-file` has one. Throws a `UsageError` if the
  * connection flags are unusable.
  */
-function issue(fleet: Fleet, site: string, args: ParsedArguments, needsPassword: boolean): Credentials {
+function issue(
+  fleet: Fleet,
+  site: string,
+  args: ParsedArguments,
+  needsPassword: boolean,
+  order?: Pick<Order, "replaced"> & { readonly grantKey: KeyObject },
+): Credentials {
   const givenFile = args.text("password-file");
   const password = givenFile === undefined ? (needsPassword ? newPassword() : null) : readPassword(givenFile);
   const broker = parseSiteBroker(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker, args);
@@ -150,7 +170,17 @@ function issue(fleet: Fleet, site: string, args: ParsedArguments, needsPassword:
   // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
   const access = { broker, authorities, password, ...readConnectionOptions(args) };
-  const text = toText({ fleet: fleet.fleet, site, ...access, operators, identity });
+  const signed =
+    order && signOrder({ keyId: idOfKey(createPublicKey(key)), replaced: order.replaced }, order.grantKey);
+  const text = toText({
+    fleet: fleet.fleet,
+    site,
+    ...access,
+    operators,
+    grantKey: fleet.grantKey,
+    identity,
+    order: signed,
+  });
   if (Buffer.byteLength(text) > ENROLMENT_BYTES_MAX)
     throw new UsageError(
       `The site file (${Buffer.byteLength(text)} bytes) exceeds the limit of ${ENROLMENT_BYTES_MAX}. Put only the broker's CA certificate in --broker-ca`,
@@ -164,7 +194,12 @@ function issue(fleet: Fleet, site: string, args: ParsedArguments, needsPassword:
   const isWritten = passwordFile !== undefined && givenFile === undefined;
   return {
     site,
-    entry: { key, flags, ...(broker !== fleet.broker && { broker }) },
+    entry: {
+      key,
+      flags,
+      ...(order && { replaced: order.replaced }),
+      ...(broker !== fleet.broker && { broker }),
+    },
     files: { [sitePaths(site).credentials]: text, ...(isWritten && { [passwordFile]: `${password}\n` }) },
     password,
     passwordFile,

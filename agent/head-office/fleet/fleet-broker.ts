@@ -119,20 +119,28 @@ export class FleetBroker {
   }
 
   /** Returns the retained bytes on the document topic of `site` without verifying them, or null if there are none. */
-  async retained(site: string): Promise<Buffer | null> {
-    return (await this.#read([this.#topicOf(site)])).get(this.#topicOf(site)) ?? null;
+  retained(site: string): Promise<Buffer | null> {
+    return this.retainedOn(this.#topicOf(site));
+  }
+
+  async retainedOn(topic: string): Promise<Buffer | null> {
+    return (await this.#read([topic])).get(topic) ?? null;
   }
 
   /**
    * Publishes a document and reads it back, because an MQTT 3.1.1 broker acknowledges even the messages that it drops. Rejects
    * with `command-failed` if the broker does not retain it, and with `broker-unreachable` if nothing was sent.
    */
-  async publish(site: string, document: Uint8Array): Promise<void> {
-    const topic = this.#topicOf(site);
+  publish(site: string, document: Uint8Array): Promise<void> {
+    return this.retain(this.#topicOf(site), document);
+  }
+
+  /** Like `publish`, for any topic. */
+  async retain(topic: string, document: Uint8Array): Promise<void> {
     const advice = `Check that this user may write to ${topic}, and that the broker retains messages of ${document.length} bytes.`;
     this.#assertConnected();
     const kept = await this.#send(topic, Buffer.from(document), true)
-      .then(() => this.retained(site))
+      .then(() => this.retainedOn(topic))
       .catch((cause: unknown) => {
         const message = `Lost the connection to ${this.#url}. The document may not have been published.\n${advice}`;
         throw new TrivetError("command-failed", message, { cause });
@@ -304,7 +312,7 @@ export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
   return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
 }
 
-function unlessInvalid<T>(open: () => T): T | null {
+export function unlessInvalid<T>(open: () => T): T | null {
   try {
     return open();
   } catch (error) {

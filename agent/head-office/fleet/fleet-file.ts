@@ -5,7 +5,9 @@ import { didYouMean } from "../../core/config/config-error.ts";
 import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { ReplacedKey } from "../../services/fleet/order.ts";
 import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import type { Grant } from "../../services/fleet/tunnel/grant.ts";
 
 /** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no private keys or passwords. */
 export interface Fleet {
@@ -20,13 +22,23 @@ export interface Fleet {
   readonly updates: string | null;
   /** The public keys that sign documents, as PEM. The last key is current, and the earlier keys are revoked. */
   readonly operators: readonly string[];
+  /** The public key that signs grants and orders, as PEM. */
+  readonly grantKey: string;
+  /** The grants that have been issued and had not expired when this list last changed. */
+  readonly grants: readonly IssuedGrant[];
   /** Keyed by site id. */
   readonly sites: Readonly<Record<string, EnrolledSite>>;
+}
+
+export interface IssuedGrant extends Omit<Grant, "fleet"> {
+  readonly isRevoked?: true;
 }
 
 interface EnrolledSite {
   /** The public key that verifies the site's reports, as PEM. */
   readonly key: string;
+  /** The site's earlier keys, oldest first. Absent if it has had none. */
+  readonly replaced?: readonly ReplacedKey[];
   /** Absent if the site uses the fleet's default broker. */
   readonly broker?: string;
   /** The names of the `enrol` flags that the site needs to connect. Their values may be secret, so they are not stored. */

@@ -3,6 +3,7 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import { isIP } from "node:net";
 import { join } from "node:path";
 import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
 import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
@@ -10,13 +11,17 @@ import { withoutBrackets } from "../../platform/text.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml } from "./document-file.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "./fleet-file.ts";
+import { issueGrant } from "./grants.ts";
 import {
   artifactKeyFlag,
   COLLECTOR_KEY,
   FLEET_KEY,
+  GRANT_KEY,
   makeKey,
   newPassword,
   OFFICE_USERS,
+  OWN_GRANT,
+  OWN_KEY,
   passwordPath,
   SECRET_MODE,
   SECRETS,
@@ -48,6 +53,9 @@ export const INIT_FLAGS: readonly FlagSpec[] = [
   ...OWN_SERVER_FLAGS,
 ];
 
+/** The person who creates the fleet is an admin of all sites for this long. */
+const FIRST_GRANT_MS = 365 * UNIT_MS.d;
+
 type Servers = Pick<Fleet, "broker" | "authorities" | "updates">;
 
 /** Makes the working directory the directory of a new fleet. If it throws, it leaves nothing behind. */
@@ -76,8 +84,20 @@ export async function init(args: ParsedArguments): Promise<void> {
     const collector = formatKeyLine(await makeKey(COLLECTOR_KEY.defaultPath));
     const servers = hasServer ? await writeServer(name, where, await makeLogins()) : where;
     if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
+    const keys = { key: await makeKey(OWN_KEY), grantKey: await makeKey(GRANT_KEY.defaultPath) };
+    const person = plainName.parse(process.env["USER"] ?? process.env["USERNAME"]) ?? "owner";
+    const terms = { name: person, role: "admin", sites: null, lifeMs: FIRST_GRANT_MS } as const;
+    const grants = [await issueGrant({ fleet: name, hasServer }, terms, keys, OWN_GRANT)];
     // `fleet.json` comes last, so a directory that has it is complete.
-    await writeFleet({ fleet: name, hasServer, ...servers, operators, sites: {} });
+    await writeFleet({
+      fleet: name,
+      hasServer,
+      ...servers,
+      operators,
+      grantKey: publicPem(keys.grantKey),
+      grants,
+      sites: {},
+    });
     printResult(args, { fleet: name, broker: servers.broker }, describeFleet(name, hasServer ? where : null));
   } catch (error) {
     for (const path of created) await rm(path, { recursive: true, force: true });

@@ -12,6 +12,7 @@ import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./document-file.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
+import { publishRevocations } from "./grants.ts";
 import { describeChanges, planChange } from "./plan-change.ts";
 import {
   assertFinished,
@@ -69,6 +70,8 @@ export async function publish(args: ParsedArguments): Promise<number> {
       await writeFleet({ ...fleet, operators: [...fleet.operators, publicPem(newKey)] });
     // Record the version, because the next edit of this file will be based on it.
     await recordVersion(path, text, version);
+    // The list must be signed with the current key, and the broker may have lost it.
+    if (wanted.site === undefined) await publishRevocations(broker, newKey ?? key);
     const trust = await followAuthorities(wanted, args);
     const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);

@@ -48,6 +48,9 @@ function keyFlag(name: string, file: string, what: string): KeyFlag {
 }
 
 export const FLEET_KEY = keyFlag("key", "fleet.key", "the key that signs the fleet's documents");
+export const GRANT_KEY = keyFlag("grant-key", "grant.key", "the key that signs grants and orders");
+/** The key of the person at this desk, and the file with that person's grant. */
+export const [OWN_KEY, OWN_GRANT] = [secretPath("operator.key"), secretPath("operator.grant")];
 export const COLLECTOR_KEY = keyFlag("key", "collector.key", "the collector's key");
 
 /** Returns the flag for the key that signs software. Its name is `key` unless the command also takes the fleet's key. */

@@ -10,6 +10,7 @@ import { ALWAYS } from "../../core/tls/authority.ts";
 import { signCertificate, toPem } from "../../core/tls/sign-certificate.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
+import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import type { Fleet } from "./fleet-file.ts";
 import { SECRET_MODE, secretPath } from "./secrets.ts";
 
@@ -20,14 +21,17 @@ import { SECRET_MODE, secretPath } from "./secrets.ts";
 export const SERVER = "server";
 /** The directory that the web server serves. */
 export const UPDATES = `${SERVER}/updates`;
-const PASSWORDS = `${SERVER}/mosquitto.passwd`;
+const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
+export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
+/** A second login as the same user ends the first. So each person gets this many users, and each running command takes one of them. */
+const USERS_PER_PERSON = 8;
 const [BROKER_PORT, WEB_PORT] = [8883, 8443];
 const PATH_BYTES = 16;
 /** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
 const HASH = { iterations: 101, saltBytes: 12, bytes: 64 };
 
-/** Broker passwords by user name. */
-type Logins = ReadonlyMap<string, string>;
+/** Broker passwords by user name. Null removes the user. */
+type Logins = ReadonlyMap<string, string | null>;
 
 /**
  * Fills the empty directory `server/`, and writes the key of its CA to `secrets/`. `host` is the DNS name or IP address at which the sites
@@ -94,7 +98,7 @@ async function writeCertificates(fleet: string, host: string): Promise<string> {
 }
 
 /** Throws a `UsageError` if the fleet has a server whose directory is not here. Call this before writing anything. */
-export function assertServerPresent({ hasServer }: Fleet): void {
+export function assertServerPresent({ hasServer }: Pick<Fleet, "hasServer">): void {
   if (!hasServer || existsSync(PASSWORDS)) return;
   throw new UsageError(
     `There is no ${PASSWORDS}. Copy ${SERVER}/ back from your server. If you now run your own broker, set "hasServer" to false in fleet.json`,
@@ -103,10 +107,7 @@ export function assertServerPresent({ hasServer }: Fleet): void {
 
 /** Returns the users to whom the broker's access list gives rights of their own. Throws a `UsageError` if the list is missing. */
 export function listPrivilegedUsers(): readonly string[] {
-  return Array.from(
-    readTextFile(`${SERVER}/mosquitto.acl`).matchAll(/^user +(\S+)/gm),
-    ([, user = ""]) => user,
-  );
+  return Array.from(readTextFile(ACL).matchAll(/^user +(\S+)/gm), ([, user = ""]) => user);
 }
 
 /** Adds users to the broker's password file, or replaces their passwords. */
@@ -114,10 +115,38 @@ export function letIn(logins: Logins): Promise<void> {
   return replaceFileAt(PASSWORDS, withLogins(readTextFile(PASSWORDS), logins));
 }
 
+/** Returns the broker users of a person. No site id has an `@`. */
+export function usersOf(person: string): readonly string[] {
+  return Array.from({ length: USERS_PER_PERSON }, (_, nth) => `${person}@${nth + 1}`);
+}
+
+/** Lets a person use tunnels and read the sites' labels, with this password. If `password` is null, removes that person from the broker. */
+export async function setPersonLogin(fleet: string, person: string, password: string | null): Promise<void> {
+  const users = usersOf(person);
+  const { tunnelIn, tunnelOut, online, site, echo } = fleetTopics({ fleet, site: "+" });
+  const rules = [
+    `write ${tunnelIn}`,
+    `read ${tunnelOut}`,
+    `read ${online}`,
+    `read ${site}`,
+    `readwrite ${echo}`,
+  ];
+  const blocks = users.map((user) => [`user ${user}`, ...rules.map((rule) => `topic ${rule}`)].join("\n"));
+  const others = readTextFile(ACL)
+    .trimEnd()
+    .split("\n\n")
+    .filter((block) => !blocks.includes(block));
+  // The access list comes first, because the server reloads both files when the passwords change.
+  await replaceFileAt(ACL, `${[...others, ...(password === null ? [] : blocks)].join("\n\n")}\n`);
+  await letIn(new Map(users.map((user) => [user, password])));
+}
+
 /** Returns the text of a Mosquitto password file with `logins` in it. The lines of other users stay as they are. */
 function withLogins(text: string, logins: Logins): string {
   const others = text.split("\n").filter((line) => line !== "" && !logins.has(line.split(":", 1).join()));
-  const lines = Array.from(logins, ([user, password]) => `${user}:${hashPassword(password)}`);
+  const lines = [...logins].flatMap(([user, password]) =>
+    password === null ? [] : `${user}:${hashPassword(password)}`,
+  );
   return [...others, ...lines, ""].join("\n");
 }
 

@@ -1,10 +1,10 @@
 import { getApi, parseResponse } from "../../cli/api-client.ts";
 import { resolveApis } from "../../cli/api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
+import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
-import { describeSoftware, fleetLines } from "../../services/format-status.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
 import { withBroker } from "./with-broker.ts";

@@ -1,7 +1,7 @@
 import { createPrivateKey, createPublicKey, type KeyObject, X509Certificate } from "node:crypto";
 import { existsSync } from "node:fs";
 import { readAuthorities } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
@@ -10,7 +10,31 @@ import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
 import { type OfficeUser, passwordPath, readPassword } from "./secrets.ts";
 
-type BrokerAction<T> = (broker: FleetBroker, fleet: Fleet) => Promise<T>;
+export const CLIENT_KEY: FlagSpec = {
+  name: "client-key",
+  placeholder: "FILE",
+  doc: "the private key of --client-cert (PEM)",
+};
+export const BROKER_CA: FlagSpec = {
+  name: "broker-ca",
+  placeholder: "FILE",
+  doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
+};
+
+/** The flags of commands that connect to the broker as the operator. */
+export const LOGIN_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "broker",
+    placeholder: "MQTT-URL",
+    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json, with a password from secrets/)",
+  },
+  BROKER_CA,
+  { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
+  CLIENT_KEY,
+  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
+];
+
+export type BrokerAction<T> = (broker: FleetBroker, fleet: Fleet) => Promise<T>;
 
 /** Connects to the broker as the operator, and disconnects when `act` has settled. */
 export function withBroker<T>(args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
@@ -18,8 +42,15 @@ export function withBroker<T>(args: ParsedArguments, act: BrokerAction<T>): Prom
 }
 
 /** Like `withBroker`. It logs in as `user` if `secrets/` has that user's password, unless the broker's URL has another login. */
-export async function withBrokerAs<T>(
-  user: OfficeUser,
+export function withBrokerAs<T>(user: OfficeUser, args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
+  const findLogin = () =>
+    existsSync(passwordPath(user)) ? { user, password: readPassword(passwordPath(user)) } : null;
+  return withBrokerLogin(findLogin, args, act);
+}
+
+/** Like `withBroker`. It logs in with the result of `findLogin`, unless the broker's URL has a login or names another broker. */
+export async function withBrokerLogin<T>(
+  findLogin: () => { readonly user: string; readonly password: string } | null,
   args: ParsedArguments,
   act: BrokerAction<T>,
 ): Promise<T> {
@@ -27,9 +58,7 @@ export async function withBrokerAs<T>(
   const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = parseBrokerFlag(url);
   // Send a stored password only to the fleet's own broker, so that a mistyped --broker cannot leak it.
-  const isStored =
-    login === null && address === parseBrokerUrl(fleet.broker)?.broker && existsSync(passwordPath(user));
-  const stored = isStored ? { user, password: readPassword(passwordPath(user)) } : null;
+  const stored = login === null && address === parseBrokerUrl(fleet.broker)?.broker ? findLogin() : null;
   const authorities = readBrokerCa(args) ?? fleet.authorities;
   const access = { broker: address, authorities, ...readConnectionOptions(args) };
   const broker = await FleetBroker.open(fleet, access, login ?? stored);

@@ -11,6 +11,7 @@ import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
 import { formatUrl, type ListenAddress } from "../../platform/listen.ts";
+import { REJECTED_LOGIN } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { Batcher } from "./batcher.ts";
@@ -97,7 +98,10 @@ export class DeviceBroker implements Service {
     access.onChanged(() => {
       for (const [client, address] of this.#clients)
         if (client.grant && this.#isRevoked(client, address))
-          disconnect(client, new MqttError("notAuthorized", "The access token has been revoked or changed."));
+          disconnect(
+            client,
+            new MqttError("notAuthorized", "The access token has been revoked or changed, or has expired."),
+          );
     });
     scope.every(REFRESH_MS, () => {
       for (const { subscriber } of this.#clients.keys()) subscriber?.save();
@@ -213,6 +217,8 @@ export class DeviceBroker implements Service {
     const { error } = client.connection;
     this.#clients.delete(client);
     subscriber?.close();
+    if (session === null && (error?.reason === "badPassword" || error?.reason === "notAuthorized"))
+      this.#options.logger.log("audit", REJECTED_LOGIN, { service: "mqtt", from: address });
     if (error !== null && error.reason !== "shuttingDown")
       this.#warn(address, "Disconnected an MQTT client.", { session: session?.name, reason: error });
     if (session === null) return;

@@ -3,12 +3,10 @@ import { promisify } from "node:util";
 import { brotliCompress, brotliDecompressSync, constants } from "node:zlib";
 import { decryptWith, encryptFor } from "../../core/security/keys/wrapped-key.ts";
 import {
-  bool,
   type Codec,
   json,
   list,
   nullable,
-  object,
   optional,
   struct,
   text,
@@ -40,21 +38,6 @@ export interface SentMessage {
   readonly hex?: string | undefined;
 }
 
-/** A read-only command that an operator sends to a site with `trivet fleet ask`. */
-export interface Inspection {
-  /** The name of the box that should respond, or null for the box that is connected to the fleet's broker. */
-  readonly node: string | null;
-  /** The command, such as `["log", "default/till-0"]`. */
-  readonly words: readonly string[];
-}
-
-export interface InspectionResult {
-  readonly node: string;
-  /** If false, `text` is an error message. */
-  readonly isOk: boolean;
-  readonly text: string;
-}
-
 const hex = where(
   text,
   "hexadecimal digits",
@@ -68,15 +51,10 @@ const SENT_MESSAGE = where(
 
 interface Contents {
   readonly data: readonly SentMessage[];
-  /** `replyTo` is the public key, in hex, for encrypting the response. The operator generates a new key for each request. */
-  readonly request: Inspection & { readonly replyTo: string };
-  readonly response: InspectionResult;
 }
 
 const CODECS: { readonly [Kind in keyof Contents]: Codec<Contents[Kind]> } = {
   data: json(list(SENT_MESSAGE)),
-  request: json(object({ node: nullable(text), words: list(text), replyTo: hex })),
-  response: json(object({ node: text, isOk: bool, text })),
 };
 
 /** A message is valid only for its own kind, fleet and site. */

@@ -11,7 +11,7 @@ import { derive } from "../../platform/identity-key.ts";
 
 /**
  * Kubernetes' certificate authority and its key for service accounts. Both are derived from the cluster key, like Trivet's own authority.
- * So every box has them, nothing secret is stored, and `trivet remove` replaces them together with the cluster key.
+ * So every box has them, nothing secret is stored, and a rotation replaces them together with the cluster key.
  *
  * A box's certificates never expire. They are reissued at each boot, by a box that holds the authority's key anyway. An expiry date would
  * therefore protect nothing, but it would stop a site whose clock is wrong.

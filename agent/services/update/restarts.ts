@@ -18,7 +18,7 @@ export interface RestartsOptions extends Context {
   readonly services: Pick<Services, "status" | "presence">;
   readonly bus: Pick<Bus, "peers">;
   /** Stops the agent cleanly. The service manager starts it again. */
-  readonly restart: () => void;
+  readonly restart: (why: string) => void;
 }
 
 const SAMPLE_MS = 2_000;
@@ -63,7 +63,7 @@ export class Restarts implements TurnInstaller {
       remote: live.pending.remote,
       excused: [...findFaults(this.#options).keys()],
     });
-    restart();
+    restart("the fleet's settings need a restart");
   }
 
   /** A trial cannot find this fault. The site would work with the address of its DNS server, say, until its uplink has to reconnect. */
@@ -96,7 +96,7 @@ export function verifyTrial(options: RestartsOptions): void {
     } catch (reason) {
       return logger.log("debug", "Cannot record the trial of the fleet's settings yet.", { reason });
     }
-    if (failure !== null) restart();
+    if (failure !== null) restart("the fleet's settings must be reverted");
     void scope.close();
   });
 }

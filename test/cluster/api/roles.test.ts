@@ -16,6 +16,7 @@ import { start, statusOf, talk } from "../../unit/api/api-fixture.ts";
 import { noDatabase } from "../../unit/api/no-database.ts";
 import { sampleObserver } from "../../unit/api/sample-observer.ts";
 import { sampleStatus } from "../../unit/api/sample-status.ts";
+import { withoutRemoteAccess } from "../../unit/fleet/no-remote-access.ts";
 import { NO_UPDATES } from "../../unit/fleet/sample-release.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 
@@ -40,7 +41,9 @@ const ROUTES = {
       "POST /cluster/leave",
       "POST /cluster/lead",
       "POST /cluster/remove",
+      "GET /cluster/recover",
       "POST /cluster/recover",
+      "GET /cluster/key",
       "POST /cluster/key/rotate",
     ],
     ...["GET /cluster/tokens", "POST /cluster/tokens", "DELETE /cluster/tokens/a"],
@@ -63,11 +66,10 @@ t.test("a route is open only to clients with the required role", async (t) => {
     defineTokens: (tokens) => access.define(tokens),
     updates: NO_UPDATES,
     stream: noDatabase.stream,
-    inspect: async () => ({ node: "n1", isOk: true, text: "" }),
+    ...withoutRemoteAccess(),
     backupMs: () => 0,
     appDirectory: null,
     siteFile: null,
-    bus: { peers: () => new Map() },
     names: () => new Map(),
     serviceProblems: () => [],
     clock,

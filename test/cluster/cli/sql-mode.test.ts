@@ -1,7 +1,7 @@
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { formatResult } from "../../../agent/services/sql-mode.ts";
+import { formatResult } from "../../../agent/cli/sql-mode.ts";
 import { needPrograms } from "../../harness/programs.ts";
 
 needPrograms("sqlite3");

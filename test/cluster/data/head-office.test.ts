@@ -181,10 +181,10 @@ t.test("a site and its head office", async (t) => {
         async () => (await rows("SELECT 1 FROM message WHERE topic = 'fridge/1'"))[0] ?? null,
       );
       t.strictSame(await sales(), allSales());
-      t.strictSame(await rows("SELECT topic, hex(payload) FROM message WHERE topic <> '$rows/sale'"), [
-        "fridge/1",
-        "00FF",
-      ]);
+      t.strictSame(
+        await rows("SELECT topic, hex(payload) FROM message WHERE topic NOT IN ('$rows/sale', '$audit')"),
+        ["fridge/1", "00FF"],
+      );
       t.match(collected, /Rejected a packet.* site=0421/);
     },
   );
@@ -238,54 +238,11 @@ t.test("a site and its head office", async (t) => {
     await sites.getByText("2 no collector").waitFor();
   });
 
-  await t.test("trivet fleet ask", async (t) => {
-    const ask = (...words: readonly string[]) => fleet(["ask", "0421", ...words, ...as("operator")]);
-    t.match(await ask("status", "--node", "n2"), { code: 0, stdout: /^HA: yes.*^node +n2 /ms });
-    t.match(await ask("log", "--node", "n3"), { code: 0, stdout: /Applied the fleet documents/ });
-    t.match(await ask("sql", "SELECT count(*) AS sales, x'ff' FROM sale"), {
-      code: 0,
-      stdout: /3 +x'ff'\n1 row/,
-    });
-    t.match(await ask("sql", "DELETE FROM sale RETURNING id"), { code: 1 });
-    const wide = "SELECT hex(randomblob(99999))";
-    t.match(await ask("sql", `${wide}, 1, hex(randomblob(99999))`), {
-      code: 0,
-      stdout: /bytes left out\]\n$/,
-    });
-    const many = "WITH n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 50000)";
-    t.match(await ask("sql", `${many} SELECT iif(i = 2, (${wide}), i), i FROM n`), {
-      code: 0,
-      stdout: /^1 row\n\[49999 rows left out\]\n$/m,
-    });
-    t.match(await ask("pods", "--node", "n9"), {
-      code: 1,
-      stderr: /No box named n9 is reachable. These are: n1, n2, n3/,
-    });
-    t.match(await ask("hardware", "--node", "n2"), {
-      code: 0,
-      stdout:
-        /^model +\S.*\ncpu +\d+ x .*\nmemory +\d.*\ntemperature .*\nbattery .*\nstorage +\/.* GiB free$/m,
-    });
-    t.match(await ask("doctor"), { code: 0, stdout: /^ok +agent +n\d runs version/ });
-    t.match(await fleet(["ask", "0007", "status", ...as("operator")]), {
-      code: 1,
-      stderr: /is offline/,
-    });
-    t.strictSame(await (await site.untilLed()).rows("SELECT count(*) FROM sale"), [[3]]);
-    t.equal(
-      site.agents.flatMap(({ lines }) =>
-        lines.filter((line) => line.includes("request from the fleet's operator")),
-      ).length,
-      9,
+  await t.test("head office gets the audit trail, although `send` does not name it", async (t) => {
+    const found = await rows(
+      "SELECT payload ->> 'event', payload ->> 'document', length(payload ->> 'signer') FROM message WHERE topic = '$audit' ORDER BY seq LIMIT 1",
     );
-    await t.test("a site responds to ten requests a minute", async (t) => {
-      await until(
-        "a refusal",
-        WAIT_MS,
-        async () => /ten requests a minute/.test((await ask("pods")).stderr) || null,
-      );
-      t.pass("refused");
-    });
+    t.strictSame(found, ["document applied", "fleet", 32]);
   });
 
   await t.test(

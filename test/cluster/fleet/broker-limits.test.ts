@@ -38,7 +38,7 @@ t.test("the fleet's Mosquitto limits what a site's password can store", async (t
 
   t.ok(await isRetained(OWN.data, PRIVATE_BYTES_MAX), "Trivet's largest message");
   t.notOk(await isRetained(OWN.status, 1024 * 1024), "a larger one");
-  for (const topic of [OWN.status, OWN.online, OWN.data, OWN.response])
+  for (const topic of [OWN.status, OWN.online, OWN.data, OWN.tunnelOut])
     t.notOk(await isRetained(topic.replace("shop", "other"), 1), `${topic} in another fleet`);
 
   // Mosquitto 2.0.11 does not apply its queue limit at QoS 0, so only `memory_limit` ends that flood.

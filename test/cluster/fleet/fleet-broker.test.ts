@@ -34,6 +34,8 @@ t.test("documents() misses none on a slow connection, because publish would over
       broker: mosquitto.url,
       authorities: null,
       hasServer: false,
+      grantKey: "",
+      grants: [],
       updates: null,
       sites: {},
     },
@@ -66,7 +68,15 @@ t.test(
     ];
     const sites = Object.fromEntries(published.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
-      ...{ fleet: "shop", broker: mosquitto.url, authorities: null, hasServer: false, updates: null },
+      ...{
+        fleet: "shop",
+        broker: mosquitto.url,
+        authorities: null,
+        hasServer: false,
+        grantKey: "",
+        grants: [],
+        updates: null,
+      },
       operators: [],
       sites,
     };
@@ -115,6 +125,8 @@ t.test("requests fail once the broker is gone, or a rollout would wait forever",
       broker: mosquitto.url,
       authorities: null,
       hasServer: false,
+      grantKey: "",
+      grants: [],
       updates: null,
       sites: {},
     },

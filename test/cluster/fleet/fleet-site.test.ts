@@ -12,6 +12,7 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { withoutRemoteAccess } from "../../unit/fleet/no-remote-access.ts";
 import { NO_UPDATES } from "../../unit/fleet/sample-release.ts";
 import { AUTHORITY, issue, SERVER } from "./certificates.ts";
 
@@ -77,10 +78,11 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
     scope: scopeFor(t, clock),
     updates: NO_UPDATES,
     defineTokens: () => undefined,
-    // These tests send no data, and ask nothing.
+    ...withoutRemoteAccess(),
+    // These tests send no data.
     ...({ stream: { reader: async () => null }, backupMs: () => 0 } as unknown as Pick<
       FleetSiteOptions,
-      "stream" | "inspect" | "backupMs"
+      "stream" | "backupMs"
     >),
     ...{ objects, clusterId: () => "c", nodeName: "n1", apply, appDirectory: null, siteFile: null, clock },
     random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
@@ -181,16 +183,23 @@ t.test("a site in its fleet", async (t) => {
       });
   });
 
-  await t.test("a site without a leader is not reported as online", async (t) => {
-    const { client, reconcile } = await start(t, async () => []);
-    const reported: string[] = [];
-    client.on("message", (_, payload) => reported.push(payload.toString()));
-    await client.subscribeAsync(TOPICS.online);
-    await until("it is online", DEADLINE_MS, async () => (reported.at(-1) === "online" ? true : null));
+  await t.test("a box keeps the uplink during an election, and reports nothing meanwhile", async (t) => {
+    const { client, site, reconcile } = await start(t, async () => []);
+    const reports: unknown[] = [];
+    client.on("message", (_, payload, { retain }) => retain || reports.push(payload));
+    await client.subscribeAsync(TOPICS.status);
     reconcile(null);
-    await until("it is offline", DEADLINE_MS, async () => (reported.at(-1) === "offline" ? true : null));
+    await client.publishAsync(TOPICS.pollSite, "0", { qos: 1 });
+    await publish(client, { version: 1 });
+    await until(
+      "the later document has arrived",
+      DEADLINE_MS,
+      async () => site.report?.seen.fleet === 1 || null,
+    );
+    t.strictSame(reports, [], "another side of the site may have a quorum");
     reconcile("n1");
-    await until("it is back", DEADLINE_MS, async () => (reported.at(-1) === "online" ? true : null));
+    await client.publishAsync(TOPICS.pollSite, "0", { qos: 1 });
+    await until("it reports again", DEADLINE_MS, async () => reports.length > 0 || null);
   });
 
   await t.test("the broker switches to a certificate from another authority, at the same URL", async (t) => {

@@ -91,7 +91,7 @@ t.test("server/ can be copied to the internet", async (t) => {
     .filter((line) => /^[^-]|^-[^-]/.test(line));
   const { "tls.key": _, ...server } = await readTree(path("server"));
   const exposed = [...Object.values(server), await read("fleet.json"), await read("fleet.yaml")].join();
-  t.equal(own.length, 7);
+  t.equal(own.length, 9);
   t.strictSame(
     lines.filter((line) => exposed.includes(line)),
     [],

@@ -138,7 +138,16 @@ survives("a WebSocket handshake through a proxy", tunnelled(HTTP), proxied("ws")
 function openOperator(host: string): Promise<FleetBroker> {
   const access = { ...DIRECT, broker: `mqtt://${host}` };
   return FleetBroker.open(
-    { ...PLACE, ...access, hasServer: false, updates: null, operators: [], sites: {} },
+    {
+      ...PLACE,
+      ...access,
+      hasServer: false,
+      grantKey: "",
+      grants: [],
+      updates: null,
+      operators: [],
+      sites: {},
+    },
     access,
     null,
   );

@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import type { StatusResponse } from "../../../agent/services/format-status.ts";
+import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";

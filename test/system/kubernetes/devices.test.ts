@@ -38,16 +38,15 @@ t.test("devices and the operator reach a site that runs Kubernetes", async (t) =
   await one.untilHealthy(3);
   await one.trivet("status", "--wait", "ha", "--timeout", "4m");
 
-  await t.test("trivet fleet ask shows pods and their logs", async (t) => {
-    const ask = (...words: readonly string[]) => fleet("ask", "0421", ...words);
+  await t.test("the operator reads a pod's log through the tunnel", async (t) => {
+    const kubectl = (...words: readonly string[]) =>
+      outside(process.execPath, BUNDLE, "--site", "0421", "--node", "shop-2", "kubectl", ...words);
     await eventually("the pod is created", () =>
       one.apply(listOf(podOf("till", podSpecOf("echo out of paper; sleep 3600")))),
     );
     await one.untilShown("get pod till", /Running/);
-    t.match(await eventually("the pods", () => ask("pods")), /^default +till +1\/1 +Running +0 .* shop-\d$/m);
-    t.equal(await ask("log", "default/till", "--node", "shop-2"), "out of paper\n");
-    await t.rejects(ask("log", "missing"), /pods "missing" not found/);
-    await t.rejects(ask("log", "../secrets"), /The commands are/);
+    t.equal(await eventually("the log", () => kubectl("logs", "till")), "out of paper\n");
+    await t.rejects(kubectl("logs", "missing"), /pods "missing" not found/);
   });
 
   await t.test(

@@ -415,7 +415,7 @@ t.test("three boxes with Kubernetes", async (t) => {
         await one.trivet("status"),
       ),
     );
-    await eventually("it is removed", () => one.trivet("remove", "shop-2"));
+    await eventually("it is removed", () => one.trivet("remove", "--stolen", "shop-2"));
     await eventually("its certificates are refused", () =>
       withStolen().then(
         () => false,

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { basename } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import type { StatusResponse } from "../../../agent/services/format-status.ts";
+import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import type { HeadOffice } from "../../cluster/update/head-office.ts";
 import type { DebianHost } from "../hosts/debian-hosts.ts";
 import { API } from "../hosts/sale-writer.ts";

@@ -1,6 +1,6 @@
 import { readdir } from "node:fs/promises";
 import { t } from "tap";
-import type { StatusResponse } from "../../../agent/services/format-status.ts";
+import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import { HeadOffice } from "../../cluster/update/head-office.ts";
 import { makePackage } from "../../harness/bundle.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";

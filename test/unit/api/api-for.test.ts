@@ -1,11 +1,11 @@
 import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
 import t from "tap";
+import { formatStatus } from "../../../agent/cli/format-status.ts";
 import { type ListenerKind, parseRequestTarget } from "../../../agent/core/api/http/api-request.ts";
 import { QueryString } from "../../../agent/core/api/http/query-string.ts";
 import { apiFor } from "../../../agent/core/api/routes/rqlite-discovery.ts";
 import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { formatStatus } from "../../../agent/services/format-status.ts";
 import { sampleStatus } from "./sample-status.ts";
 
 const LOCAL = "http://127.0.0.1:4001";

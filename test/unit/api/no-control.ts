@@ -10,5 +10,6 @@ export const noControl: ClusterControl = {
   lead: none,
   remove: none,
   recover: none,
-  keys: { rotate: none, createToken: none, tokens: { list: none, revoke: none } },
+  planRecovery: none,
+  keys: { current: none, rotate: none, createToken: none, tokens: { list: none, revoke: none } },
 };

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { formatResult } from "../../../agent/services/sql-mode.ts";
+import { formatResult } from "../../../agent/cli/sql-mode.ts";
 
 const rows = {
   columns: ["id", "a,b"],

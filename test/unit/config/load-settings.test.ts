@@ -43,6 +43,8 @@ t.test("loadSettings() has a default for everything", async (t) => {
     socket: null,
     siteFile: null,
     fleetKeepaliveS: 300,
+    remoteAccess: "on",
+    tunnelBytesPerS: 262_144,
     httpAdmin: "off",
     httpOrigins: [],
     appDirectory: null,

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { formatStatus } from "../../../agent/cli/format-status.ts";
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { Damage } from "../../../agent/core/membership/data/open-storage.ts";
 import { type ConditionCode, findConditions } from "../../../agent/core/membership/view/conditions.ts";
@@ -9,7 +10,6 @@ import type { ReplicaStatus } from "../../../agent/core/replica/member/replica-s
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { SQL_MEMORY_BYTES } from "../../../agent/core/replica/proposal.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { formatStatus } from "../../../agent/services/format-status.ts";
 
 const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
 const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));

@@ -178,7 +178,7 @@ t.test("the cluster key is rotated step by step, whichever node leads", async (t
   await t.test("gives no key to a removed node, and excludes it in the meantime", async (t) => {
     const remaining = new TestKeys([a, b]);
     remaining.revision = cluster.revision;
-    await remaining.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
+    await remaining.write(withoutNode(cluster.record as KeyRecord, c.nodeId, true));
     t.strictSame(a.keys.ring.revoked, [c.nodeId], "before the key is replaced");
     for (let steps = 0; steps < 3; steps++) {
       t.ok(isKeyCompromised(remaining.record as KeyRecord), "it still knows a valid key");
@@ -195,7 +195,7 @@ t.test("the cluster key is rotated step by step, whichever node leads", async (t
   await t.test("does not readmit a removed node that was mistaken for a member again", async (t) => {
     const all = new TestKeys([a, b, c]);
     all.revision = 500;
-    await all.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
+    await all.write(withoutNode(cluster.record as KeyRecord, c.nodeId, true));
     await all.settle([a], { isOverdue: true });
     t.strictSame(all.record?.revoked, [c.nodeId]);
     t.notOk(all.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));
@@ -209,13 +209,37 @@ t.test("the cluster key is rotated step by step, whichever node leads", async (t
     await two.write({ ...(cluster.record as KeyRecord), isDue: true, revoked: [] });
     await two.step(a);
     remaining.revision = two.revision;
-    await remaining.write(withoutNode(two.record as KeyRecord, b.nodeId));
+    await remaining.write(withoutNode(two.record as KeyRecord, b.nodeId, true));
     await remaining.settle([a]);
     t.equal(numbersOf(a.keys.ring).length, 1);
     t.ok((a.keys.ring.keys[0]?.number ?? 0) > Math.max(...numbersOf(b.keys.ring)));
     t.strictSame([...(remaining.record?.nodes.keys() ?? [])], [a.nodeId]);
   });
 });
+
+t.test(
+  "a node that is removed without a rotation stays banned for as long as it knows a valid key",
+  async (t) => {
+    const [a, b, c] = [await openNode("a"), await openNode("b"), await openNode("c")];
+    const all = new TestKeys([a, b, c]);
+    await all.settle([a]);
+    const without = async (before: TestKeys, gone: typeof a): Promise<TestKeys> => {
+      const after = new TestKeys(before.nodes.filter((node) => node !== gone));
+      after.revision = before.revision;
+      await after.write(withoutNode(before.record as KeyRecord, gone.nodeId, false));
+      await after.settle([a]);
+      return after;
+    };
+    const two = await without(all, c);
+    t.strictSame([numbersOf(a.keys.ring), a.keys.ring.revoked], [[1], [c.nodeId]]);
+    t.notOk(isKeyCompromised(two.record as KeyRecord), "new boxes may join");
+
+    await two.write({ ...(two.record as KeyRecord), isDue: true });
+    await two.step(a);
+    await without(two, b);
+    t.strictSame([numbersOf(a.keys.ring), a.keys.ring.revoked], [[2], [b.nodeId]], "it got the new key");
+  },
+);
 
 t.test("a cluster that continues under a new ID wraps its keys again", async (t) => {
   const [a, b] = [await openNode("a"), await openNode("b")];
@@ -293,15 +317,6 @@ t.test("ClusterKeys at startup", async (t) => {
       t.ok((await ClusterKeys.open(options)).isProvisional, "the token fetches new keys");
     },
   );
-});
-
-t.test("ClusterKeys forgetHost() lasts across a restart", async (t) => {
-  const { directory, identity, keys: before } = await openNode("a");
-  const grant = { ring: before.ring, version: { clusterId: CLUSTER_ID, revision: 10 } };
-  const keys = await ClusterKeys.begin(directory, identity, grant, [], before);
-  t.equal((await openKeys(directory, identity, null)).host, CLUSTER_ID);
-  await keys.forgetHost();
-  t.equal((await openKeys(directory, identity, null)).host, null);
 });
 
 t.test("followKeyRecord accepts a record that existed before the node knew its cluster", async (t) => {

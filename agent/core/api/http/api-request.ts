@@ -42,8 +42,14 @@ export interface Outgoing {
   off(event: "close" | "drain", listener: () => void): this;
 }
 
-/** The listener that accepted a request: TCP on the loopback interface, the Unix socket, or TLS on the network. */
-export type ListenerKind = "loopback" | "socket" | "network";
+/** The listener that accepted a request: TCP on the loopback interface, the Unix socket, TLS on the network, or a tunnel. */
+export type ListenerKind = "loopback" | "socket" | "network" | "tunnel";
+
+export interface Caller {
+  /** The caller's name in the audit log. */
+  readonly who: string;
+  readonly role: Role;
+}
 
 /** A client that fails over between nodes sends its cluster's id in this header. A node of any other cluster refuses the request. */
 export const CLUSTER_HEADER = "trivet-cluster";

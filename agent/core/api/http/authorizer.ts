@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
-import { claimedUser } from "../../../platform/logger.ts";
+import { claimedUser, REJECTED_LOGIN } from "../../../platform/logger.ts";
 import { RateLimiter } from "../../../platform/rate-limiter.ts";
 import { withoutBrackets } from "../../../platform/text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
@@ -13,7 +13,8 @@ import {
   type Role,
 } from "../../security/access-tokens.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
-import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
+import type { ApiRequest, Caller, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
+import { tunnelCaller } from "./extra-listeners.ts";
 
 interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
   /** The role of a request on the loopback port that has no token. */
@@ -22,12 +23,6 @@ interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
   readonly access: AccessTokens | null;
   /** The node's private key. It verifies the tokens of local administrators (see `operatorToken`). If null, those tokens are rejected. */
   readonly identity: KeyObject | null;
-}
-
-interface Caller {
-  /** The caller's name in the audit log. */
-  readonly who: string;
-  readonly role: Role;
 }
 
 /**
@@ -55,6 +50,7 @@ export class Authorizer {
     this.#options = options;
     this.#defaultRoles = {
       network: "anyone",
+      tunnel: "anyone",
       loopback: options.loopbackRole,
       // Only root and the agent's user can open the socket, and they can read this node's keys anyway.
       socket: "admin",
@@ -80,6 +76,12 @@ export class Authorizer {
   }
 
   #authorize({ incoming, outgoing, listener }: ApiRequest, needed: Role): Caller {
+    // In a tunnel, only the operator's grant counts. A token must not raise the role above the box's `remote-access`.
+    const operator = listener === "tunnel" ? tunnelCaller(incoming.socket) : undefined;
+    if (operator !== undefined) {
+      if (!includesRole(operator.role, needed)) throw roleTooLow(operator.role, needed, "tunnel");
+      return operator;
+    }
     const open = this.#defaultRoles[listener];
     if (includesRole(open, needed))
       return { who: listener === "socket" ? "operator" : "anonymous", role: open };
@@ -88,7 +90,7 @@ export class Authorizer {
       return { who: "operator", role: "admin" };
     const role = token === null ? null : this.#findRole(token);
     if (token !== null && role !== null) {
-      if (!includesRole(role, needed)) throw roleTooLow(role, needed);
+      if (!includesRole(role, needed)) throw roleTooLow(role, needed, "token");
       this.#admitted.set(outgoing, { token, needed });
       outgoing.on("close", () => this.#admitted.delete(outgoing));
       return { who: `token:${parseTokenName(token)}`, role };
@@ -107,7 +109,7 @@ export class Authorizer {
       who: caller.who,
       ...claimedUser(incoming.headers),
       what: `${incoming.method} ${incoming.url}`,
-      from: listener === "socket" ? "socket" : incoming.socket.remoteAddress,
+      from: listener === "socket" || listener === "tunnel" ? listener : incoming.socket.remoteAddress,
     };
     logger.log("audit", "Audit: request accepted.", fields);
     outgoing.on("close", () => {
@@ -127,7 +129,7 @@ export class Authorizer {
     return this.#options.access?.findRole(token) ?? null;
   }
 
-  /** Disconnects requests whose token has been revoked. A watch would otherwise run forever. */
+  /** Disconnects requests whose token has been revoked or has expired. A watch would otherwise run forever. */
   #disconnectRevoked(): void {
     for (const [outgoing, { token, needed }] of this.#admitted) {
       if (!includesRole(this.#findRole(token) ?? "anyone", needed)) outgoing.destroy();
@@ -135,8 +137,9 @@ export class Authorizer {
   }
 
   #countFailure(address: string): void {
-    if (this.#failures.allows(address)) return;
     const { clock, logger } = this.#options;
+    logger.log("audit", REJECTED_LOGIN, { service: "api", from: address });
+    if (this.#failures.allows(address)) return;
     if (clock.nowMs() - this.#warnedMs >= WARN_MS) {
       this.#warnedMs = clock.nowMs();
       logger.log("warn", "Too many requests with invalid access tokens.", { address });
@@ -158,15 +161,15 @@ function noToken(): TrivetError {
 function wrongToken(): TrivetError {
   return new TrivetError(
     "wrong-token",
-    "Invalid access token. It may be mistyped, revoked, from another cluster, only for MQTT, or a join token.",
+    "Invalid access token. It may be mistyped, revoked, expired, from another cluster, only for MQTT, or a join token.",
   );
 }
 
-function roleTooLow(has: Role, needed: Role): TrivetError {
+function roleTooLow(has: Role, needed: Role, holder: "token" | "tunnel"): TrivetError {
   const role = needed === "local" ? "admin" : needed;
   return new TrivetError(
     "role-too-low",
-    `Permission denied: the ${role} role is required, but this token has the ${has} role.`,
+    `Permission denied: the ${role} role is required, but this ${holder} has the ${has} role.`,
   );
 }
 

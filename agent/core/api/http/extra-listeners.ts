@@ -4,7 +4,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { type ListenAddress, type ListenerGroup, listenOn, listenOnPath } from "../../../platform/listen.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { createTlsAcceptor } from "../../tls/tls-acceptor.ts";
-import type { ListenerKind } from "./api-request.ts";
+import type { Caller, ListenerKind } from "./api-request.ts";
 
 /** The connection limit per remote address. */
 const CONNECTIONS_MAX_EACH = 200;
@@ -19,6 +19,19 @@ const kinds = new WeakMap<Socket, ListenerKind>();
 
 export function listenerKind(socket: Socket): ListenerKind {
   return kinds.get(socket) ?? "loopback";
+}
+
+const callers = new WeakMap<Socket, Caller>();
+
+/** Serves a connection whose `caller` a tunnel has authenticated. */
+export function acceptTunnel(server: HttpServer, socket: Socket, caller: Caller): void {
+  callers.set(socket, caller);
+  handOver(server, socket, "tunnel");
+}
+
+/** Returns the caller at the other end of a tunnel, or undefined for any other connection. */
+export function tunnelCaller(socket: Socket): Caller | undefined {
+  return callers.get(socket);
 }
 
 function handOver(server: HttpServer, socket: Socket, kind: ListenerKind): void {

@@ -1,6 +1,11 @@
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Departure } from "../../membership/controller/leave.ts";
-import { HISTORIES, type History, type Recovered } from "../../membership/lifecycle/recovery.ts";
+import {
+  HISTORIES,
+  type History,
+  type Recovered,
+  type RecoveryPlan,
+} from "../../membership/lifecycle/recovery.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
 import { json } from "../http/api-response.ts";
 import type { Router } from "../http/router.ts";
@@ -8,6 +13,7 @@ import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 const HOUR_MS = 3_600_000;
 const TTL_MS_MAX = 30 * 24 * HOUR_MS;
+const ACCESS_TTL_MS_MAX = 3_650 * 24 * HOUR_MS;
 const USES_MAX = 1_000;
 
 /** The administrative operations on the cluster. */
@@ -16,15 +22,19 @@ export interface ClusterControl {
   leave(timeoutMs: number): Promise<Departure>;
   /** Makes this node the leader. Rejects with `not-elected`. */
   lead(): Promise<void>;
-  /** Removes a permanently lost node by name or id. With `isForced`, the node is removed even if it is still reachable. */
-  remove(node: string, how: { readonly isForced: boolean }): Promise<Departure>;
+  /** Removes a permanently lost node by name or id. If it `isStolen`, it may still be reachable, and the cluster key changes. */
+  remove(node: string, how: { readonly isStolen: boolean }): Promise<Departure>;
   /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
+  /** Resolves with what `recover` would give up, and changes nothing. */
+  planRecovery(kept: History | null): Promise<RecoveryPlan>;
   readonly keys: KeyControl;
 }
 
 /** The administrative operations on the cluster key and on join tokens. */
 interface KeyControl {
+  /** Resolves with the key that a new box needs. Rejects with `busy` during a rotation. */
+  current(): Promise<Uint8Array>;
   /** Requests a rotation of the cluster key. Resolves with the number of the key that will be replaced. */
   rotate(): Promise<number>;
   createToken(limits: {
@@ -68,11 +78,12 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
         "bad-parameter",
         "Specify the node by name or id, for example /cluster/remove?node=shop-3",
       );
-    const { nodeId: id, name, warning } = await control.remove(node, { isForced: parameters.flag("force") });
+    const { nodeId: id, name, warning } = await control.remove(node, { isStolen: parameters.flag("stolen") });
     return json({ removed: { id, name }, warning });
   });
-  router.route("/cluster/recover", local, async ({ parameters }) => {
+  router.route("/cluster/recover", { ...local, GET: "local" }, async ({ incoming, parameters }) => {
     const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
+    if (incoming.method !== "POST") return json(await control.planRecovery(kept));
     const { clusterId, backup } = await control.recover(kept);
     return json({ recovered: { cluster: clusterId, backup } });
   });
@@ -80,6 +91,9 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
 
 /** Keys and tokens grant access to the cluster, so they require the admin role. */
 function addKeyRoutes(router: Router, keys: KeyControl): void {
+  router.route("/cluster/key", { GET: "admin" }, async () =>
+    json({ key: Buffer.from(await keys.current()).toString("hex") }),
+  );
   router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
     json({ replacing: await keys.rotate() }),
   );
@@ -103,18 +117,21 @@ function addAccessRoutes(router: Router, access: AccessTokens): void {
   router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
     if (incoming.method !== "POST")
       return json({
-        tokens: [...(await access.list()), ...access.defined].map(({ name, role, topics }) => ({
+        tokens: [...(await access.list()), ...access.defined].map(({ name, role, topics, expiresMs }) => ({
           name,
           role,
           topics,
+          expiresMs,
         })),
       });
     const name = parameters.text("name") ?? "";
     const role = parameters.choice("role", ROLES, "reader");
+    const ttlMs =
+      parameters.text("ttl") === undefined ? undefined : parameters.durationMs("ttl", 0, ACCESS_TTL_MS_MAX);
     return json({
       name,
       role,
-      token: await access.create(name, role, parameters.text("topics")?.split(",")),
+      token: await access.create(name, role, parameters.text("topics")?.split(","), ttlMs),
     });
   });
   router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {

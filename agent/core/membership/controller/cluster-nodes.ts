@@ -2,7 +2,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { bool, int, json, lenientObject, text } from "../../../platform/codec.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import { revocationWrite, revokeNode } from "../../security/keys/join-tokens.ts";
+import { revokeNode } from "../../security/keys/join-tokens.ts";
 import type { ObjectKey, ObjectWrite, StoredObject } from "../../store/data/objects.ts";
 import type { MemberStatus } from "../view/agent-status.ts";
 
@@ -77,19 +77,19 @@ export class ClusterNodes {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }]);
   }
 
-  /** Removes the node and revokes its access, even for someone who has its disk (see `revokeNode`). Rejects like `change`. */
-  async expel({ nodeId, revision }: ClusterNode): Promise<void> {
-    const expulsion = await revokeNode(nodeId, this.#objects);
+  /** Removes and bans the node. If it `isStolen`, its disk becomes useless too (see `revokeNode`). Rejects like `change`. */
+  async expel({ nodeId, revision }: ClusterNode, isStolen = false): Promise<void> {
+    const expulsion = await revokeNode(nodeId, this.#objects, isStolen);
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);
   }
 
-  /** Makes all nodes ignore messages from `nodeId`. Resolves with false if there is no key record yet. Rejects like `ObjectsService`. */
+  /** Makes all nodes ignore the stolen node `nodeId`. Resolves with false if there is no key record yet. Rejects like `ObjectsService`. */
   async silence(nodeId: string): Promise<boolean> {
     // Retry on a conflict, since the leader also writes the key record when it replaces the cluster key.
     return retryConflict(async () => {
-      const silencing = await revocationWrite(nodeId, this.#objects);
-      if (silencing !== null) await this.#write([silencing]);
-      return silencing !== null;
+      const silencing = await revokeNode(nodeId, this.#objects, true);
+      if (silencing.length > 0) await this.#write(silencing);
+      return silencing.length > 0;
     });
   }
 
@@ -172,7 +172,7 @@ export interface RecordsInput {
 type RecordChange =
   | { readonly kind: "add"; readonly nodes: readonly Pick<ClusterNode, "nodeId" | "name" | "seenDay">[] }
   | { readonly kind: "change"; readonly node: ClusterNode; readonly change: Partial<ClusterNode> }
-  /** `expel` also revokes the node's access. */
+  /** `expel` also bans the node. */
   | { readonly kind: "remove" | "expel"; readonly node: ClusterNode; readonly why: string };
 
 /** Returns the next change that brings the node records up to date, or null. Pure. */

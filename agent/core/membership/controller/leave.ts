@@ -17,7 +17,7 @@ import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
  * A node leaves its cluster permanently in three steps:
  * 1. It sends `cluster/leave`. The leader marks it as leaving, and the planner moves its roles to other nodes.
  * 2. It repeats the request until the leader responds that the cluster no longer relies on it.
- * 3. It quarantines its data and exits.
+ * 3. It erases its keys and exits.
  *
  * If the node is interrupted, it stays marked as leaving. It can then repeat the request to finish, or join again to clear the mark.
  */
@@ -104,9 +104,9 @@ const PREFIX_MIN = 4;
 
 /**
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
- * node returns, it joins as a new node, and needs the new cluster key.
+ * node returns, the others ignore it.
  *
- * A node that is still running, such as a compromised one, can only be removed by force. That works without the node's cooperation.
+ * Removing a node as stolen also replaces the cluster key. That works while the node is running too, and without its cooperation.
  *
  * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
  */
@@ -116,7 +116,7 @@ export async function removeNode(
     readonly nodes: Pick<ClusterNodes, "list" | "get" | "expel">;
     readonly peers: ReadonlyMap<string, Pick<Peer, "up">>;
     readonly ownNodeId: string;
-    /** Makes the cluster ignore the node's messages, and resolves with false if that is impossible. Set only for a forced removal. */
+    /** Makes the cluster ignore the node's messages, and resolves with false if that is impossible. Set only for a stolen node. */
     readonly silence: ((nodeId: string) => Promise<boolean>) | null;
   },
 ): Promise<ClusterNode> {
@@ -132,7 +132,9 @@ export async function removeNode(
   const isThere = isOwn || peers.get(node.nodeId)?.up === true;
   if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
   // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.
-  await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
+  await retryConflict(async () =>
+    nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }, silence !== null),
+  );
   return node;
 }
 
@@ -153,7 +155,7 @@ function ambiguousNode(wanted: string, found: readonly ClusterNode[]): TrivetErr
 function nodeAlive(node: ClusterNode): TrivetError {
   return new TrivetError(
     "node-alive",
-    `${describe(node)} is running and would rejoin immediately. Run \`trivet leave\` on it instead. If it is compromised, add --force.`,
+    `${describe(node)} is running. Run \`trivet leave\` on it instead. If it is compromised, add --stolen.`,
   );
 }
 

@@ -34,6 +34,7 @@ import {
   pruneQuarantine,
   removeSlot,
 } from "./quarantine.ts";
+import { eraseKeys, markRetired, requireActive } from "./retirement.ts";
 
 /** Options for `DataDirectory.beginIncarnation`. */
 export interface Renewal {
@@ -72,6 +73,7 @@ export class DataDirectory {
   #damagedDatabases: TrivetError | null = null;
   /** True if nothing has been quarantined since the last call of `pruneQuarantine`. */
   #isQuarantinePruned = false;
+  #isRetired = false;
 
   private constructor(root: Directory, raft: Directory, key: Identity, lock: InstanceLock, node: NodeRecord) {
     this.path = root.path;
@@ -83,14 +85,15 @@ export class DataDirectory {
   }
 
   /**
-   * Opens or creates the directory, and begins a new epoch. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable` or
-   * `identity-mismatch`, or with `log-lost` if there is a log but no node record.
+   * Opens or creates the directory, and begins a new epoch. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable`,
+   * `identity-mismatch` or `node-left`, or with `log-lost` if there is a log but no node record.
    */
   static async open(path: string, random: Random, clock: Clock): Promise<DataDirectory> {
     const directory = await openReadable(path);
     const lock = await lockDirectory(directory.path);
     try {
       await requireOwnFiles(directory.path);
+      await requireActive(directory.path);
       const found = await readNodeRecord(directory);
       const identity = await openIdentity(directory, found?.nodeId);
       const known = await finishEmptying(directory.path, found);
@@ -215,6 +218,15 @@ export class DataDirectory {
     return path;
   }
 
+  /** Leaves the cluster for good, and erases the keys (see `retirement.ts`). Resolves with the path of the quarantined tables. */
+  async retire(random: Random): Promise<string> {
+    const path = await this.beginIncarnation(random, { leavesCluster: true });
+    await markRetired(this.path);
+    this.#isRetired = true;
+    await eraseKeys(this.path);
+    return path;
+  }
+
   /**
    * Records that the cluster continues as `clusterId` with this node as its only member (see `recoverCluster`). The other nodes still have
    * the old ID, so their messages are ignored. Until `recovered` is called, every start resumes the recovery.
@@ -286,8 +298,10 @@ export class DataDirectory {
     return this.#write({ promisedTo: founder });
   }
 
-  close(): Promise<void> {
-    return this.#lock.release();
+  async close(): Promise<void> {
+    // A service may have written its keys again while the agent was stopping.
+    if (this.#isRetired) await eraseKeys(this.path);
+    await this.#lock.release();
   }
 
   /** Returns an unused quarantine slot number: the current epoch, or a higher number if that is taken. */

@@ -7,7 +7,7 @@ import { probeSocket } from "../../../platform/listen.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { toReadable } from "./data-directory-errors.ts";
 
-const LOCK_FILE = "lock";
+export const LOCK_FILE = "lock";
 /** The longest socket path on macOS. Node truncates longer paths, so sibling directories could end up sharing a lock. */
 const PATH_BYTES_MAX = 103;
 const isLinux = process.platform === "linux";
@@ -44,7 +44,7 @@ export async function lockDirectory(
     return { release: () => handle.close() };
   }
   const { dev, ino } = await stat(directory, { bigint: true });
-  const name = isLinux ? await listen(`\0trivet/${dev}/${ino}`) : undefined;
+  const name = isLinux ? await listen(`\0trivet/${dev}/${ino}/${file}`) : undefined;
   if (name === null) throw locked();
   try {
     const socket = await listenInDirectory(directory, path);

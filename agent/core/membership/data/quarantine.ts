@@ -11,7 +11,7 @@ import { describeShortfall } from "../../replica/disk-state.ts";
 import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
 
 /** Damaged data is moved unchanged to `<data>/quarantine/<slot>/` instead of being deleted, so an operator can still salvage it. */
-const QUARANTINE = "quarantine";
+export const QUARANTINE = "quarantine";
 /** How many slots (numbered quarantine directories) survive pruning, besides the permanent ones. Slots can be large, so keep few. */
 const KEPT_MAX = 2;
 /** The name suffix of a slot that is never removed. */

@@ -29,7 +29,7 @@ import type { Services } from "../view/service.ts";
 import { buildStatus } from "../view/status.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
-import { type History, type Recovered, Recovery } from "./recovery.ts";
+import { type History, type Recovered, Recovery, type RecoveryPlan } from "./recovery.ts";
 
 /** The interval at which this node checks its state for changes. Conditions such as a stuck database arise without any event. */
 const TICK_MS = 1_000;
@@ -37,7 +37,7 @@ const TICK_MS = 1_000;
 /** How long after startup this node may need to discover all running nodes. `remove` is refused until then. */
 const DISCOVERY_MS = 10_000;
 
-/** The longest that a forced removal waits for this node to start ignoring the removed node. Only a slow disk causes a wait. */
+/** The longest that the removal of a stolen node waits for this node to start ignoring it. Only a slow disk causes a wait. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
 
@@ -157,7 +157,7 @@ export class Membership {
   }
 
   /**
-   * Leaves the cluster permanently. Once other nodes have taken over and the data is quarantined, calls `onLeft` and resolves. Rejects with
+   * Leaves the cluster permanently. Once other nodes have taken over and the keys are erased, calls `onLeft` and resolves. Rejects with
    * `last-node`, `members-fixed`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
    * keeps trying in the background.
    */
@@ -175,7 +175,7 @@ export class Membership {
   }
 
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
-  async remove(node: string, { isForced }: { readonly isForced: boolean }): Promise<Departure> {
+  async remove(node: string, { isStolen }: { readonly isStolen: boolean }): Promise<Departure> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
     const nodes = new ClusterNodes(this.objects);
@@ -188,7 +188,7 @@ export class Membership {
       return true;
     };
     const ownNodeId = data.identity.nodeId;
-    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isForced ? silence : null };
+    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isStolen ? silence : null };
     const { nodeId, name } = await removeNode(node, cluster);
     return { nodeId, name, warning: this.#warnOfDeparture(nodeId) };
   }
@@ -201,35 +201,49 @@ export class Membership {
    * If this node's log conflicts with the leader's, `kept` must select the history to keep, or the call rejects with `two-histories`.
    */
   async recover(kept: History | null): Promise<Recovered> {
-    const { clusterId } = this.#options.data;
-    const { damage } = this.#lifecycle;
+    const { clusterId, isForked } = await this.#requireRecoverable(kept);
+    if (kept === "others") return this.#recovery.adoptOthers(clusterId);
+    return this.#recovery.run(clusterId, isForked);
+  }
+
+  /** Resolves with what `recover` would give up, and changes nothing. Rejects like `recover`, but does not ask the other nodes. */
+  async planRecovery(kept: History | null): Promise<RecoveryPlan> {
+    const { member } = await this.#requireRecoverable(kept);
+    const { node, members } = this.status();
+    const lost = members.filter(({ reachable }) => !reachable);
+    return {
+      node: node.name,
+      lastWriteMs: member.localData.wallMs,
+      lost: lost.map(({ name, nodeId }) => name || nodeId.slice(0, 8)),
+    };
+  }
+
+  async #requireRecoverable(kept: History | null) {
+    const [{ clusterId }, { damage }, member] = [this.#options.data, this.#lifecycle, this.#present];
     if (damage !== null) throw damaged(damage);
-    if (clusterId === null || this.#present === null) throw noCluster();
-    if (this.#present.replica.state.fault === "forked") {
-      if (kept === null) throw await this.#recovery.twoHistories();
-      return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.adoptOthers(clusterId);
-    }
+    if (clusterId === null || member === null) throw noCluster();
+    const isForked = member.replica.state.fault === "forked";
+    if (isForked && kept === null) throw await this.#recovery.twoHistories();
     const { failuresTolerated, health } = this.status().cluster;
-    if (failuresTolerated >= 0 || kept === "others") throw notLost(health);
-    return this.#recovery.run(clusterId, false);
+    if (!isForked && (failuresTolerated >= 0 || kept === "others")) throw notLost(health);
+    return { clusterId, member, isForked };
   }
 
   async #leave(): Promise<Departure> {
-    const { data, keys, clock, random, logger, services, onLeft } = this.#options;
+    const { data, clock, random, logger, services, onLeft } = this.#options;
     const requester = this.#asRequester();
     const { member, clusterId } = requester;
     // With manual placement a node cannot leave. Throw `members-fixed` now, before the services move any pod.
     const planner = requirePlanner(member.planner);
     const isPresent = (): boolean => this.#present === member;
     const release = () => untilReleased({ ...requester, planner, isPresent, clock });
-    const quarantineData = async (): Promise<void> => {
-      await keys.forgetHost();
-      const quarantine = await data.beginIncarnation(random, { leavesCluster: true });
-      const message = "This node has left its cluster. Stopping the agent.";
+    const retire = async (): Promise<void> => {
+      const quarantine = await data.retire(random);
+      const message = "This node has left its cluster, and has erased its keys. Stopping the agent.";
       logger.log("info", message, { cluster: clusterId, quarantine });
     };
     const warning = this.#warnOfDeparture(requester.nodeId);
-    await services.leaveWith(() => this.#lifecycle.leave(release, quarantineData));
+    await services.leaveWith(() => this.#lifecycle.leave(release, retire));
     onLeft();
     return { nodeId: requester.nodeId, name: this.#options.node.name, warning };
   }
@@ -349,6 +363,7 @@ export class Membership {
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
       keys: keys.report,
+      banned: keys.ring.revoked,
       founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
       conditions: this.#conditions(),

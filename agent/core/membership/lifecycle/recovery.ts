@@ -41,6 +41,16 @@ export interface Recovered {
   readonly backup: string;
 }
 
+/** What a recovery would keep, and what it would give up. */
+export interface RecoveryPlan {
+  /** The name of the node whose data would be kept. */
+  readonly node: string;
+  /** The cluster's time at the last write that this node has applied. */
+  readonly lastWriteMs: number;
+  /** The names of the members that are unreachable. */
+  readonly lost: readonly string[];
+}
+
 type RecoveryOptions = NodeLifecycleOptions & { readonly lifecycle: NodeLifecycle };
 
 export class Recovery {
@@ -224,7 +234,7 @@ function betterReplica(name: string, api: string | null): TrivetError {
   const where = api === null ? "there" : `there: trivet recover --api ${api}`;
   return new TrivetError(
     "better-replica",
-    `${name} has newer data than this node. Nothing was changed. Run the command ${where}`,
+    `${name} has newer data than this node. Nothing was changed. Run the command ${where}\nWith --site, add --node ${name}.`,
   );
 }
 

@@ -89,6 +89,9 @@ export function describeRemoved(keyMismatches: readonly string[]): readonly stri
   ];
 }
 
+export const BANNED =
+  "This node was removed from its cluster, so the others ignore it. To add the box as a new node, flash its card, or stop its agent and empty its data directory.";
+
 /** Advice for a node that is alone in its cluster, and sees another cluster. */
 export const HOW_TO_JOIN = [
   "To move this node to the other cluster, give it a join token. Its current data will be quarantined.",
@@ -105,7 +108,7 @@ export const HOW_TO_MOVE = [
 export function describeKeyMismatches(nodeIds: readonly string[]): string {
   const named = nodeIds.slice(0, NAMES_MAX).map((nodeId) => nodeId.slice(0, 8));
   const rest = nodeIds.length > NAMES_MAX ? ` and ${nodeIds.length - NAMES_MAX} more` : "";
-  return `Ignoring messages from ${named.join(", ")}${rest}: the traffic is encrypted with another cluster key.`;
+  return `Ignoring messages from ${named.join(", ")}${rest}: the sender was removed, or uses another cluster key.`;
 }
 
 /**

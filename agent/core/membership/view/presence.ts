@@ -22,9 +22,19 @@ interface PresenceExtras {
   /** True if the node belongs to a cluster, but its member is not running. */
   readonly isAbsent?: boolean;
   readonly keys: KeyReport | null;
+  /** The IDs of the removed nodes that still know a valid key, oldest first. */
+  readonly banned?: readonly string[];
   readonly founding?: FoundingIntent | null;
   /** See `Services.presence`. */
   readonly services?: Readonly<Record<string, object>>;
+}
+
+/** The number of banned nodes that a presence lists. */
+const BANNED_MAX = 16;
+
+/** True if a node announces that `nodeId` was removed. The others ignore a removed node, so it cannot ask them. */
+export function isBanned(peers: Iterable<Peer>, nodeId: string): boolean {
+  return [...peers].some(({ presence }) => [presence?.extra?.["banned"]].flat().includes(nodeId));
 }
 
 /** The `FORMAT` that the node has announced; 0 if it has announced none. */
@@ -56,7 +66,7 @@ export function buildPresence(
   announced: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
   const codes = conditions.map(({ code }) => code);
-  const { placement, cluster, isAbsent = false, keys, founding, services } = announced;
+  const { placement, cluster, isAbsent = false, keys, banned = [], founding, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
     ...services,
@@ -69,6 +79,7 @@ export function buildPresence(
     ...(placement && { placement }),
     ...(cluster && { cluster }),
     ...(keys && { keys }),
+    ...(banned.length > 0 && { banned: banned.slice(-BANNED_MAX) }),
     ...(founding && { founding }),
     // Spares learn the configuration only from this field; see `announcedMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),

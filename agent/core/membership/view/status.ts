@@ -17,6 +17,7 @@ import {
 } from "./conditions.ts";
 import {
   assessHealth,
+  BANNED,
   describeCutOff,
   describeKeyMismatches,
   describeRemoved,
@@ -26,7 +27,14 @@ import {
   HOW_TO_MOVE,
 } from "./health.ts";
 import { hostOf } from "./node-summaries.ts";
-import { announcedMembers, isMember, lastAnnouncedMembers, replicaHolders, routeReads } from "./presence.ts";
+import {
+  announcedMembers,
+  isBanned,
+  isMember,
+  lastAnnouncedMembers,
+  replicaHolders,
+  routeReads,
+} from "./presence.ts";
 
 export interface StatusInput {
   readonly node: Pick<AgentStatus["node"], "name" | "api" | "https" | "etcd" | "broker"> & {
@@ -131,6 +139,7 @@ export function buildStatus(known: StatusInput): AgentStatus {
 
 /** Adds the problems that do not depend on the number of voters. */
 function withConditions(input: StatusInput, health: Health, members: readonly MemberStatus[]): Health {
+  if (isBanned(input.peers.values(), input.identity.id)) return { ...health, problems: [BANNED] };
   const problems = [...health.problems, ...input.conditions.map(({ text }) => text)];
   for (const peer of input.peers.values()) {
     const name = peer.presence?.name || peer.nodeId.slice(0, 8);

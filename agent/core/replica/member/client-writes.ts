@@ -4,6 +4,7 @@ import { COMMAND } from "../../store/command.ts";
 import { keyToString } from "../../store/data/kv.ts";
 import { TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../store/data/objects.ts";
+import { AUDIT_TOPIC } from "../../store/data/stream.ts";
 import { publishes } from "../../store/data/stream-request.ts";
 import type { KvCommand } from "../../store/data/types.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
@@ -63,7 +64,8 @@ export class ClientWrites {
     // A barrier, which a read may append, is an SQL command with no statements. It therefore does not count as a client write.
     if (command.kind === "sql") return command.statements.some(({ sql }) => !needsTable(sql));
     if (command.kind === "kv") return !this.#hasKubernetes || addsToDefaults(command);
-    if (command.kind === "stream") return publishes(command.request);
+    // A new box audits the documents that it applies. That must not keep it from joining the other boxes.
+    if (command.kind === "stream") return publishes(command.request, AUDIT_TOPIC);
     if (command.kind !== "objects") return command.kind === "load";
     this.#hasKubernetes ||= command.writes.some((write) => "key" in write && write.key.kind === "kubernetes");
     return !command.writes.every(this.#isOwn);

@@ -222,6 +222,12 @@ export class ClusterKeys {
     return this.#stored.ring;
   }
 
+  /** The `hexKeyId` of the key that this node encrypts with. */
+  get idInUse(): string {
+    const { keys, inUse } = this.ring;
+    return hexKeyId(keys.find(({ number }) => number === inUse)?.secret ?? new Uint8Array());
+  }
+
   get origin(): StoredKeys["origin"] {
     return this.#stored.origin;
   }
@@ -291,13 +297,6 @@ export class ClusterKeys {
     const stored = { ...this.#stored, ring, origin: "grant", granted } as const;
     await this.#write(stored);
     this.#stored = stored;
-  }
-
-  /** Resets `host`. Otherwise a node that leaves a cluster before reading its key record would wait for that cluster after a restart. */
-  async forgetHost(): Promise<void> {
-    if (this.#stored.granted === null) return;
-    this.#stored = { ...this.#stored, granted: null };
-    await this.#write(this.#stored);
   }
 
   async #write(stored: StoredKeys): Promise<void> {

@@ -205,28 +205,25 @@ function tooManyTokens(): TrivetError {
   );
 }
 
-/**
- * Returns the write that makes all nodes ignore `nodeId` and makes the leader rotate the cluster key. Returns null if the cluster has no
- * key record. Rejects as `ObjectsService.get` does.
- */
-export async function revocationWrite(
-  nodeId: string,
-  objects: Pick<ObjectsService, "get">,
-): Promise<ObjectWrite | null> {
-  const { record, revision } = await readKeyRecord(objects, "weak");
-  return record && putKeyRecord(withoutNode(record, nodeId), revision);
+/** Returns the writes that delete all join tokens. Rejects as `ObjectsService.list` does. */
+export async function tokenDeletions(
+  objects: Pick<ObjectsService, "get" | "list" | "write">,
+): Promise<readonly ObjectWrite[]> {
+  return (await new JoinTokens(objects).list()).map(deleteToken);
 }
 
 /**
- * Returns the writes for removing a node permanently, or none if the cluster has no key record. Besides `revocationWrite`, they delete all
- * join tokens, because the node may still have a token that it joined with or created. Rejects as `ObjectsService.get` does.
+ * Returns the writes that make all nodes ignore `nodeId`, or none if the cluster has no key record. If the node `isStolen`, they also make
+ * the leader rotate the cluster key, and delete all join tokens, because the node may still have a token that it joined with or created.
+ * Rejects as `ObjectsService.get` does.
  */
 export async function revokeNode(
   nodeId: string,
   objects: Pick<ObjectsService, "get" | "list" | "write">,
+  isStolen: boolean,
 ): Promise<readonly ObjectWrite[]> {
-  const revocation = await revocationWrite(nodeId, objects);
-  if (revocation === null) return [];
-  const tokens = await new JoinTokens(objects).list();
-  return [revocation, ...tokens.map(deleteToken)];
+  const { record, revision } = await readKeyRecord(objects, "weak");
+  if (record === null) return [];
+  const revocation = putKeyRecord(withoutNode(record, nodeId, isStolen), revision);
+  return [revocation, ...(isStolen ? await tokenDeletions(objects) : [])];
 }

@@ -6,8 +6,14 @@ import type { Bus } from "../../bus/bus.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import type { StoredObject } from "../../store/data/objects.ts";
-import { peerKeyReport } from "./cluster-keys.ts";
-import { formatJoinToken, JoinTokens, newTokenKey, type RecordedToken } from "./join-tokens.ts";
+import { hexKeyId, peerKeyReport } from "./cluster-keys.ts";
+import {
+  formatJoinToken,
+  JoinTokens,
+  newTokenKey,
+  type RecordedToken,
+  tokenDeletions,
+} from "./join-tokens.ts";
 import { fetchMissedKeys, type KeyFetchOptions } from "./key-fetcher.ts";
 import { KEY_RECORD, KEY_RECORD_BODY, putKeyRecord, readKeyRecord } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
@@ -73,6 +79,12 @@ export class KeyManager {
     };
   }
 
+  /** True if the cluster's key record lists this node, so that a rotation gives it the new key. */
+  get isRecorded(): boolean {
+    const { origin, trusted, nodeId } = this.#options.keys;
+    return origin === "record" && trusted.includes(nodeId);
+  }
+
   /** Call this periodically. Fetches the current key if this node seems to have missed a rotation. */
   tick(hasLeader: boolean): void {
     const { scope, clock, bus, keys, token } = this.#options;
@@ -88,8 +100,9 @@ export class KeyManager {
   }
 
   /**
-   * Asks the leader to rotate the cluster key. Resolves with the number of the current key, without waiting for the rotation. Rejects with
-   * `no-cluster-key`, with `busy` if the cluster has not recorded its first key yet, and with the errors of `ObjectsService`.
+   * Asks the leader to rotate the cluster key, and deletes the join tokens, with which anyone could fetch the new key. Resolves with the
+   * number of the current key, without waiting for the rotation. Rejects with `no-cluster-key`, with `busy` if the cluster has not recorded
+   * its first key yet, and with the errors of `ObjectsService`.
    */
   async rotate(): Promise<number> {
     this.#requireClusterKey();
@@ -97,9 +110,21 @@ export class KeyManager {
     return retryConflict(async () => {
       const { record, revision } = await readKeyRecord(objects, "weak");
       if (record === null) throw notRecorded();
-      await objects.write([putKeyRecord({ ...record, isDue: true }, revision)], { timeoutMs: TIMEOUT_MS });
+      const writes = [putKeyRecord({ ...record, isDue: true }, revision), ...(await tokenDeletions(objects))];
+      await objects.write(writes, { timeoutMs: TIMEOUT_MS });
       return record.inUse;
     });
+  }
+
+  /** Resolves with the key that a new box needs. Rejects with `busy` while that key is about to change, and otherwise like `rotate`. */
+  async current(): Promise<Uint8Array> {
+    this.#requireClusterKey();
+    const { objects, keys } = this.#options;
+    const { record } = await readKeyRecord(objects, "weak");
+    if (record === null) throw notRecorded();
+    const key = keys.ring.keys.find(({ secret }) => hexKeyId(secret) === record.keys[0]?.id);
+    if (key !== undefined && record.keys.length === 1 && !record.isDue) return key.secret;
+    throw new TrivetError("busy", "The cluster key is being rotated. Try again in a minute.");
   }
 
   /** Creates a join token, with which a new node can fetch the cluster key. Rejects with `no-cluster-key`, or as `JoinTokens.add` does. */

@@ -37,15 +37,24 @@ export interface RecordedKey {
   readonly wrapped: ReadonlyMap<string, Uint8Array>;
 }
 
-/** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
-export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
+/**
+ * Returns the record after the removal of a node. The node is ignored from then on. If it `isStolen`, a rotation will also invalidate its
+ * key. Otherwise the key stays, so that spare cards, kubeconfigs and devices keep working.
+ */
+export function withoutNode(record: KeyRecord, nodeId: string, isStolen: boolean): KeyRecord {
   // Do not request a second rotation for a node that is already removed, because the pending rotation never gives it the new key.
-  if (isKeyCompromised(record) && record.revoked.includes(nodeId) && !record.nodes.has(nodeId)) return record;
+  const isRemoved = record.revoked.includes(nodeId) && !record.nodes.has(nodeId);
+  if (isRemoved && record.keys.length > 1 && !knowsNewestKey(record, nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
-  return { ...record, nodes, revoked: [...new Set([...record.revoked, nodeId])], isDue: true };
+  const revoked = [...new Set([...record.revoked, nodeId])];
+  return { ...record, nodes, revoked, isDue: record.isDue || isStolen };
 }
 
-/** True while a removed node still knows a valid cluster key. Its messages are ignored, but it could use the key under a new identity. */
+export function knowsNewestKey({ keys }: KeyRecord, nodeId: string): boolean {
+  return keys.at(-1)?.wrapped.has(nodeId) === true;
+}
+
+/** True while a key that a removed node knows is being replaced. The node is ignored, but could use the key under a new identity. */
 export function isKeyCompromised({ revoked, keys, isDue }: KeyRecord): boolean {
   return revoked.length > 0 && (isDue || keys.length > 1);
 }

@@ -10,6 +10,7 @@ import {
   type FoundKeyRecord,
   isKeyCompromised,
   type KeyRecord,
+  knowsNewestKey,
   putKeyRecord,
   type RecordedKey,
   readKeyRecord,
@@ -137,10 +138,11 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {
     if (!isDone("inUse")) return null;
-    // Retiring the old key clears `revoked`, with two exceptions. A node that was removed after the new key was created (`isDue`) stays
-    // revoked because it knows that key too. A node that is listed as a member again stays revoked because it must rejoin with a join
-    // token.
-    const revoked = record.revoked.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
+    // Retiring the old key clears `revoked`, with two exceptions. A node that was removed after the new key was created stays revoked
+    // because it knows that key too. A node that is listed as a member again stays revoked because it must rejoin with a join token.
+    const revoked = record.revoked.filter(
+      (nodeId) => record.isDue || knowsNewestKey(record, nodeId) || view.nodes.has(nodeId),
+    );
     return { record: { ...record, keys: record.keys.slice(-1), revoked }, why: "retired the old key" };
   }
   if (!record.isDue) return null;

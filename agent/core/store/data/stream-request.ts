@@ -20,10 +20,11 @@ export const STREAM_REQUEST = union<StreamRequest>({
   steps: { steps: list(STEP) },
 });
 
-/** True if the request carries messages from a publisher. */
-export function publishes(request: StreamRequest): boolean {
+/** True if the request carries messages from a publisher. Messages on the topic `except` do not count. */
+export function publishes(request: StreamRequest, except?: string): boolean {
   return (
-    request.kind === "steps" && request.steps.some((step) => "messages" in step && step.messages.length > 0)
+    request.kind === "steps" &&
+    request.steps.some((step) => "messages" in step && step.messages.some(({ topic }) => topic !== except))
   );
 }
 

@@ -18,6 +18,8 @@ export const MESSAGE_BODY = struct<MessageBody>({ atMs: uint, payload: bytes, de
 
 /** The topics of row changes begin with this. */
 export const ROWS_TOPIC = "$rows/";
+/** The topic of the agents' audit events. Devices cannot publish on it. */
+export const AUDIT_TOPIC = "$audit";
 
 /** `revision` is the id of the newest message, and `compactedRevision` that of the oldest. Both are 0 until the first message. */
 export interface StreamView extends SpaceView {

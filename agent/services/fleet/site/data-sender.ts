@@ -7,6 +7,7 @@ import {
   type StreamService,
 } from "../../../core/replica/stream-service.ts";
 import { matchesTopic } from "../../../core/replica/topic-filter.ts";
+import { AUDIT_TOPIC } from "../../../core/store/data/stream.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
 import { pause, pauseAtMost } from "../../../platform/clock.ts";
@@ -165,7 +166,7 @@ export class DataSender {
       for (const message of page.messages) {
         if (message.id > last + 1) messages.push(lossOf(last + 1, message.id - 1, message.atMs));
         last = message.id;
-        if (!topics.some((filter) => matchesTopic(filter, message.topic))) continue;
+        if (![AUDIT_TOPIC, ...topics].some((filter) => matchesTopic(filter, message.topic))) continue;
         messages.push(toSent(message));
         bytes += message.topic.length + message.payload.length;
       }

@@ -15,8 +15,12 @@ export interface Enrolment extends BrokerAccess {
   readonly password: string | null;
   /** The public keys with which documents must be signed. */
   readonly operators: readonly KeyObject[];
-  /** The site's private key. It signs the site's reports and messages, and decrypts sealed values and requests. */
+  /** The site's private key. It signs the site's reports and messages, and decrypts sealed values, and identifies the site in tunnels. */
   readonly identity: KeyObject;
+  /** The public key with which grants and orders must be signed. No document can change it. Without one, the site accepts no tunnel. */
+  readonly grantKey?: KeyObject;
+  /** The signed `Order` to replace the site's earlier credentials with these. */
+  readonly order?: string;
   /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */
   readonly joinId?: string;
 }
@@ -26,7 +30,7 @@ export function parseEnrolment(text: string): Enrolment {
   try {
     const found: unknown = JSON.parse(text);
     if (!isJsonObject(found)) throw new Error("expected a JSON object");
-    const { fleet, site, broker, operators, identity } = found;
+    const { fleet, site, broker, operators, identity, grantKey, order } = found;
     const { password = null, authorities = null, certificate = null, proxy = null } = found;
     if (plainName.parse(fleet) === undefined || plainName.parse(site) === undefined)
       throw new Error("`fleet` or `site` is missing or invalid");
@@ -47,6 +51,8 @@ export function parseEnrolment(text: string): Enrolment {
       proxy: proxy === null ? null : String(proxy),
       operators: operators.map((pem) => parseTrustedKey(String(pem), "`operators`")),
       identity: parseSigningKey(String(identity), "`identity`"),
+      ...(grantKey !== undefined && { grantKey: parseTrustedKey(String(grantKey), "`grantKey`") }),
+      ...(typeof order === "string" && { order }),
       ...(typeof found["joinId"] === "string" && { joinId: found["joinId"] }),
     };
   } catch (cause) {

@@ -1,5 +1,6 @@
 import { createHash } from "node:crypto";
 import type { Bus } from "../../../core/bus/bus.ts";
+import type { RemoteAccess } from "../../../core/config/settings.ts";
 import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
 import { announcedConditions, CONDITIONS, type Condition } from "../../../core/membership/view/conditions.ts";
 import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
@@ -18,8 +19,18 @@ interface DataStatus extends SenderStatus {
   readonly backupAt?: number;
 }
 
+/** What a node announces about remote access. */
+export interface AccessStatus {
+  /** The node's `remote-access` setting. */
+  readonly remoteAccess: RemoteAccess;
+  /** See `Revocations.digest`. */
+  readonly revocations: string;
+  /** The Unix time in milliseconds of the newest list of revoked grants that the node has, or 0. */
+  readonly revokedMs: number;
+}
+
 /** The fleet status that each node announces in its presence. */
-export interface NodeFleetStatus extends DataStatus {
+export interface NodeFleetStatus extends DataStatus, AccessStatus {
   /** The etag of the documents that the node has applied, or null if there are none. */
   readonly etag: string | null;
   readonly notes: readonly FleetNote[];
@@ -27,7 +38,7 @@ export interface NodeFleetStatus extends DataStatus {
   readonly isLinked: boolean;
   /** The `Enrolment.joinId` with which the node last tried to connect to the broker. If that attempt failed, a note gives the reason. */
   readonly tried: string | null;
-  /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the leader sets this. */
+  /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the node that chooses sets this. */
   readonly holder: string | null;
 }
 
@@ -70,6 +81,10 @@ export interface FleetReport extends DataStatus {
   readonly seen: { readonly fleet: number | null; readonly site: number | null };
   /** The ids of the operator keys that the site trusts. */
   readonly trusts: readonly string[];
+  /** The Unix time in milliseconds of the newest list of revoked grants that all running boxes have, or 0. */
+  readonly revokedMs: number;
+  /** The id of the cluster key, which does not reveal the key. */
+  readonly clusterKey: string;
   readonly nodes: number;
   readonly voters: number;
   readonly tolerates: number;
@@ -136,6 +151,7 @@ export function buildReport(input: {
   readonly atS: number;
   readonly etag: string;
   readonly trusts: readonly string[];
+  readonly clusterKey: string;
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
   /** See `appHealthNotes`. */
@@ -182,6 +198,8 @@ export function buildReport(input: {
     etag,
     seen: { fleet, site: own },
     trusts,
+    revokedMs: Math.min(...all.map((status) => status?.revokedMs ?? 0)),
+    clusterKey: input.clusterKey,
     health: health.health,
     problems: health.problems.slice(0, PROBLEMS_MAX),
     nodes: statuses.size,

@@ -1,4 +1,3 @@
-import type { Bus } from "../../../core/bus/bus.ts";
 import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
 import type { Condition } from "../../../core/membership/view/conditions.ts";
 import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
@@ -13,9 +12,7 @@ import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 /** The site's report, and whether any of its nodes is connected to the broker. */
 export type FleetStatus = FleetReport & { readonly isLinked: boolean };
 
-interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {
-  readonly bus: Pick<Bus, "peers">;
-}
+interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {}
 
 /**
  * The only part of the fleet's code that every agent loads. It loads `FleetSite` when the store has an enrolment, when the box has a site
@@ -46,13 +43,16 @@ export class FleetService implements Service {
       scope: this.#watching,
       read: () => true,
     });
-    mirror.onChanged(() => {
+    const follow = (): void => {
       const isInFleet = siteFile !== null || mirror.all?.has(ENROLMENT);
       if (!isInFleet) defineTokens([]);
       (isInFleet ? this.#load() : updates.follow(null)).catch((reason: unknown) => {
         if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
       });
-    });
+    };
+    mirror.onChanged(follow);
+    // Do not wait for the cluster, which may have no quorum until it gets the credentials in the file. See `Cure`.
+    if (siteFile !== null) follow();
   }
 
   /** The topic filters that select the messages to send to head office. */

@@ -1,4 +1,5 @@
 import { readFile } from "node:fs/promises";
+import type { RemoteAccess } from "../../../core/config/settings.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import type { Task } from "../../../platform/async/scope.ts";
@@ -10,7 +11,9 @@ import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { ARCHITECTURE } from "../artifact-policy.ts";
 import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { type DeviceToken, openSealedValues } from "../document/fleet-document.ts";
-import { idOfKey } from "../signature.ts";
+import { findSigners, idOfKey } from "../signature.ts";
+import { openRevocations } from "../tunnel/grant.ts";
+import { Revocations, type RevocationsOptions } from "../tunnel/revocations.ts";
 import {
   type Admission,
   type Documents,
@@ -29,6 +32,7 @@ import {
   storeApps,
   writeAppFiles,
 } from "./apps.ts";
+import { Cure, type CureOptions } from "./cure.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 import {
@@ -41,6 +45,7 @@ import {
   type SoftwareReport,
 } from "./fleet-report.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
+import { type TunnelOptions, TunnelServer } from "./tunnel-server.ts";
 
 /** The name of the object that stores `OutdatedHealth`. The object is written atomically with the documents. */
 const OUTDATED = "outdated-health";
@@ -59,7 +64,14 @@ export interface SiteFleet {
   readonly etag: string;
 }
 
-export interface FleetSiteOptions extends LinkOptions {
+export interface FleetSiteOptions
+  extends LinkOptions,
+    Omit<TunnelOptions & RevocationsOptions & CureOptions, "bus"> {
+  readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"];
+  /** The `remote-access` setting of this box. */
+  readonly remoteAccess: RemoteAccess;
+  /** Returns the id of the cluster key in use. */
+  readonly clusterKeyId: () => string;
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
   /** Applies the settings that this box does not override. Resolves with the names of those that wait for a person to restart the agent. */
@@ -78,8 +90,6 @@ export interface FleetSiteOptions extends LinkOptions {
   readonly overridden?: () => ReadonlyMap<string, string>;
   /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
   readonly appDirectory: string | null;
-  /** The path of a file from `trivet fleet enrol`, which is used if the site is not enrolled yet. Null if there is none. */
-  readonly siteFile: string | null;
 }
 
 /**
@@ -106,10 +116,25 @@ export class FleetSite {
   /** Null until the site is enrolled. */
   #appHealth: AppHealth | null = null;
   readonly #link: SiteLink;
+  readonly #revocations: Revocations;
+  readonly #tunnels: TunnelServer;
+  readonly #cure: Cure;
 
   constructor(options: FleetSiteOptions) {
     this.#options = options;
-    this.#link = new SiteLink(options, this);
+    this.#link = new SiteLink({ ...options, scope: options.scope.child() }, this);
+    this.#revocations = new Revocations(options);
+    this.#cure = new Cure(options, {
+      stored: () => this.#known?.enrolment ?? null,
+      join: (text) => this.join(text),
+    });
+    // The tunnels close before the link, because their last data needs it.
+    this.#tunnels = new TunnelServer(options, {
+      revocations: this.#revocations,
+      enrolment: () => this.#cure.lent ?? this.#known?.enrolment ?? null,
+      remoteAccess: () => this.#remoteAccess,
+      publish: (frame) => this.#link.publishFrame(frame),
+    });
     this.#mirror = new ObjectMirror({ ...options, ...FLEET_OBJECTS, read: (object) => object });
     this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
     this.#storingApps = options.scope.every(IDLE_MS, () => this.#storeApps());
@@ -141,7 +166,9 @@ export class FleetSite {
       ...(backupAt > 0 && { backupAt }),
       etag: this.#applied,
       notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
-      holder: this.#isLeader ? link.holder : null,
+      remoteAccess: this.#options.remoteAccess,
+      revocations: this.#revocations.digest,
+      revokedMs: this.#revocations.latestMs(this.#known.enrolment.operators),
     };
   }
 
@@ -160,6 +187,7 @@ export class FleetSite {
       atS,
       etag,
       trusts,
+      clusterKey: this.#options.clusterKeyId(),
       documents,
       health,
       apps,
@@ -215,7 +243,35 @@ export class FleetSite {
       void this.#joinByFile(siteFile);
     if (this.#isLeader) this.#storingApps.wake();
     else this.#appsStored = null;
-    this.#link.reconcile(health, this.#known);
+    const [known, { lent }] = [this.#known, this.#cure];
+    this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known);
+    const digests = [...health.statuses].flatMap(([id, status]) =>
+      status && id !== health.nodeId ? [[id, status.revocations] as const] : [],
+    );
+    this.#revocations.share(new Map(digests));
+  }
+
+  onFrame(frame: Buffer, mayOpen: boolean): void {
+    this.#tunnels.onMessage(frame, mayOpen);
+  }
+
+  /** Takes a list of revoked grants from the broker, which is untrusted. */
+  onRevocations(list: Buffer): void {
+    const { fleet, operators = [] } = this.#known?.enrolment ?? {};
+    try {
+      const { content, keyId } = openRevocations(list, operators);
+      if (content.fleet === fleet)
+        this.#revocations.add({ grants: content.grants, signedMs: new Map([[keyId, content.signedMs]]) });
+    } catch (reason) {
+      // A list that is signed with a new fleet key arrives again when the site has learned of that key, because it then reconnects.
+      this.#options.logger.log("debug", "Ignored a list of revoked grants.", { reason });
+    }
+  }
+
+  /** The strictest setting among the running boxes. An admin of one box could change the others too. */
+  get #remoteAccess(): RemoteAccess {
+    const all = [this.#options, ...(this.#health?.statuses.values() ?? [])].map((each) => each?.remoteAccess);
+    return (["off", "reader"] as const).find((limit) => all.includes(limit)) ?? "on";
   }
 
   readStore(): StoredFleet | null {
@@ -227,12 +283,27 @@ export class FleetSite {
     return parseStoredFleet(Buffer.from(enrolment).toString(), { fleet, site });
   }
 
-  store(known: StoredFleet, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
-    return this.#write({
+  async store(known: StoredFleet, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
+    await this.#write({
       ...documents,
       ...this.#outdateHealth(known, documents),
       ...(enrolmentText !== null && { [ENROLMENT]: Buffer.from(enrolmentText) }),
     });
+    const stored = parseStoredFleet(enrolmentText ?? known.enrolmentText, documents);
+    for (const [document, found] of Object.entries(stored.documents)) {
+      if (found === null) continue;
+      const signer = findSigners(
+        "document",
+        found.signed,
+        found.signatures,
+        stored.enrolment.operators,
+      ).join();
+      this.#options.logger.log("audit", "Audit: document applied.", {
+        document,
+        version: found.content.version,
+        signer,
+      });
+    }
   }
 
   async #joinByFile(path: string): Promise<void> {
@@ -263,6 +334,7 @@ export class FleetSite {
       if (before?.enrolmentText !== known?.enrolmentText) {
         // Apply the documents again, to find out whether the new site key can still decrypt their sealed values.
         this.#applied = null;
+        this.#cure.forgetLent();
         await this.#link.drop(true);
       }
       if (known === null) return await (this.#mirror.all ? updates.follow(null) : undefined);

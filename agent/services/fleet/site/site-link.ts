@@ -16,9 +16,14 @@ import {
 import { DataSender } from "./data-sender.ts";
 import type { Enrolment } from "./enrolment.ts";
 import type { FleetNote } from "./fleet-note.ts";
-import { type FleetReport, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
-import { RequestHandler, type RequestHandlerOptions } from "./request-handler.ts";
-import { Uplink } from "./uplink.ts";
+import {
+  type AccessStatus,
+  type FleetReport,
+  hashDocument,
+  type NodeFleetStatus,
+  type SiteHealth,
+} from "./fleet-report.ts";
+import { type Standing, Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */
 export const IDLE_MS = 60_000;
@@ -26,14 +31,17 @@ export const IDLE_MS = 60_000;
 const RETRY_MS = 1_000;
 /** The minimum interval between reports, unless the operator requests one. */
 const REPORT_MS = 10_000;
-/** How long the site must be without a leader before it reports an outage. An election or a restart of all boxes is usually faster. */
+/** How long the site must be without a leader before its boxes choose a holder themselves. An election or a restart is usually faster. */
 const OUTAGE_GRACE_MS = 15_000;
+/** A box without a quorum speaks for the site once it has kept the uplink for this long. A side with a quorum would have taken it back. */
+const UNCONTESTED_MS = 15_000;
 /** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
 const SOME_DOCUMENT = "document";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
-export interface LinkOptions extends Context, RequestHandlerOptions {
+export interface LinkOptions extends Context {
+  readonly nodeName: string;
   readonly stream: StreamService;
   /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: () => number;
@@ -45,11 +53,14 @@ interface Site {
   readStore(): StoredFleet | null;
   /** Stores `changes`. Rejects like `ObjectsService.write`, with `conflict` if an object has changed since `known` was read. */
   store(known: StoredFleet, changes: Omit<Admission, "faults">): Promise<void>;
+  /** Takes a tunnel's frame. See `TunnelServer.onMessage`. */
+  onFrame(frame: Buffer, mayOpen: boolean): void;
+  onRevocations(list: Buffer): void;
 }
 
 /**
  * Manages this node's connections to the fleet's broker. Only one node of a site holds the connection, which is called the uplink. That
- * node stores incoming documents, publishes the site's report and data, responds to the operator, and moves the site to a new broker.
+ * node stores incoming documents, publishes the site's report and data, relays tunnels, and moves the site to a new broker.
  */
 export class SiteLink {
   readonly #options: LinkOptions;
@@ -57,15 +68,16 @@ export class SiteLink {
   readonly #holder: LinkHolder;
   readonly #storing: Task;
   readonly #requestedReport: Timeout;
-  readonly #requests: RequestHandler;
   #uplink: Uplink | null = null;
   /** The running `DataSender`, and the etag of the documents that configured it. */
   #sending: { readonly etag: string; readonly scope: Scope; readonly sender: DataSender } | null = null;
   /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
-  #outageUplink: Uplink | null = null;
-  /** The time at which to report that the site has no leader. Null while there is a leader, and infinity once the report is delivered. */
-  #outageDueMs: number | null = null;
+  /** The time since which this node has had no leader, or null while it has one. */
+  #leaderlessSinceMs: number | null = null;
+  #standing: Standing = "whole";
+  /** True if this node chooses the holder of the uplink. */
+  #isChooser = false;
   /** The documents that have arrived and are not stored yet. */
   #offered: Documents = {};
   /** The reason why the latest document was refused, by document name. */
@@ -79,14 +91,13 @@ export class SiteLink {
     this.#options = options;
     this.#site = site;
     this.#holder = new LinkHolder(options);
-    this.#requests = new RequestHandler(options);
     this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
     this.#requestedReport = scope.timeout();
-    scope.defer(() => Promise.all([this.drop(this.#isOnlyNode), this.#closeOutageUplink()]));
+    scope.defer(() => this.drop(this.#isOnlyNode));
   }
 
-  /** Returns the link's part of this node's status. The caller must clear `holder` if this node is not the leader. */
-  status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag"> {
+  /** Returns the link's part of this node's status. */
+  status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag" | keyof AccessStatus> {
     const [node, uplink] = [this.#options.nodeName, this.#uplink];
     const notes = [
       ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
@@ -99,7 +110,7 @@ export class SiteLink {
       notes,
       isLinked: uplink?.isReaching === true,
       tried,
-      holder: this.#holder.nodeId,
+      holder: this.#isChooser ? this.#holder.nodeId : null,
       ...this.#sending?.sender.status,
     };
   }
@@ -107,11 +118,19 @@ export class SiteLink {
   /** Opens and closes the connections, and publishes the report if it has changed. */
   reconcile(health: SiteHealth, known: StoredFleet | null): void {
     this.#isOnlyNode = health.statuses.size === 1;
+    this.#leaderlessSinceMs =
+      health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
+    this.#standing = health.leader === null ? "no quorum" : health.health === "ok" ? "whole" : "degraded";
+    if (health.leader !== null && this.#uplink?.isYielding) void this.drop(false);
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
-    // Close this node's uplinks. If there is no leader, also mark the site as offline, because no other node will take over.
-    else void this.drop(health.leader === null);
-    if (known !== null) this.#reportOutage(health, known);
+    else void this.drop(false);
     this.#publishReport();
+  }
+
+  /** Sends a tunnel's frame to the broker. Returns false if this node is not connected to it. */
+  publishFrame(frame: Uint8Array): boolean {
+    this.#uplink?.send("tunnelOut", frame);
+    return this.#uplink?.isConnected === true;
   }
 
   /** Closes the uplinks, and discards any received documents that are not stored yet. For `markOffline`, see `Uplink.close`. */
@@ -126,16 +145,28 @@ export class SiteLink {
     await Promise.all(uplinks.map((uplink) => uplink?.close(markOffline)));
   }
 
-  /** True if this node should hold the uplink. Only one node holds it, and only while that node is in contact with a leader. */
+  /** True if this node should hold the uplink. The leader chooses the holder. During an outage, the node with the lowest id does. */
   #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
-    if (leader === null) return false;
-    const chosen = statuses.get(leader)?.holder ?? null;
-    const reaching = [...statuses].flatMap(([id, status]) =>
-      status ? [[id, status.isLinked] as const] : [],
+    const reaching = new Map(
+      [...statuses].flatMap(([id, status]) => (status ? [[id, status.isLinked] as const] : [])),
     );
-    if (leader === nodeId) this.#holder.choose(new Map(reaching), nodeId);
+    const isOutage = this.#msSince(this.#leaderlessSinceMs) >= OUTAGE_GRACE_MS;
+    const chooser = isOutage ? [...reaching.keys()].sort()[0] : leader;
+    const chosen = statuses.get(chooser ?? "")?.holder ?? null;
+    this.#isChooser = chooser === nodeId;
+    if (this.#isChooser) this.#holder.choose(reaching, nodeId);
     else if (chosen !== null) this.#holder.follow(chosen);
     return this.#holder.nodeId === nodeId;
+  }
+
+  /** False while another side of the site may have a quorum. This node must then not report an outage, or let an operator recover. */
+  get #speaksForSite(): boolean {
+    const since = [this.#leaderlessSinceMs, this.#uplink?.connectedMs ?? null];
+    return this.#leaderlessSinceMs === null || since.every((ms) => this.#msSince(ms) >= UNCONTESTED_MS);
+  }
+
+  #msSince(sinceMs: number | null): number {
+    return sinceMs === null ? 0 : this.#options.clock.nowMs() - sinceMs;
   }
 
   #holdUplinks(known: StoredFleet): void {
@@ -143,6 +174,7 @@ export class SiteLink {
     const keepaliveS = this.#options.keepaliveS?.();
     if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
       void this.drop(false);
+    if (this.#uplink?.enrolment.identity.equals(known.enrolment.identity) === false) void this.drop(false);
     this.#uplink ??= this.#connect(known, null);
     this.#keepSending(known);
     const next = findNextBroker(known);
@@ -173,47 +205,9 @@ export class SiteLink {
     this.#sending = null;
   }
 
-  async #respond(request: Buffer, enrolment: Enrolment): Promise<void> {
-    try {
-      const response = await this.#requests.respond(request, enrolment);
-      if (response !== null) this.#uplink?.send("response", response);
-    } catch (reason) {
-      this.#options.logger.log("warn", "Cannot respond to the fleet's operator.", { reason });
-    }
-  }
-
   #dropNextUplink(): void {
     void this.#nextUplink?.close(true);
     this.#nextUplink = null;
-  }
-
-  /**
-   * Lets the operator distinguish a site without a quorum from a site without an uplink. After some time without a leader, one of the
-   * remaining nodes publishes a report.
-   *
-   * That node connects only once per outage. If it is on the minority side of a partition, the broker drops the majority's connection,
-   * which has the same client id. The majority then reconnects within a minute and replaces the report.
-   */
-  #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: StoredFleet): void {
-    const nowMs = this.#options.clock.nowMs();
-    this.#outageDueMs = leader === null ? (this.#outageDueMs ?? nowMs + OUTAGE_GRACE_MS) : null;
-    const isFirst = [...statuses].every(([id, status]) => status === null || id >= nodeId);
-    if (this.#outageDueMs === null || nowMs < this.#outageDueMs || !isFirst) void this.#closeOutageUplink();
-    else if (this.#outageUplink === null) {
-      this.#outageUplink = this.#connect(known, null);
-      this.#outageUplink.publishReport(
-        signJson("report", this.#site.report ?? {}, [known.enrolment.identity]),
-      );
-    } else if (this.#outageUplink.isServed) {
-      this.#outageDueMs = Number.POSITIVE_INFINITY;
-      void this.#closeOutageUplink();
-    }
-  }
-
-  async #closeOutageUplink(): Promise<void> {
-    const uplink = this.#outageUplink;
-    this.#outageUplink = null;
-    await uplink?.close(true);
   }
 
   #connect({ enrolment }: StoredFleet, next: BrokerPlace | null): Uplink {
@@ -234,7 +228,9 @@ export class SiteLink {
       },
       onSubscribed: () => this.#sending?.sender.resend(),
       onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
-      onRequest: (request) => void this.#respond(request, enrolment),
+      onFrame: (frame) => this.#site.onFrame(frame, this.#speaksForSite),
+      onRevocations: (list) => this.#site.onRevocations(list),
+      standing: () => this.#standing,
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
       onReportRequested: (withinMs) =>
@@ -297,7 +293,7 @@ export class SiteLink {
   #publishReport(isRequested = false): void {
     const uplink = this.#uplink;
     const report = uplink && this.#site.report;
-    if (uplink === null || report === null) return;
+    if (uplink === null || report === null || !this.#speaksForSite) return;
     const { at: _, ...lasting } = report;
     const text = JSON.stringify(lasting);
     const nowMs = this.#options.clock.nowMs();
@@ -322,7 +318,7 @@ export function findNextBroker(known: StoredFleet): BrokerPlace | null {
  */
 const TRIED_MS = 60_000;
 
-/** Selects the node that holds the site's uplink. The leader tries the nodes in turn, since perhaps only one has internet access. */
+/** Selects the node that holds the site's uplink. It tries the nodes in turn, since perhaps only one has internet access. */
 export class LinkHolder {
   readonly #context: Pick<Context, "clock" | "random">;
   #nodeId: string | null = null;
@@ -341,10 +337,11 @@ export class LinkHolder {
 
   /**
    * Keeps the current holder, or picks the next node if the holder has not reached the broker within the timeout. `reaching` says for each
-   * node whether it reaches the broker. `own` is the leader's node id, and is tried first.
+   * node whether it reaches the broker. `own` is this node's id, and is tried first unless another node already reaches the broker.
    */
   choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
-    const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
+    const [linked = own] = [...reaching].find(([, isReaching]) => isReaching) ?? [];
+    const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : linked;
     if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);
     if (this.#context.clock.nowMs() - this.#sinceMs < this.#timeoutMs) return;
     const ids = [...reaching.keys()].sort();

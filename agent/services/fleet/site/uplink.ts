@@ -14,6 +14,8 @@ const CONNECT_TIMEOUT_MS = 30_000;
 const SETTLE_MS = 5_000;
 /** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
 const RECONNECT_MS = 60_000;
+/** The same for a degraded site. Few sites are degraded at a time. See `Standing`. */
+const RECLAIM_MS = 4_000;
 const RECONNECT_MS_MAX = 300_000;
 /** A site receives few messages, and each may cost a signature check, a log line or a response. The low rate makes a flood harmless. */
 const LIMITS = {
@@ -29,6 +31,7 @@ const SHORT_MS = 60_000;
 const CONTESTED_MS = 600_000;
 const CONTESTED =
   "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
+const YIELDED = "this box has no quorum, and another box of the site seems to hold the uplink";
 /** The retry interval after the broker's ACL has denied access. */
 const DENIED_MS = 600_000;
 
@@ -46,13 +49,21 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     /** Carries the stream's messages to the collector, which confirms them on `receipt`. */
     data: `${root}/site/${site}/data`,
     receipt: `${root}/site/${site}/receipt`,
-    /** `trivet fleet ask` publishes on `request`, and the site replies on `response`. */
-    request: `${root}/site/${site}/request`,
-    response: `${root}/site/${site}/response`,
+    /** Carry the frames of tunnels, into the site and out of it. */
+    tunnelIn: `${root}/site/${site}/tunnel-in`,
+    tunnelOut: `${root}/site/${site}/tunnel-out`,
+    /** Retains the signed list of revoked grants. */
+    revoked: `${root}/revoked`,
     /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
     echo: `${root}/echo`,
   } as const;
 }
+
+/**
+ * A site has one login, so if its network is split, each side's connection displaces the other's. The side with the quorum must win.
+ * It misses some boxes, so it is `degraded`, and reconnects within seconds. A side with `no quorum` yields once it has been displaced.
+ */
+export type Standing = "whole" | "degraded" | "no quorum";
 
 interface UplinkOptions extends Context {
   readonly enrolment: Enrolment;
@@ -69,7 +80,10 @@ interface UplinkOptions extends Context {
   /** Called when the site's subscriptions are in place, after each connect. */
   readonly onSubscribed?: () => void;
   readonly onReceipt?: (receipt: Buffer) => void;
-  readonly onRequest?: (packet: Buffer) => void;
+  readonly onFrame?: (frame: Buffer) => void;
+  readonly onRevocations?: (list: Buffer) => void;
+  /** Returns the state of this box's side of the site. By default, that is `whole`. */
+  readonly standing?: () => Standing;
 }
 
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
@@ -115,6 +129,16 @@ export class Uplink {
     return this.isConnected && this.#hasEcho && this.#fault === null;
   }
 
+  /** The time at which the present connection was made, or null if there is none. */
+  get connectedMs(): number | null {
+    return this.#connectedMs;
+  }
+
+  /** True while this box leaves the uplink to another side of the site. See `Standing`. */
+  get isYielding(): boolean {
+    return this.#fault === YIELDED;
+  }
+
   /** The reason why the uplink does not work, or null. */
   get fault(): string | null {
     return this.#fault;
@@ -132,9 +156,9 @@ export class Uplink {
   }
 
   /** Publishes with QoS 0, so that the broker needs no queue. The packet is dropped if there is no connection. */
-  send(where: "data" | "response", packet: Buffer): void {
+  send(where: "data" | "tunnelOut", packet: Uint8Array): void {
     if (this.isConnected && !this.#scope.isClosed)
-      this.#client?.publish(this.#topics[where], packet, () => undefined);
+      this.#client?.publish(this.#topics[where], Buffer.from(packet), () => undefined);
   }
 
   /** Closes the connection. `markOffline` first publishes `offline` for the site. Set it if no other node will take over the uplink. */
@@ -214,11 +238,15 @@ export class Uplink {
       this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
     const isContested = this.#shortCount >= SHORT_MAX;
     if (isContested) this.keepalive.reset();
-    const waitMs = isContested
-      ? CONTESTED_MS
-      : random.float() * Math.min(RECONNECT_MS_MAX, RECONNECT_MS * 2 ** this.#losses);
+    const standing = this.#options.standing?.();
+    const isDisplaced = standing === "no quorum" && lastedMs !== null && lastedMs < SHORT_MS;
+    const firstMs = standing === "degraded" ? RECLAIM_MS : RECONNECT_MS;
+    const waitMs =
+      isContested || isDisplaced
+        ? CONTESTED_MS
+        : random.float() * Math.min(RECONNECT_MS_MAX, firstMs * 2 ** this.#losses);
     this.#losses += 1;
-    this.#fault = isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
+    this.#fault = isDisplaced ? YIELDED : isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
     const fields = { broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) };
     logger.log("warn", "No connection to the fleet broker.", fields);
     if (isContested) this.#shortCount = 0;
@@ -226,10 +254,10 @@ export class Uplink {
   }
 
   #subscribe(client: BrokerClient): void {
-    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
+    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked } = this.#topics;
     let isRefused = false;
     client.subscribe(
-      [fleet, site, online, poll, pollSite, receipt, request],
+      [fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked],
       { qos: 1 },
       (error, granted) => {
         if (error === null && granted?.every(({ qos }) => qos !== 128) === true)
@@ -258,7 +286,7 @@ export class Uplink {
   }
 
   #onMessage(topic: string, payload: Buffer): void {
-    const { fleet, site, online, poll, pollSite, receipt, request } = this.#topics;
+    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked } = this.#topics;
     if (topic === fleet || topic === site) {
       // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
       if (payload.length === 0) return;
@@ -273,7 +301,8 @@ export class Uplink {
         Math.min(POLL_MS_MAX, 1_000 * Math.max(0, Number(payload.toString()) || 0)),
       );
     else if (topic === receipt) this.#options.onReceipt?.(payload);
-    else if (topic === request) this.#options.onRequest?.(payload);
+    else if (topic === tunnelIn) this.#options.onFrame?.(payload);
+    else if (topic === revoked) this.#options.onRevocations?.(payload);
   }
 
   #deliverDocuments(): void {

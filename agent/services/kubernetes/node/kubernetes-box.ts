@@ -1,4 +1,7 @@
 import type { KeyObject } from "node:crypto";
+import { once } from "node:events";
+import type { Socket } from "node:net";
+import { connect } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { Settings } from "../../../core/config/settings.ts";
@@ -16,7 +19,7 @@ import type { MetricsText } from "../../../platform/metrics-text.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
-import { KubernetesAuthority } from "../authority.ts";
+import { groupOf, KubernetesAuthority } from "../authority.ts";
 import {
   type BoxPlace,
   type BoxSpec,
@@ -92,6 +95,7 @@ const READ_MS = STEADY_MS - BUSY_MS;
 const REROUTE_MS = 2 * STEADY_MS;
 /** How often the spec is reapplied while all routes exist. This restores a flushed firewall, which the unprivileged agent cannot detect. */
 const REAPPLY_MS = 300_000;
+const CONNECT_MS = 10_000;
 const MEMBERS_MAX = 1_000;
 /** Limits on the problems that a box announces, because its presence message has a maximum size. */
 const PROBLEMS_MAX = 5;
@@ -220,6 +224,31 @@ export class KubernetesBox implements Service {
   /** The client for this box's API server, or null while the API server is not ready. */
   get client(): KubeClient | null {
     return this.#local?.isServing ? this.#local.client : null;
+  }
+
+  /** Connects to this box's API server as `user`, with the Kubernetes role that corresponds to `role`. Rejects with `kubernetes-api`. */
+  async connectAs(user: string, role: string): Promise<Socket> {
+    const local = this.#local;
+    const unready = () =>
+      new TrivetError(
+        "kubernetes-api",
+        `The Kubernetes API server of ${this.#options.settings.name} is not ready. Try another box with --node.`,
+      );
+    if (!local?.isServing) throw unready();
+    const { secret, certificates } = local.installation;
+    const group = groupOf(role === "admin" ? "admin" : role === "writer" ? "edit" : "view");
+    const login = new KubernetesAuthority(secret).issue({ user, group });
+    const socket = connect({
+      host: "127.0.0.1",
+      port: PORTS.api,
+      ca: certificates.root,
+      ...login,
+    }).setNoDelay();
+    await once(socket, "secureConnect", { signal: AbortSignal.timeout(CONNECT_MS) }).catch(() => {
+      socket.destroy();
+      throw unready();
+    });
+    return socket;
   }
 
   /** The client for this box's API server, while this box runs the controllers. Otherwise null. */

@@ -2,14 +2,14 @@ import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membersh
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
 import { drawTable, printable } from "../platform/text-table.ts";
-import { type StreamReport, streamProblems } from "./cluster-stream.ts";
-import type { DevicesReport } from "./devices/device-broker.ts";
-import type { FailoverReport } from "./failover/failover.ts";
-import { describeNote } from "./fleet/site/fleet-note.ts";
-import type { FleetReport, SoftwareReport } from "./fleet/site/fleet-report.ts";
-import type { FleetStatus } from "./fleet/site/fleet-service.ts";
-import { describeBoxState, formatPrograms, type KubernetesReport } from "./kubernetes/report.ts";
-import type { UpdateReport } from "./update/report.ts";
+import { type StreamReport, streamProblems } from "../services/cluster-stream.ts";
+import type { DevicesReport } from "../services/devices/device-broker.ts";
+import type { FailoverReport } from "../services/failover/failover.ts";
+import { describeNote } from "../services/fleet/site/fleet-note.ts";
+import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";
+import type { FleetStatus } from "../services/fleet/site/fleet-service.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "../services/kubernetes/report.ts";
+import type { UpdateReport } from "../services/update/report.ts";
 
 /** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
 export type StatusResponse = AgentStatus & {

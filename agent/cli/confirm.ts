@@ -1,0 +1,56 @@
+import { createInterface } from "node:readline/promises";
+import { printable } from "../platform/text-table.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
+import { getApi } from "./api-client.ts";
+import type { ApiAddress } from "./api-flags.ts";
+import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
+import { parseStatus } from "./fetch-status.ts";
+
+export const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
+
+/**
+ * Shows the warning `what`, and asks the user to type the name of the cluster or site. Rejects with `command-failed` on a mismatch. A script
+ * is not asked, but needs `--yes` for a remote site, because `--site` is easy to get wrong.
+ */
+export async function confirm(
+  what: string,
+  apis: readonly ApiAddress[],
+  args: ParsedArguments,
+): Promise<void> {
+  const { stdin, stdout } = process;
+  const isAsked = !args.has("yes") && stdin.isTTY && stdout.isTTY;
+  if (!isAsked && args.site && !args.has("yes"))
+    throw new UsageError(`${what}\nNothing was changed. To go ahead, add --yes`);
+  if (!isAsked) return;
+  const name = args.site?.name ?? parseStatus(await getApi(apis, "/status")).cluster.name;
+  const prompt = createInterface({ input: stdin, output: stdout });
+  try {
+    const typed = await prompt.question(
+      `${what}\nType the ${args.site ? "site id" : "cluster name"} (${printable(name)}) to continue: `,
+    );
+    if (typed.trim() !== name)
+      throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
+  } finally {
+    prompt.close();
+  }
+}
+
+/** What a new cluster key breaks. */
+export const LOCKED_OUT = `A new cluster key also brings a new CA. That locks out:
+- spare cards, key files and join tokens that were made before now
+- every kubeconfig from trivet kubeconfig, and every client certificate for etcd
+- devices and programs that trust the output of trivet authority, until they have the new one
+Access tokens and grants keep working. A member that is switched off gets the new key when it returns.`;
+
+/** Tells the user whom a new cluster key will lock out, and then calls `confirm`. */
+export async function confirmNewKey(apis: readonly ApiAddress[], args: ParsedArguments): Promise<void> {
+  process.stderr.write(`${LOCKED_OUT}\n`);
+  await confirm("The cluster key will change.", apis, args);
+}
+
+/** After a rotation at a remote site, saves the new key for `trivet card`. Resolves with a line for the user, or with "". */
+export async function followNewKey({ site }: ParsedArguments): Promise<string> {
+  return (await site?.saveClusterKey())
+    ? "\nThe key has changed, and trivet card now writes the new one."
+    : "";
+}

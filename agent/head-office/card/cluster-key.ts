@@ -1,0 +1,45 @@
+import { readClusterKey } from "../../cli/agent-settings.ts";
+import type { ParsedArguments } from "../../cli/command.ts";
+import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { sitePaths } from "../fleet/secrets.ts";
+import { withBroker } from "../fleet/with-broker.ts";
+import { Site } from "../remote/site.ts";
+import { withTunnels } from "../remote/tunnel-client.ts";
+
+/**
+ * Compares the site's cluster key in `secrets/` with the site's report, and fetches the new key if the site has changed it. Rejects with
+ * `command-failed` if the key is stale and cannot be fetched. Prints a warning if it cannot tell.
+ */
+export async function refreshClusterKey(args: ParsedArguments, site: string): Promise<void> {
+  const path = sitePaths(site).clusterKey;
+  const tell = (text: string): void => void process.stderr.write(`${text}\n`);
+  const unchecked = `If site ${site} has changed its cluster key, this box will not join.`;
+  const polled = await withBroker(args, (broker) => broker.reports({ only: site })).catch(
+    (error: unknown) => {
+      if (!isTrivetError(error, "broker-unreachable")) throw error;
+      tell(`Warning: ${error.message} ${unchecked}`);
+      return null;
+    },
+  );
+  const { report, hasAnswered } = polled?.get(site) ?? {};
+  // A site that has never connected with its present credentials has no report.
+  if (!report) return;
+  if (report.clusterKey === hexKeyId(readClusterKey(path).key))
+    return hasAnswered
+      ? undefined
+      : tell(`Warning: The site is not responding, and its last report had this key. ${unchecked}`);
+  try {
+    await withTunnels(args, async (client) => {
+      await client.follow([site]);
+      await (await new Site(client, site, null).prepare("api")).saveClusterKey();
+    });
+  } catch (cause) {
+    const advice = `Try again when the site is online, or save the output of trivet key show on one of its boxes as ${path}.`;
+    const message = `Site ${site} has changed its cluster key, and the new one cannot be fetched: ${messageOf(cause)}\nThe card is unchanged. ${advice}`;
+    throw new TrivetError("command-failed", message, { cause });
+  }
+  tell(
+    `Site ${site} has changed its cluster key. Saved the new one in ${path}. Earlier spare cards no longer work.`,
+  );
+}

@@ -1,0 +1,258 @@
+import { type KeyObject, randomBytes } from "node:crypto";
+import { setTimeout as delay } from "node:timers/promises";
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  type ParsedArguments,
+  parseChoice,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { durationFlag } from "../../cli/duration-flag.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { didYouMean } from "../../core/config/config-error.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
+import { plainName } from "../../core/config/setting-kind.ts";
+import { ROLES } from "../../core/security/access-tokens.ts";
+import { decryptWith, encryptFor } from "../../core/security/keys/wrapped-key.ts";
+import { json, nullable, object, text } from "../../platform/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { publicKeyOf } from "../../platform/identity-key.ts";
+import { drawTable } from "../../platform/text-table.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
+import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import {
+  GRANT_ID_BYTES,
+  type Grant,
+  openGrant,
+  openRevocations,
+  signGrant,
+  signRevocations,
+} from "../../services/fleet/tunnel/grant.ts";
+import { type FleetBroker, unlessInvalid } from "./fleet-broker.ts";
+import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./fleet-file.ts";
+import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./secrets.ts";
+import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./server.ts";
+import { describeSites } from "./site-progress.ts";
+import { parseSitesFlag, withBroker } from "./with-broker.ts";
+
+/** A grant must fit into a tunnel's `Hello`, where its quotes are escaped. */
+const SITES_BYTES_MAX = 32 * 1024;
+/** Sites report at most once in ten seconds by themselves, so `revoke` polls them. A box passes a list on to the others within seconds. */
+const CONFIRM = { polls: 4, pauseMs: 2_000 };
+const LOGIN_PURPOSE = ["broker password"];
+
+/** The file that a person gets. It has no secret: `password`, the login for the fleet's own server, is encrypted for that person's key. */
+const GRANT_FILE = json(object({ grant: text, password: nullable(text) }));
+
+const DAYS = durationFlag({
+  name: "days",
+  doc: "days until the grant expires",
+  default: "365",
+  bareUnit: "d",
+  minMs: UNIT_MS.s,
+  maxMs: 36_500 * UNIT_MS.d,
+});
+
+export const GRANT_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "key",
+    placeholder: "FILE",
+    doc: `the person's public key, from trivet fleet keygen (default: your own key, ${OWN_KEY})`,
+  },
+  { name: "role", placeholder: ROLES.join("|"), doc: "what the person may do (default reader)" },
+  {
+    name: "sites",
+    placeholder: "SITES",
+    doc: "the sites that the grant is for (comma-separated; default: all, including later ones)",
+  },
+  DAYS,
+  GRANT_KEY,
+];
+
+/** Signs a grant, and writes it to `NAME.grant`, or to `secrets/` if it is for the key at this desk. */
+export async function grant(args: ParsedArguments): Promise<void> {
+  const [fleet, name, keyPath = OWN_KEY] = [knownFleet(), args.operand, args.text("key")];
+  if (plainName.parse(name) === undefined)
+    throw new UsageError(`${JSON.stringify(name)} is not a valid name: ${plainName.allowed}`);
+  const key = parseTrustedKey(readTextFile(keyPath), keyPath);
+  if (fleet.grants.some((each) => each.name === name && each.keyId !== idOfKey(key) && isValid(each)))
+    throw new UsageError(
+      `${name} has a grant for another key. Choose another name, or run trivet fleet revoke ${name} first`,
+    );
+  const sites = args.has("sites") ? parseSitesFlag(args, "sites", fleet) : null;
+  if (sites?.length === 0 || JSON.stringify(sites).length > SITES_BYTES_MAX)
+    throw new UsageError(
+      "--sites must list at least one site, and no more than a few thousand. Omit it to grant all sites",
+    );
+  const terms = {
+    name,
+    sites,
+    role: parseChoice(args, "role", ROLES) ?? "reader",
+    lifeMs: DAYS.readMs(args),
+  };
+  const file = args.has("key") ? `${name}.grant` : OWN_GRANT;
+  const issued = await issueGrant(fleet, terms, { key, grantKey: readGrantKey(args, fleet) }, file);
+  const earlier = fleet.grants.filter((each) => each.name === name && isValid(each)).length;
+  await writeFleet({
+    ...fleet,
+    grants: [...fleet.grants.filter(({ expiresMs }) => expiresMs > Date.now()), issued],
+  });
+  const lines = [
+    `Wrote ${file}: ${name} is ${issued.role} at ${sites ? describeSites(sites) : "all sites"} until ${formatTime(issued.expiresMs)}.`,
+    ...(args.has("key")
+      ? [`Send it and ${FLEET_FILE} to ${name}, who saves it as ${OWN_GRANT}. Neither file has a secret.`]
+      : []),
+    ...(earlier > 0
+      ? [
+          `The sites still accept earlier grants of ${name}. To take rights away, revoke those, and then grant again.`,
+        ]
+      : []),
+    ...(fleet.hasServer ? [COPY_SERVER] : []),
+  ];
+  printResult(args, { ...issued, file }, lines.join("\n"));
+}
+
+/** Signs a grant for the owner of `key`, lets that person log in to the fleet's own server, and writes the grant to `file`. */
+export async function issueGrant(
+  fleet: Pick<Fleet, "fleet" | "hasServer">,
+  { lifeMs, ...terms }: Pick<Grant, "name" | "role" | "sites"> & { readonly lifeMs: number },
+  { key, grantKey }: Readonly<Record<"key" | "grantKey", KeyObject>>,
+  file: string,
+): Promise<Omit<Grant, "fleet">> {
+  assertServerPresent(fleet);
+  const [id, signedMs] = [randomBytes(GRANT_ID_BYTES).toString("hex"), Date.now()];
+  const issued = { id, ...terms, keyId: idOfKey(key), signedMs, expiresMs: signedMs + lifeMs };
+  const plain = fleet.hasServer ? newPassword() : null;
+  const password =
+    plain && (encryptFor(publicKeyOf(key), LOGIN_PURPOSE, Buffer.from(plain))?.toString("base64") ?? null);
+  const signed = signGrant({ ...issued, fleet: fleet.fleet }, grantKey);
+  await replaceFileAt(file, `${GRANT_FILE.encode({ grant: signed, password })}\n`);
+  if (plain !== null) await setPersonLogin(fleet.fleet, terms.name, plain);
+  return issued;
+}
+
+/** Throws a `UsageError` unless `--grant-key` is the key that the sites trust. */
+export function readGrantKey(args: ParsedArguments, fleet: Fleet): KeyObject {
+  const key = GRANT_KEY.read(args);
+  if (idOfKey(key) === idOfKey(parseTrustedKey(fleet.grantKey, FLEET_FILE))) return key;
+  throw new UsageError(
+    `${args.text(GRANT_KEY.name) ?? GRANT_KEY.defaultPath} is not the \`grantKey\` in ${FLEET_FILE}`,
+  );
+}
+
+/** The person at this desk. */
+export interface Person {
+  readonly key: KeyObject;
+  readonly grant: Grant;
+  /** The grant as the sites must get it. */
+  readonly signed: string;
+  /** The password of this person's users on the fleet's own server, or null if the fleet has none. */
+  readonly password: string | null;
+}
+
+/** Reads the key and the grant in `secrets/`. Throws a `UsageError`, or as `openGrant` does. */
+export function readPerson(fleet: Fleet): Person {
+  const key = parseSigningKey(readTextFile(OWN_KEY), OWN_KEY);
+  const file = GRANT_FILE.tryDecode(Buffer.from(readTextFile(OWN_GRANT)));
+  if (file === null) throw new UsageError(`${OWN_GRANT} is not a file from trivet fleet grant`);
+  const grant = openGrant(file.grant, parseTrustedKey(fleet.grantKey, FLEET_FILE));
+  if (grant.keyId !== idOfKey(key))
+    throw new UsageError(`${OWN_GRANT} is a grant for another key than ${OWN_KEY}`);
+  const password = file.password && decryptWith(key, LOGIN_PURPOSE, Buffer.from(file.password, "base64"));
+  return { key, grant, signed: file.grant, password: password?.toString() ?? null };
+}
+
+export async function listGrants(args: ParsedArguments): Promise<void> {
+  const { grants } = knownFleet();
+  const rows = grants.map((each) => {
+    const state = each.isRevoked ? "revoked" : isValid(each) ? "valid" : "expired";
+    return [each.name, each.role, each.sites?.join(",") ?? "all", formatTime(each.expiresMs), state];
+  });
+  printResult(args, grants, drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows).join("\n"));
+}
+
+/** Revokes a person's grants. Resolves with exit code 3 if a site has not confirmed that yet. */
+export async function revoke(args: ParsedArguments): Promise<number> {
+  const [known, name, key] = [knownFleet(), args.operand, FLEET_KEY.read(args)];
+  if (idOfKey(key) !== keyIdsOf(known).at(-1))
+    throw new UsageError(`${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key`);
+  if (!known.grants.some((each) => each.name === name))
+    throw new UsageError(
+      `${FLEET_FILE} has no grant for ${name}${didYouMean(
+        name,
+        known.grants.map((each) => each.name),
+      )}`,
+    );
+  assertServerPresent(known);
+  await writeFleet({
+    ...known,
+    grants: known.grants.map((each) => (each.name === name ? { ...each, isRevoked: true } : each)),
+  });
+  if (known.hasServer) await setPersonLogin(known.fleet, name, null);
+  const unconfirmed = await withBroker(args, async (broker) =>
+    findUnconfirmed(broker, await publishRevocations(broker, key)),
+  ).catch((cause: unknown) => {
+    if (!isTrivetError(cause)) throw cause;
+    throw new TrivetError(
+      cause.code,
+      `${cause.message}\nThe sites may still accept the grant. Run this command again.`,
+      { cause },
+    );
+  });
+  const lines = [
+    `Revoked the grants of ${name}.`,
+    unconfirmed.length === 0
+      ? "All sites have confirmed it."
+      : `Not confirmed yet by ${describeSites(unconfirmed)}. A site gets the revocation when it connects.`,
+    ...(known.hasServer ? [COPY_SERVER] : []),
+  ];
+  printResult(args, { revoked: name, unconfirmed }, lines.join("\n"));
+  return unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
+
+/**
+ * Publishes the revoked grants, signed with the fleet's `key`, and resolves with the time in the list. That time also reaches sites whose
+ * clock is behind, so this is worth doing even if no grant is revoked. Rejects as `FleetBroker.publish` does.
+ */
+export async function publishRevocations(broker: FleetBroker, key: KeyObject): Promise<number> {
+  const { fleet, grants, operators } = broker.fleet;
+  const topic = fleetTopics({ fleet, site: "" }).revoked;
+  const retained = await broker.retainedOn(topic);
+  const current = operators.slice(-1).map((pem) => parseTrustedKey(pem, FLEET_FILE));
+  // Keep what another desk has revoked, since its fleet.json may be newer.
+  const published =
+    (retained && unlessInvalid(() => openRevocations(retained, current).content.grants)) ?? [];
+  const ids = new Set([...published, ...grants.flatMap(({ id, isRevoked }) => (isRevoked ? id : []))]);
+  const signedMs = Date.now();
+  const list = signRevocations({ fleet, signedMs, grants: [...ids] }, key);
+  if (list.length > DOCUMENT_BYTES_MAX)
+    throw new TrivetError(
+      "too-large",
+      "The list of revoked grants is full. To drop the expired ones from it, replace the fleet's key.",
+    );
+  await broker.retain(topic, list);
+  return signedMs;
+}
+
+/** Resolves with the sites whose boxes do not all have the list of that time. */
+async function findUnconfirmed(broker: FleetBroker, signedMs: number): Promise<readonly string[]> {
+  for (let poll = 1; ; poll++) {
+    const behind = [...(await broker.reports())].filter(
+      ([, { report }]) => (report?.revokedMs ?? 0) < signedMs,
+    );
+    if (poll === CONFIRM.polls || !behind.some(([, { isOnline }]) => isOnline))
+      return behind.map(([site]) => site);
+    await delay(CONFIRM.pauseMs);
+  }
+}
+
+function isValid({ isRevoked, expiresMs }: Fleet["grants"][number]): boolean {
+  return !isRevoked && expiresMs > Date.now();
+}
+
+function formatTime(ms: number): string {
+  return `${new Date(ms).toISOString().slice(0, 16)}Z`;
+}

@@ -1,0 +1,121 @@
+import {
+  type Command,
+  EXIT_CODE,
+  type FlagSpec,
+  isRemote,
+  type ParsedArguments,
+  parseArguments,
+  parseChoice,
+  printLines,
+  type Table,
+  UsageError,
+} from "../../cli/command.ts";
+import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
+import { printable } from "../../platform/text-table.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { knownFleet } from "../fleet/fleet-file.ts";
+import { LOGIN_FLAGS, parseSitesFlag } from "../fleet/with-broker.ts";
+import { Site } from "./site.ts";
+import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
+
+const SITES_AT_ONCE = 16;
+
+export const NODE_FLAG: FlagSpec = {
+  name: "node",
+  placeholder: "BOX",
+  doc: "the box to connect to (default: the one that holds the uplink)",
+};
+const REMOTE_FLAGS: readonly FlagSpec[] = [
+  { name: "site", placeholder: "SITES", doc: "a site, a comma-separated list of sites, or LABEL=VALUE" },
+  NODE_FLAG,
+  ...LOGIN_FLAGS,
+];
+
+/** Runs a command at the sites that `--site` names. `leading` and `rest` are the words before and after the command's name, `path`. */
+export async function runAtSites(
+  command: Command,
+  leading: readonly string[],
+  rest: readonly string[],
+  path: string,
+) {
+  if (!isRemote(command))
+    throw new UsageError(`${path} does not use a site's API, so --site cannot come before it`);
+  const { isPassThrough, flags = [] } = command;
+  const remote = isPassThrough
+    ? parseArguments({ flags: REMOTE_FLAGS }, leading, "trivet --site")
+    : parseArguments({ ...command, flags: [...flags, ...REMOTE_FLAGS] }, [...leading, ...rest], path);
+  const args = isPassThrough ? parseArguments(command, rest, path) : remote;
+  if (args.has("help")) throw new UsageError("--help needs no --site");
+  if (args.has("api")) throw new UsageError("Pass either --site or --api");
+  const [, label, value = ""] = /^([^=,]+)=(.*)$/.exec(remote.text("site") ?? "") ?? [];
+  const listed = label === undefined ? [...new Set(parseSitesFlag(remote, "site", knownFleet()))] : null;
+  if (listed?.length === 0) throw new UsageError("--site needs a site");
+  const [only] = listed?.length === 1 ? listed : [];
+  const { tabulate } = command;
+  if (only === undefined && tabulate === undefined)
+    throw new UsageError(`${path} works on one site at a time`);
+
+  return withTunnels(remote, async (client) => {
+    const names = listed ?? (await findLabelled(client, label ?? "", value));
+    await client.follow(names);
+    const siteOf = (name: string) => new Site(client, name, remote.text("node") ?? null);
+    if (only !== undefined)
+      return command.run({ ...args, site: isPassThrough ? siteOf(only) : await siteOf(only).prepare("api") });
+    return printTables(args, names, async (name) => {
+      const site = await siteOf(name).prepare("api");
+      return tabulate?.({ ...args, site }).finally(() => site.agent.destroy());
+    });
+  });
+}
+
+/** Resolves with those of the grant's sites whose document has this label. Throws a `UsageError` if there are none. */
+async function findLabelled(
+  { broker, person }: TunnelClient,
+  label: string,
+  value: string,
+): Promise<readonly string[]> {
+  const documents = await broker.documents(
+    broker.sites.filter((site) => person.grant.sites?.includes(site) !== false),
+  );
+  const found = [...documents].flatMap(([site, { labels }]) => (labels?.[label] === value ? site : []));
+  if (found.length === 0) throw new UsageError(`None of your sites has the label ${label}=${value}`);
+  return found;
+}
+
+/** Prints the rows of all sites as one table. A site that fails gets a line on stderr, and makes the exit code 1. */
+async function printTables(
+  args: ParsedArguments,
+  sites: readonly string[],
+  read: (site: string) => Promise<Table | undefined>,
+): Promise<number> {
+  const mode = args.has("json") ? "json" : (parseChoice(args, "mode", SQL_MODES) ?? "table");
+  const turns = new Semaphore(SITES_AT_ONCE);
+  const results = await Promise.allSettled(sites.map((site) => turns.run(() => read(site))));
+  const misuse = results.find(
+    (result) => result.status === "rejected" && result.reason instanceof UsageError,
+  );
+  if (misuse?.status === "rejected") throw misuse.reason;
+  const [first] = results.flatMap((result) => (result.status === "fulfilled" && result.value) || []);
+  let exitCode: number = EXIT_CODE.done;
+  const values = results.flatMap((result, nth) => {
+    const table = result.status === "fulfilled" ? result.value : undefined;
+    if (table && table.columns.join() === first?.columns.join())
+      return table.values.map((row) => [sites[nth], ...row]);
+    const reason =
+      result.status === "rejected"
+        ? messageOf(result.reason)
+        : `It has other columns: ${table?.columns.join(", ")}.`;
+    process.stderr.write(`trivet: ${sites[nth]}: ${printable(reason)}\n`);
+    exitCode = EXIT_CODE.failed;
+    return [];
+  });
+  if (first !== undefined)
+    printLines(
+      formatResult(
+        { columns: ["SITE", ...first.columns], types: ["text", ...(first.types ?? [])], values },
+        mode,
+      ),
+    );
+  return exitCode;
+}

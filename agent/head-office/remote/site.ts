@@ -1,0 +1,69 @@
+import { existsSync } from "node:fs";
+import { Agent } from "node:http";
+import type { Socket } from "node:net";
+import { errorFromResponse, getApi, parseResponse } from "../../cli/api-client.ts";
+import { siteApi } from "../../cli/api-flags.ts";
+import type { RemoteSite } from "../../cli/command.ts";
+import { waitUntil } from "../../cli/commands/status.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import type { TunnelService } from "../../services/fleet/tunnel/protocol.ts";
+import { SECRET_MODE, sitePaths } from "../fleet/secrets.ts";
+import { withKubernetesProxy } from "./kubernetes-proxy.ts";
+import type { TunnelClient } from "./tunnel-client.ts";
+
+/** A rotation waits for slow boxes for 30 s at each of two stages. */
+const ROTATION_MS = 120_000;
+/** The site closes an idle connection after 15 s. This is shorter, so that a request is never sent on a connection that is closing. */
+const IDLE_MS = 10_000;
+
+/** One site, or one box of it, as the commands see it. */
+export class Site implements RemoteSite {
+  readonly name: string;
+  readonly agent = new Agent({ keepAlive: true, timeout: IDLE_MS });
+  readonly #client: TunnelClient;
+  readonly #node: string | null;
+  readonly #prepared = new Map<TunnelService, Socket>();
+
+  /** `client` must follow the site. */
+  constructor(client: TunnelClient, name: string, node: string | null) {
+    this.name = name;
+    this.#client = client;
+    this.#node = node;
+    const createConnection = (_options: unknown, done: (error: unknown, socket?: Socket) => void): void =>
+      void this.open("api").then((socket) => done(null, socket), done);
+    Object.assign(this.agent, { createConnection });
+  }
+
+  /** Opens the first tunnel to a service ahead of time, so that a refusal is reported as it is, and not as some program's network error. */
+  async prepare(service: TunnelService): Promise<this> {
+    this.#prepared.set(service, await this.open(service));
+    return this;
+  }
+
+  /** See `TunnelClient.open`. */
+  async open(service: TunnelService): Promise<Socket> {
+    const prepared = this.#prepared.get(service);
+    this.#prepared.delete(service);
+    return prepared?.writable ? prepared : this.#client.open(this.name, { service, node: this.#node });
+  }
+
+  async withKubeconfig<T>(use: (path: string) => Promise<T>): Promise<T> {
+    await this.prepare("kubernetes");
+    return withKubernetesProxy(this.name, () => this.open("kubernetes"), use);
+  }
+
+  async saveClusterKey(): Promise<boolean> {
+    const path = sitePaths(this.name).clusterKey;
+    if (!existsSync(path)) return false;
+    let response = await getApi([siteApi(this)], "/cluster/key");
+    if (response.status === 503)
+      await waitUntil("the new cluster key", ROTATION_MS, async () => {
+        response = await getApi([siteApi(this)], "/cluster/key");
+        return response.status === 503 ? errorFromResponse(response).message : null;
+      });
+    const { key } = parseResponse(response, "key");
+    if (!/^[0-9a-f]{64}$/.test(String(key))) throw errorFromResponse(response);
+    await replaceFileAt(path, `${key}\n`, SECRET_MODE);
+    return true;
+  }
+}

@@ -1,0 +1,184 @@
+import { stat, writeFile } from "node:fs/promises";
+import { chromium } from "playwright-core";
+import { t } from "tap";
+import { pathOf } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { type Desk, Office, Till, WAIT_MS } from "./desk.ts";
+
+/** Runs `trivet fleet connect`, and resolves with the dashboard's URL. */
+async function connect(t: Parameters<Desk["start"]>[0], desk: Desk): Promise<URL> {
+  const output = desk.start(t, "fleet connect 0421");
+  return new URL(
+    await until("the URL", DEADLINE_MS, async () => /^Dashboard +(\S+)/m.exec(output())?.[1] ?? null),
+  );
+}
+
+t.test("an operator works at remote sites", async (t) => {
+  const office = await Office.open(t, "0421", "0007", "0008");
+  const collected = await office.collect(t);
+  const lone = await office.prepareBox("0007", "till-1", "--remote-access", "reader");
+  lone.start();
+  const boxes = await office.openSite("0421");
+  await new Till(boxes).sell();
+  await new Till([lone]).sell();
+
+  await t.test("commands that use the API run there, on any box", async (t) => {
+    t.match(await office.run("--site 0421 status"), /^HA: yes/);
+    const names = boxes.map(({ name }) => name);
+    const shown = await Promise.all(
+      names.map((name) => office.run(`status --json --site 0421 --node ${name}`)),
+    );
+    t.strictSame(
+      shown.map((text) => JSON.parse(text).node.name),
+      names,
+      "also at the same time",
+    );
+    t.match(await office.run("--site 0421 logs --node till-3"), /Serving\. .*name=till-3/);
+    t.match(await office.try("--site 0421 --node till-2 doctor"), {
+      stdout: /^ok +agent +till-2 runs version/,
+    });
+    t.match(
+      await office.run("--site 0421 hardware"),
+      /^model +\S.*\ncpu +\d+ x .*\nmemory +\d.*\ntemperature .*\nbattery .*\nstorage +\/.* GiB free$/m,
+    );
+    await office.run("--site 0421 sql", "CREATE TABLE photo AS SELECT randomblob(500000) AS jpeg");
+    await office.run("--site 0421 backup shop.db --node till-2");
+    t.ok((await stat(office.path("shop.db"))).size > 500_000);
+    t.match(await office.try("--site 0421 restore shop.db"), {
+      code: 2,
+      stderr: /Nothing was changed. To go ahead, add --yes/,
+    });
+    t.match(await office.run("--site 0421 restore shop.db --yes --no-backup"), /2 rows/);
+  });
+
+  await t.test("mistakes get an error that says what to do", async (t) => {
+    const cases = [
+      ["--site 0412 status", 2, /no site 0412; did you mean "0421"/],
+      ["--site 0008 status", 1, /Site 0008 is offline/],
+      [
+        "--site 0421 status --node till-9",
+        1,
+        /No box named till-9 is reachable. These are: till-1, till-2, till-3/,
+      ],
+      ["--site 0421 leave", 2, /Add --node/],
+      ["--site 0421 version", 2, /does not use a site's API/],
+      ["--site 0421,0007 remove till-1", 2, /one site at a time/],
+      ["--site 0421,0007 sql DELETE", 2, /one statement that only reads/],
+      ["--site 0421 restart till-2", 1, /nothing would start it again/],
+      ["--site 0421 recover --yes", 1, /No recovery is needed/],
+    ] as const;
+    for (const [line, code, stderr] of cases) t.match(await office.try(line), { code, stderr }, line);
+  });
+
+  await t.test("a list or a label gives one table", async (t) => {
+    t.match(await office.try("--site 0421,0008,0007 status"), {
+      code: 1,
+      stdout: /^SITE +HEALTH.*\n.*\n0421 +HA: yes.*\n0007 +HA: no/,
+      stderr: /0008: Site 0008 is offline/,
+    });
+    for (const site of ["0421", "0007"]) {
+      await writeFile(office.path("site.yaml"), `{ fleet: shop, site: "${site}", labels: { region: west } }`);
+      await office.run("fleet publish site.yaml");
+    }
+    t.equal(
+      await office.run("--site region=west sql --mode csv", "SELECT count(*) AS sales FROM sale"),
+      "SITE,sales\n0421,1\n0007,1\n",
+    );
+  });
+
+  await t.test("`remote-access: reader` holds against an admin", async (t) => {
+    t.match(await office.try("--site 0007 sql", "DELETE FROM sale"), {
+      code: 1,
+      stderr: /writer role is required, but this tunnel has the reader role/,
+    });
+  });
+
+  await t.test("the dashboard opens in a browser, and only with the token", async (t) => {
+    const url = await connect(t, office);
+    t.equal((await fetch(`${url.origin}/status`)).status, 401);
+    const headers = { authorization: `Bearer ${url.searchParams.get("token")}` };
+    t.equal((await fetch(`${url.origin}/cluster/access`, { headers })).status, 200);
+    t.equal(
+      (await fetch(`${url.origin}/status`, { headers: { ...headers, origin: "http://127.0.0.1:1" } })).status,
+      403,
+    );
+    t.equal(
+      (await fetch(`${boxes[0].url}/cluster/access`, { headers })).status,
+      403,
+      "the token works nowhere else",
+    );
+    const browser = await chromium.launch({ executablePath: pathOf("chromium") });
+    t.teardown(() => browser.close());
+    const page = await browser.newPage();
+    await page.goto(url.href);
+    await page.getByText("till-3").first().waitFor();
+    t.equal(page.url(), `${url.origin}/`);
+  });
+
+  await t.test("a reader changes nothing, and a revocation ends the reader's tunnels", async (t) => {
+    const ana = await office.hire("ana", "--role reader --sites 0421");
+    t.match(await ana.run("--site region=west nodes"), /^(?!.*0007).*0421 +till-/s);
+    t.match(await ana.try("--site 0007 status"), { code: 1, stderr: /grant of ana is not for site 0007/ });
+    for (const line of [
+      "access create x",
+      "remove till-1",
+      "restart till-1",
+      "key rotate --yes",
+      "capture sale",
+      "transfer --node till-2",
+    ])
+      t.match(await ana.try(`--site 0421 ${line}`), { code: 1, stderr: /Permission denied/ }, line);
+    t.match(await ana.try("--site 0421 sql", "DELETE FROM sale"), { code: 1, stderr: /Permission denied/ });
+    t.match(await ana.try("fleet connect 0421 --ssh till-1.0421"), {
+      code: 1,
+      stderr: /ssh needs the admin role/,
+    });
+    t.match(await ana.try("fleet revoke bo"), { code: 2, stderr: /no secrets\/fleet.key/ });
+
+    const url = await connect(t, ana);
+    const watch = await fetch(`${url.origin}/stream`, {
+      headers: { authorization: `Bearer ${url.searchParams.get("token")}` },
+    });
+    const ended = t.rejects(watch.text(), "the open tunnel ends");
+    t.match(await office.try("fleet revoke ana"), { code: 3, stdout: /Not confirmed yet by .*0008\./ });
+    await ended;
+    for (const { name } of boxes)
+      t.match(await ana.try(`--site 0421 status --node ${name}`), {
+        code: 1,
+        stderr: /grant of ana has been revoked\./,
+      });
+    await office.reloadBroker();
+    t.match(await ana.try("--site 0421 status"), {
+      code: 1,
+      stderr: /Not authorized.*\n.*revoked or replaced/,
+    });
+    t.match(await office.run("fleet grants"), /^bo +admin +all .* valid\nana +reader +0421 .* revoked$/m);
+  });
+
+  await t.test("grants and access tokens expire", async (t) => {
+    const cy = await office.hire("cy", "--days 1s");
+    await cy.until("--site 0421 status", /The grant of cy expired at .* Renew it/);
+    const token = (await office.run("--site 0421 access create pager --role admin --ttl 15s")).trim();
+    t.match(await office.run("--site 0421 access list"), /^pager +admin +20\d\d-/m);
+    const use = () =>
+      runTrivet(["access", "list", "--api", boxes[0].url], { env: { TRIVET_API_TOKEN: token } });
+    t.match(await use(), { code: 0 });
+    await until("the token is refused", DEADLINE_MS, async () => (await use()).code === 1 || null);
+  });
+
+  await t.test("head office has the audit trail", async (t) => {
+    const wanted = [
+      { event: "document applied", document: "site" },
+      { event: "tunnel opened", who: "grant:ana", role: "reader", service: "api" },
+      { event: "tunnel ended", who: "grant:ana", reason: "The grant of ana has been revoked." },
+      { event: "request accepted", who: "grant:bo", from: "tunnel", what: "POST /boot" },
+      { event: "login rejected", service: "tunnel", who: "grant:ana" },
+    ];
+    for (const fields of wanted) {
+      const matches = ({ topic, body }: ReturnType<typeof collected>[number]) =>
+        topic === "$audit" && Object.entries(fields).every(([name, value]) => body[name] === value);
+      t.ok(await until(JSON.stringify(fields), WAIT_MS, async () => collected().find(matches) ?? null));
+    }
+  });
+});

@@ -1,0 +1,272 @@
+import { generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
+import { type Test, t } from "tap";
+import type { RemoteAccess } from "../../../agent/core/config/settings.ts";
+import type { LogFields } from "../../../agent/platform/logger.ts";
+import { idOfKey } from "../../../agent/services/fleet/signature.ts";
+import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
+import { IDLE_MS, TUNNELS_MAX, TunnelServer } from "../../../agent/services/fleet/site/tunnel-server.ts";
+import { type Grant, signGrant } from "../../../agent/services/fleet/tunnel/grant.ts";
+import {
+  FRAME,
+  HELLO,
+  type Hello,
+  readMessage,
+  secure,
+  WELCOME,
+  writeMessage,
+} from "../../../agent/services/fleet/tunnel/protocol.ts";
+import { ReliableStream, type Segment } from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
+import { Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
+import { fc } from "../../harness/fast-check.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { runUntil, settle } from "./lossy-link.ts";
+import { withoutRemoteAccess } from "./no-remote-access.ts";
+
+const newKey = (): KeyObject => generateKeyPairSync("ed25519").privateKey;
+const [identity, grantKey, fleetKey, ana] = [newKey(), newKey(), newKey(), newKey()];
+const BYTES_PER_S = 100_000;
+const YEAR_MS = 365 * 86_400_000;
+const GRANT: Grant = {
+  id: "a".repeat(16),
+  fleet: "shop",
+  name: "ana",
+  keyId: idOfKey(ana),
+  role: "admin",
+  sites: null,
+  signedMs: YEAR_MS,
+  expiresMs: 2 * YEAR_MS,
+};
+
+/** One box whose clock starts in 1970, and whose API echoes. `tamper` plays the broker, and returns what it passes on for each frame. */
+function openBox(t: Test, directory = new MemoryDirectory()) {
+  const clock = new ManualClock();
+  const scope = testScope(clock);
+  t.teardown(() => settle(clock, scope.close()));
+  const audited: (LogFields & { message: string })[] = [];
+  const log = (level: string, message: string, fields = {}) =>
+    void (level === "audit" && audited.push({ message, ...fields }));
+  const options = { ...withoutRemoteAccess(), directory, scope, clock, logger: { log } };
+  const streams = new Map<string, ReliableStream>();
+  const box = {
+    clock,
+    audited,
+    served: [] as string[],
+    access: "on" as RemoteAccess,
+    operators: [fleetKey],
+    tamper: (frame: Uint8Array): readonly Uint8Array[] => [frame],
+    revocations: new Revocations(options),
+    async open(
+      terms: Partial<Grant> = {},
+      {
+        key = ana,
+        signer = grantKey,
+        ...hello
+      }: Partial<Hello> & { key?: KeyObject; signer?: KeyObject } = {},
+    ) {
+      const tunnel = randomBytes(8).toString("hex");
+      const send = (segment: Segment) =>
+        carry(FRAME.encode({ tunnel, node: null, segment }), (frame) => server.onMessage(frame, true));
+      const stream = new ReliableStream({ scope: scope.child(), send });
+      streams.set(tunnel, stream);
+      const handshake = async () => {
+        const { socket } = await secure(stream, "operator", key);
+        writeMessage<Hello>(socket, HELLO, {
+          grant: signGrant({ ...GRANT, ...terms }, signer),
+          service: "api",
+          node: null,
+          ...hello,
+        });
+        return { socket: socket, ...(await readMessage(socket, WELCOME)) };
+      };
+      return settle(clock, handshake());
+    },
+  };
+  const carry = (frame: Uint8Array, deliver: (frame: Uint8Array) => void): boolean => {
+    for (const each of box.tamper(frame)) clock.setTimer(10, () => deliver(each));
+    return true;
+  };
+  const toOperator = (bytes: Uint8Array): void => {
+    const frame = FRAME.tryDecode(bytes);
+    if (frame !== null) streams.get(frame.tunnel)?.receive(frame.segment);
+  };
+  const server = new TunnelServer(
+    {
+      ...options,
+      nodeName: "till-1",
+      tunnelBytesPerS: () => BYTES_PER_S,
+      serveApi: (socket, { role }) => box.served.push(role) && socket.pipe(socket),
+    },
+    {
+      revocations: box.revocations,
+      enrolment: () =>
+        ({
+          fleet: "shop",
+          site: "0421",
+          identity,
+          grantKey,
+          operators: box.operators,
+        }) as unknown as Enrolment,
+      remoteAccess: () => box.access,
+      publish: (frame) => carry(frame, toOperator),
+    },
+  );
+  return box;
+}
+
+t.test("only the owner of a valid grant for this site gets in", async (t) => {
+  const box = openBox(t);
+  const otherSite = newKey();
+  const cases: readonly (readonly [Parameters<typeof box.open>, RegExp])[] = [
+    [[{}, { key: otherSite }], /belongs to another key/],
+    [[{ keyId: idOfKey(otherSite) }, { key: otherSite, signer: otherSite }], /not signed with a trusted key/],
+    [[{ keyId: idOfKey(identity) }, { key: identity, signer: identity }], /not signed with a trusted key/],
+    [[{ keyId: idOfKey(fleetKey) }, { key: fleetKey, signer: fleetKey }], /not signed with a trusted key/],
+    [[{}, { grant: "{}" }], /Invalid grant/],
+    [[{ sites: ["0007"] }], /not for site 0421/],
+    [[{ fleet: "other" }], /not for site 0421/],
+    [[{ role: "writer" }, { service: "ssh" }], /ssh needs the admin role, but ana has the writer role/],
+    [[{ role: "monitor" }, { service: "kubernetes" }], /kubernetes needs the reader role/],
+    [[{}, { node: "till-2" }], /No box named till-2 is reachable. These are: till-1/],
+  ];
+  for (const [args, refusal] of cases) t.match(await box.open(...args), { refusal });
+  await t.rejects(box.open({}, { service: "127.0.0.1:4001" as "api" }), "an address is not a service");
+  t.strictSame(box.served, []);
+  t.equal(box.audited.filter(({ message }) => message.includes("login rejected")).length, cases.length);
+  t.match(await box.open({ sites: ["0421"], role: "monitor" }), { refusal: null });
+  t.strictSame(box.served, ["monitor"]);
+});
+
+t.test("`remote-access` overrides a grant, and ends open tunnels", async (t) => {
+  const box = openBox(t);
+  const { socket } = await box.open();
+  box.access = "reader";
+  await runUntil(box.clock, () => socket.resume().destroyed, 3_000);
+  await box.open();
+  await box.open({ role: "monitor" });
+  t.strictSame(box.served, ["admin", "reader", "monitor"]);
+  t.match(await box.open({}, { service: "ssh" }), { refusal: /remote-access: reader/ });
+  box.access = "off";
+  t.match(await box.open(), { refusal: /remote-access: off/ });
+});
+
+t.test(
+  "a box whose clock is behind judges expiry by the latest signed time, also after a restart",
+  async (t) => {
+    const directory = new MemoryDirectory();
+    const box = openBox(t, directory);
+    const { socket } = await box.open();
+    const later = { id: "b".repeat(16), signedMs: 3 * YEAR_MS, expiresMs: 4 * YEAR_MS };
+    t.match(await box.open(later), { refusal: null });
+    await runUntil(box.clock, () => socket.resume().destroyed, 3_000);
+    const again = openBox(t, directory);
+    t.match(await again.open(), { refusal: /expired at 1972-01-01.*the site's time is 1972-12-31/ });
+
+    again.revocations.add({ grants: [], signedMs: new Map([[idOfKey(fleetKey), 5_000 * YEAR_MS]]) });
+    t.match(
+      await again.open(later),
+      { refusal: /expired/ },
+      "a thief of the fleet's key has signed a wrong time",
+    );
+    again.operators = [newKey()];
+    t.match(await again.open(later), { refusal: null }, "a new key voids that time");
+  },
+);
+
+t.test("a revocation ends open tunnels, and no later list or restart undoes it", async (t) => {
+  const directory = new MemoryDirectory();
+  const box = openBox(t, directory);
+  const [{ socket }, other] = [await box.open(), await box.open({ id: "b".repeat(16) })];
+  box.revocations.add({ grants: [GRANT.id], signedMs: new Map([[idOfKey(fleetKey), 1]]) });
+  box.revocations.add({ grants: [], signedMs: new Map([[idOfKey(fleetKey), 2]]) });
+  await runUntil(box.clock, () => socket.resume().destroyed, 3_000);
+  t.match(box.audited.at(-1), {
+    message: /tunnel ended/,
+    who: "grant:ana",
+    reason: { message: /has been revoked/ },
+  });
+  t.notOk(other.socket.resume().destroyed);
+  t.match(await openBox(t, directory).open(), { refusal: /has been revoked/ });
+});
+
+t.test("tunnels share one rate limit, end when idle, and are limited in number", async (t) => {
+  const box = openBox(t);
+  const sockets = [(await box.open()).socket, (await box.open()).socket];
+  const [startMs, data] = [box.clock.nowMs(), randomBytes(2 * BYTES_PER_S)];
+  let echoed = 0;
+  for (const socket of sockets)
+    socket
+      .on("data", ({ length }) => {
+        echoed += length;
+      })
+      .write(data);
+  await runUntil(box.clock, () => echoed === 2 * data.length);
+  t.equal(Math.round((box.clock.nowMs() - startMs) / 1_000), 8, "four seconds for each direction");
+
+  const reader = { role: "reader" } as const;
+  for (let count = sockets.length; count < TUNNELS_MAX.others; count++) await box.open(reader);
+  t.match(await box.open(reader), { refusal: /too many open tunnels/ });
+  for (let count = TUNNELS_MAX.others; count < TUNNELS_MAX.admin; count++) await box.open();
+  t.match(await box.open(), { refusal: /too many open tunnels/ });
+  t.equal(box.served.length, TUNNELS_MAX.admin);
+});
+
+t.test("an idle tunnel is closed", async (t) => {
+  const box = openBox(t);
+  const { socket } = await box.open();
+  await runUntil(box.clock, () => socket.resume().destroyed);
+  t.equal(Math.round(box.clock.nowMs() / 60_000), IDLE_MS / 60_000);
+});
+
+t.test("a broker that replays a whole tunnel opens none", async (t) => {
+  const box = openBox(t);
+  const recorded: Uint8Array[] = [];
+  box.tamper = (frame) => (recorded.push(frame) ? [frame] : []);
+  (await box.open()).socket.destroy();
+  await runUntil(box.clock, () => box.audited.some(({ message }) => message.includes("ended")));
+  box.tamper = (frame) => [...recorded.splice(0), frame];
+  await box.open({ role: "monitor" });
+  await runUntil(box.clock, () => box.clock.nowMs() > 60_000);
+  t.strictSame(box.served, ["admin", "monitor"]);
+});
+
+t.test(
+  "whatever a broker does to the frames, no wrong byte arrives, and the box keeps serving",
+  async (t) => {
+    const box = openBox(t);
+    const flip = fc
+      .tuple(fc.nat(), fc.integer({ min: 1, max: 255 }))
+      .map(([at, bits]) => (frame: Uint8Array) => [
+        Buffer.from(frame).map((byte, nth) => (nth === at % frame.length ? byte ^ bits : byte)),
+      ]);
+    const fate = fc.oneof(
+      { weight: 12, arbitrary: fc.constant((frame: Uint8Array) => [frame]) },
+      fc.constant(() => []),
+      fc.constant((frame: Uint8Array) => [frame, frame]),
+      fc.nat().map((at) => (frame: Uint8Array) => [frame.subarray(0, at % frame.length), frame]),
+      fc.uint8Array().map((noise) => (frame: Uint8Array) => [noise, frame]),
+      flip,
+    );
+    const outcomes = { intact: 0, broken: 0 };
+    const property = fc.asyncProperty(fc.array(fate, { maxLength: 40, size: "max" }), async (fates) => {
+      const left = [...fates];
+      box.tamper = (frame) => left.shift()?.(frame) ?? [frame];
+      const [data, chunks] = [randomBytes(40_000), [] as Buffer[]];
+      const { socket } = await box.open().catch(() => ({ socket: null }));
+      socket?.on("data", (chunk) => chunks.push(chunk)).write(data);
+      await runUntil(
+        box.clock,
+        () => socket?.destroyed !== false || Buffer.concat(chunks).length >= data.length,
+      );
+      socket?.destroy();
+      const echoed = Buffer.concat(chunks);
+      outcomes[echoed.length === data.length ? "intact" : "broken"]++;
+      return echoed.equals(data.subarray(0, echoed.length));
+    });
+    await fc.assert(property, { numRuns: 100 });
+    t.ok(outcomes.intact > 10 && outcomes.broken > 10, JSON.stringify(outcomes));
+    box.tamper = (frame) => [frame];
+    t.match(await box.open(), { refusal: null });
+  },
+);
