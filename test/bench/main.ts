@@ -48,6 +48,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   memory: { about: "memory, when idle and after load", scripts: ["memory.js"] },
   idle: { about: "CPU, wake-ups and traffic of three idle agents", scripts: ["idle.js"] },
   fleet: { about: "10,000 sites and their broker", scripts: ["fleet.js"] },
+  tunnel: { about: "the latency and the throughput of remote access", scripts: ["tunnel.js"] },
   encryption: { about: "the cost of encryption", scripts: ["encryption.js"] },
   check: { about: "the cost of checking one SQL statement", scripts: ["check-statement.js"] },
   planner: { about: "the cost of one placement plan", scripts: ["planner.js"] },

@@ -1,13 +1,13 @@
 import { stat, writeFile } from "node:fs/promises";
 import { chromium } from "playwright-core";
-import { t } from "tap";
+import { type Test, t } from "tap";
 import { pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { type Desk, Office, Till, WAIT_MS } from "./desk.ts";
 
 /** Runs `trivet fleet connect`, and resolves with the dashboard's URL. */
-async function connect(t: Parameters<Desk["start"]>[0], desk: Desk): Promise<URL> {
+async function connect(t: Test, desk: Desk): Promise<URL> {
   const output = desk.start(t, "fleet connect 0421");
   return new URL(
     await until("the URL", DEADLINE_MS, async () => /^Dashboard +(\S+)/m.exec(output())?.[1] ?? null),

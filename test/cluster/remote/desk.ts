@@ -59,7 +59,7 @@ export class Desk {
   }
 
   /** Starts a command that runs until the test ends. Resolves with a function that returns its output so far. */
-  start(t: Test, line: string): () => string {
+  start(t: Pick<Test, "teardown">, line: string): () => string {
     const child = startTrivet(line.split(" "), { cwd: this.directory });
     const exited = once(child, "exit");
     t.teardown(() => child.kill() && exited);
@@ -80,7 +80,7 @@ export class Office extends Desk {
   readonly #lines: string[] = [];
   #mosquitto: ChildProcess | null = null;
 
-  static async open(t: Test, ...sites: readonly string[]): Promise<Office> {
+  static async open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
     const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")));
     t.teardown(async () => {
       await Promise.all(office.#boxes.filter(({ isRunning }) => isRunning).map((box) => box.kill()));
@@ -141,7 +141,7 @@ export class Office extends Desk {
       http,
       mqtt,
       key: join(card, "trivet/trivet-key"),
-      args: [...files, ...peers, ...flags],
+      args: [...files, "--app-dir", `${card}-apps`, ...peers, ...flags],
     });
     this.#boxes.push(box);
     return box;
@@ -170,7 +170,7 @@ export class Office extends Desk {
 
   /** Publishes the first document, which sends the table `sale`, and starts the collector. Resolves with a function that returns its messages. */
   async collect(
-    t: Test,
+    t: Pick<Test, "teardown">,
   ): Promise<() => readonly { readonly topic: string; readonly body: Record<string, unknown> }[]> {
     await appendFile(this.path("fleet.yaml"), "settings: { capture: [sale] }\n");
     await this.run("fleet publish");

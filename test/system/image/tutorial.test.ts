@@ -3,22 +3,16 @@ import { readFileSync } from "node:fs";
 import { appendFile, readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { type Test, t } from "tap";
-import { newDirectory } from "../../harness/bundle.ts";
+import { t } from "tap";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
-import {
-  type DebianHost,
-  DebianHosts,
-  debian,
-  type HostSystem,
-  mountNewDisk,
-} from "../hosts/debian-hosts.ts";
+import { type DebianHost, DebianHosts, debian } from "../hosts/debian-hosts.ts";
 import { writeNodeImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { buildImage, buildRelease } from "../release.ts";
 import { AddressServer } from "./address-server.ts";
 import { Card } from "./card.ts";
+import { cutPower, mountImage, plugIn } from "./image-hosts.ts";
 
 needPrograms("dnsmasq");
 
@@ -36,16 +30,6 @@ const WAIT_MS = 900_000;
 const POLL_MS = 5_000;
 /** There is no registry here, so the till's image is made from this machine's Node. */
 const SHELL = `cd /${FLEET}; sudo() { "$@"; }; skopeo() { cp /root/node.tar till.tar; }`;
-
-/** Mounts the image's root partition until the test ends. As at a real box's first boot, each host gets a data partition of its own. */
-async function mountImage(t: Test, card: Card): Promise<HostSystem> {
-  const [base, { offset, bytes }] = [newDirectory("root"), await card.partition("trivet_")];
-  await run("mount", ["-o", `ro,loop,offset=${offset},sizelimit=${bytes}`, card.path, base]);
-  t.teardown(() => run("umount", [base]));
-  const prepare: HostSystem["prepare"] = (root, directory) =>
-    mountNewDisk(join(directory, "data"), "8G", join(root, "data"));
-  return { base, runsContainers: true, prepare };
-}
 
 t.test("the tutorial leads from blank cards to a running app", async (t) => {
   const card = new Card((await buildImage()).image);
@@ -98,13 +82,6 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
       (command) => `${command.replace("receipt-1", receipt)} --silent --max-time 10`,
     );
   };
-  const switchOn = async (box: DebianHost): Promise<void> => {
-    // Unlike a real box's, this network stack outlives the power.
-    const reset = "ip address flush dev eth0; ip link delete trivet0; nft flush ruleset";
-    await run("nsenter", [`--net=${box.place.namespace}`, "sh", "-c", reset]);
-    machines.network.setCable(machines.hosts.indexOf(box), "up");
-    await box.boot();
-  };
   const step = stepsOf(t);
 
   await step("head office starts", async (t) => {
@@ -120,7 +97,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
       await type("trivet card");
       await run("mv", ["--no-target-directory", office.pathOf(BOOT_PARTITION), box.pathOf("boot/card")]);
     }
-    await Promise.all(boxes.map(switchOn));
+    await Promise.all(boxes.map((box) => plugIn(machines, box)));
     await untilShown("fleet status", /^0421 +ok +applied +- +- +3 /m);
     for (const box of boxes) {
       const folder = box.pathOf("boot/card/trivet");
@@ -144,10 +121,9 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
 
   await step("the till sells while each box in turn has no power", async (t) => {
     for (const box of boxes) {
-      machines.network.setCable(machines.hosts.indexOf(box), "down");
-      await box.kill();
+      await cutPower(machines, box);
       t.ok(await sell("Thank you!"), box.name);
-      await switchOn(box);
+      await plugIn(machines, box);
       await untilShown("fleet status", /^0421 +ok +applied +\d+ +- +3 /m);
     }
   });
