@@ -1,4 +1,5 @@
 import { existsSync } from "node:fs";
+import { appendFile, readFile } from "node:fs/promises";
 import { Agent } from "node:http";
 import type { Socket } from "node:net";
 import { errorFromResponse, getApi, parseResponse } from "../../cli/api-client.ts";
@@ -63,6 +64,8 @@ export class Site implements RemoteSite {
       });
     const { key } = parseResponse(response, "key");
     if (!/^[0-9a-f]{64}$/.test(String(key))) throw errorFromResponse(response);
+    // A thief can pose as the site until `fleet stolen` has run, so the present key must stay available.
+    await appendFile(`${path}.old`, await readFile(path), { mode: SECRET_MODE, flush: true });
     await replaceFileAt(path, `${key}\n`, SECRET_MODE);
     return true;
   }

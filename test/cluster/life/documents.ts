@@ -41,7 +41,9 @@ export async function documents(t: Test, cluster: TestCluster): Promise<void> {
     for (const [, , block = ""] of blocks) {
       for (const [, name = ""] of block.matchAll(/npm run ([\w:]+)/g))
         t.ok(name in scripts, `${page}: npm run ${name}`);
-      for (const [, line = ""] of block.matchAll(/\btrivet(?:\.mjs)? ([a-z][^\n|;&#)>]*)/g))
+      // A command's help does not list the flags that select a remote box.
+      const local = block.replace(/(?<=\btrivet) --site \S+| --node \S+/g, "");
+      for (const [, line = ""] of local.matchAll(/\btrivet(?:\.mjs)? ([a-z][^\n|;&#)>]*)/g))
         await checkWords(t, page, line);
     }
     for (const [, link = ""] of text.matchAll(/\]\(([^)\s]+)\)/g)) await checkLink(t, page, link);
