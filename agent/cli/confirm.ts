@@ -17,17 +17,23 @@ export async function confirm(
   apis: readonly ApiAddress[],
   args: ParsedArguments,
 ): Promise<void> {
-  const { stdin, stdout } = process;
-  const isAsked = !args.has("yes") && stdin.isTTY && stdout.isTTY;
-  if (!isAsked && args.site && !args.has("yes"))
+  if (canAsk(args)) {
+    const name = args.site?.name ?? parseStatus(await getApi(apis, "/status")).cluster.name;
+    await askToType(what, args.site ? "site id" : "cluster name", name);
+  } else if (args.site && !args.has("yes"))
     throw new UsageError(`${what}\nNothing was changed. To go ahead, add --yes`);
-  if (!isAsked) return;
-  const name = args.site?.name ?? parseStatus(await getApi(apis, "/status")).cluster.name;
-  const prompt = createInterface({ input: stdin, output: stdout });
+}
+
+/** True if a person is at the terminal, and has not passed `--yes`. */
+export function canAsk(args: ParsedArguments): boolean {
+  return !args.has("yes") && process.stdin.isTTY && process.stdout.isTTY;
+}
+
+/** Shows the warning `what`, and rejects with `command-failed` unless the user types `name`. */
+export async function askToType(what: string, noun: string, name: string): Promise<void> {
+  const prompt = createInterface({ input: process.stdin, output: process.stdout });
   try {
-    const typed = await prompt.question(
-      `${what}\nType the ${args.site ? "site id" : "cluster name"} (${printable(name)}) to continue: `,
-    );
+    const typed = await prompt.question(`${what}\nType the ${noun} (${printable(name)}) to continue: `);
     if (typed.trim() !== name)
       throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
   } finally {

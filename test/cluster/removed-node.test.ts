@@ -85,8 +85,9 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
     t.match(await remove("&stolen"), { status: 200 }, "a running node can be removed as stolen");
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);
     await untilOneKey([first, second], number + 1);
+    // The node may still read the announcement of its removal, before the key changes.
     await again.untilStatus("it knows why", ({ cluster }) =>
-      cluster.problems.join().includes("another cluster key"),
+      /This node was removed|another cluster key/.test(cluster.problems.join()),
     );
     t.equal((await first.status()).members.length, 2);
     t.match(await second.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });

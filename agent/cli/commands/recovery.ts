@@ -177,14 +177,16 @@ export const recoverCommand: Command = {
     const apis = apisForAdmin(args);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one to recover from");
     const keep = args.text("keep");
-    const query = keep === undefined ? "" : `?keep=${encodeURIComponent(keep)}`;
+    const query = new URLSearchParams(keep === undefined ? {} : { keep });
     const plan = parseResponse<RecoveryPlan>(
-      await getApi(apis, `/cluster/recover${query}`, PLAN_MS),
+      await getApi(apis, `/cluster/recover?${query}`, PLAN_MS),
+      "nodeId",
       "node",
       "lost",
     );
     await confirm(`${describePlan(plan)}\n${WARNINGS[keep ?? ""]}`, apis, args);
-    const response = await callAgent(apis, `/cluster/recover${query}`);
+    query.set("node", plan.nodeId);
+    const response = await callAgent(apis, `/cluster/recover?${query}`);
     const { recovered } = response as { readonly recovered?: { readonly backup?: unknown } };
     const text =
       keep === "others"

@@ -2,6 +2,7 @@ import { readClusterKey } from "../../cli/agent-settings.ts";
 import type { ParsedArguments } from "../../cli/command.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { knownFleet } from "../fleet/fleet-file.ts";
 import { sitePaths } from "../fleet/secrets.ts";
 import { withBroker } from "../fleet/with-broker.ts";
 import { Site } from "../remote/site.ts";
@@ -24,7 +25,12 @@ export async function refreshClusterKey(args: ParsedArguments, site: string): Pr
   );
   const { report, hasAnswered } = polled?.get(site) ?? {};
   // A site that has never connected with its present credentials has no report.
-  if (!report) return;
+  if (!report)
+    return polled && knownFleet().sites[site]?.replaced
+      ? tell(
+          `This card brings site ${site} its new credentials. Prepare spare cards only after the site has reconnected.`,
+        )
+      : undefined;
   if (report.clusterKey === hexKeyId(readClusterKey(path).key))
     return hasAnswered
       ? undefined

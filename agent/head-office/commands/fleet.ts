@@ -8,6 +8,7 @@ import {
   type ParsedArguments,
   printResult,
 } from "../../cli/command.ts";
+import { YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { printable } from "../../platform/text-table.ts";
@@ -157,7 +158,7 @@ export const fleetCommand: CommandGroup = {
       examples: {
         "trivet fleet grant ana --key ana.key.pem --role reader --sites 0421,0007":
           "writes ana.grant, which only Ana can use",
-        "trivet fleet grant bo --role admin": "renews your own grant, if your name is bo",
+        "trivet fleet grant bo": "renews your own grant, if your name is bo",
       },
       run: exclusively(grant),
     },
@@ -345,7 +346,7 @@ export const fleetCommand: CommandGroup = {
       summary:
         "lock stolen boxes out of the fleet; the site's next card then locks them out of their cluster",
       operands: "SITE BOX...",
-      flags: [GRANT_KEY, ...SITE_FLAGS],
+      flags: [YES_FLAG, GRANT_KEY, ...SITE_FLAGS],
       examples: {
         "trivet fleet stolen 0421 till-3": "the site is offline until a box with a new card is plugged in",
       },

@@ -24,7 +24,7 @@ export interface Fleet {
   readonly operators: readonly string[];
   /** The public key that signs grants and orders, as PEM. */
   readonly grantKey: string;
-  /** The grants that have been issued and had not expired when this list last changed. */
+  /** The grants that have been issued, oldest first. */
   readonly grants: readonly IssuedGrant[];
   /** Keyed by site id. */
   readonly sites: Readonly<Record<string, EnrolledSite>>;

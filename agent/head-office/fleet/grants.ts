@@ -62,11 +62,15 @@ export const GRANT_FLAGS: readonly FlagSpec[] = [
     placeholder: "FILE",
     doc: `the person's public key, from trivet fleet keygen (default: your own key, ${OWN_KEY})`,
   },
-  { name: "role", placeholder: ROLES.join("|"), doc: "what the person may do (default reader)" },
+  {
+    name: "role",
+    placeholder: ROLES.join("|"),
+    doc: "what the person may do (default: as before, or reader)",
+  },
   {
     name: "sites",
     placeholder: "SITES",
-    doc: "the sites that the grant is for (comma-separated; default: all, including later ones)",
+    doc: "the sites that the grant is for, comma-separated, or '*' for all, including later ones (default: as before, or all)",
   },
   DAYS,
   GRANT_KEY,
@@ -82,24 +86,27 @@ export async function grant(args: ParsedArguments): Promise<void> {
     throw new UsageError(
       `${name} has a grant for another key. Choose another name, or run trivet fleet revoke ${name} first`,
     );
-  const sites = args.has("sites") ? parseSitesFlag(args, "sites", fleet) : null;
-  if (sites?.length === 0 || JSON.stringify(sites).length > SITES_BYTES_MAX)
-    throw new UsageError(
-      "--sites must list at least one site, and no more than a few thousand. Omit it to grant all sites",
-    );
+  const own = args.has("key") ? undefined : fleet.grants.findLast(({ keyId }) => keyId === idOfKey(key));
+  if (own !== undefined && own.name !== name)
+    throw new UsageError(`${OWN_KEY} is the key of ${own.name}. Pass the public key of ${name} with --key`);
+  // A renewal must not widen a grant by leaving out a flag.
+  const before = fleet.grants.findLast((each) => each.name === name);
+  const sites = parseSites(args, fleet, before?.sites ?? null);
   const terms = {
     name,
     sites,
-    role: parseChoice(args, "role", ROLES) ?? "reader",
+    role: parseChoice(args, "role", ROLES) ?? before?.role ?? "reader",
     lifeMs: DAYS.readMs(args),
   };
   const file = args.has("key") ? `${name}.grant` : OWN_GRANT;
   const issued = await issueGrant(fleet, terms, { key, grantKey: readGrantKey(args, fleet) }, file);
   const earlier = fleet.grants.filter((each) => each.name === name && isValid(each)).length;
-  await writeFleet({
-    ...fleet,
-    grants: [...fleet.grants.filter(({ expiresMs }) => expiresMs > Date.now()), issued],
-  });
+  const grants = [...fleet.grants, issued];
+  await writeFleet({ ...fleet, grants });
+  // The broker knows nothing of expiry.
+  for (const person of new Set(fleet.hasServer ? fleet.grants.map((each) => each.name) : []))
+    if (person !== name && !grants.some((each) => each.name === person && isValid(each)))
+      await setPersonLogin(fleet.fleet, person, null);
   const lines = [
     `Wrote ${file}: ${name} is ${issued.role} at ${sites ? describeSites(sites) : "all sites"} until ${formatTime(issued.expiresMs)}.`,
     ...(args.has("key")
@@ -113,6 +120,16 @@ export async function grant(args: ParsedArguments): Promise<void> {
     ...(fleet.hasServer ? [COPY_SERVER] : []),
   ];
   printResult(args, { ...issued, file }, lines.join("\n"));
+}
+
+function parseSites(args: ParsedArguments, fleet: Fleet, fallback: Grant["sites"]): Grant["sites"] {
+  if (!args.has("sites")) return fallback;
+  if (args.text("sites") === "*") return null;
+  const sites = parseSitesFlag(args, "sites", fleet);
+  if (sites.length > 0 && JSON.stringify(sites).length <= SITES_BYTES_MAX) return sites;
+  throw new UsageError(
+    "--sites must list at least one site, and at most a few thousand. For all sites, pass '*'",
+  );
 }
 
 /** Signs a grant for the owner of `key`, lets that person log in to the fleet's own server, and writes the grant to `file`. */
@@ -130,7 +147,7 @@ export async function issueGrant(
     plain && (encryptFor(publicKeyOf(key), LOGIN_PURPOSE, Buffer.from(plain))?.toString("base64") ?? null);
   const signed = signGrant({ ...issued, fleet: fleet.fleet }, grantKey);
   await replaceFileAt(file, `${GRANT_FILE.encode({ grant: signed, password })}\n`);
-  if (plain !== null) await setPersonLogin(fleet.fleet, terms.name, plain);
+  if (plain !== null) await setPersonLogin(fleet.fleet, terms.name, { password: plain, sites: terms.sites });
   return issued;
 }
 
@@ -218,20 +235,24 @@ export async function revoke(args: ParsedArguments): Promise<number> {
  * clock is behind, so this is worth doing even if no grant is revoked. Rejects as `FleetBroker.publish` does.
  */
 export async function publishRevocations(broker: FleetBroker, key: KeyObject): Promise<number> {
-  const { fleet, grants, operators } = broker.fleet;
+  const { fleet, grants } = broker.fleet;
   const topic = fleetTopics({ fleet, site: "" }).revoked;
   const retained = await broker.retainedOn(topic);
-  const current = operators.slice(-1).map((pem) => parseTrustedKey(pem, FLEET_FILE));
   // Keep what another desk has revoked, since its fleet.json may be newer.
-  const published =
-    (retained && unlessInvalid(() => openRevocations(retained, current).content.grants)) ?? [];
-  const ids = new Set([...published, ...grants.flatMap(({ id, isRevoked }) => (isRevoked ? id : []))]);
-  const signedMs = Date.now();
+  const published = retained && unlessInvalid(() => openRevocations(retained, [key]).content);
+  // Sites confirm a list by its time, so that must grow even if this desk's clock is behind another's.
+  const signedMs = Math.max(Date.now(), (published?.signedMs ?? 0) + 1);
+  const ids = new Set([
+    ...(published?.grants ?? []),
+    ...grants.flatMap(({ id, isRevoked }) => (isRevoked ? id : [])),
+  ]);
+  // The list's time shows a site that these have expired.
+  for (const { id, expiresMs } of grants) if (expiresMs <= signedMs) ids.delete(id);
   const list = signRevocations({ fleet, signedMs, grants: [...ids] }, key);
   if (list.length > DOCUMENT_BYTES_MAX)
     throw new TrivetError(
       "too-large",
-      "The list of revoked grants is full. To drop the expired ones from it, replace the fleet's key.",
+      "The list of revoked grants is full. A grant leaves it when it expires.",
     );
   await broker.retain(topic, list);
   return signedMs;

@@ -120,25 +120,28 @@ export function usersOf(person: string): readonly string[] {
   return Array.from({ length: USERS_PER_PERSON }, (_, nth) => `${person}@${nth + 1}`);
 }
 
-/** Lets a person use tunnels and read the sites' labels, with this password. If `password` is null, removes that person from the broker. */
-export async function setPersonLogin(fleet: string, person: string, password: string | null): Promise<void> {
+/** Lets a person log in with this password, to use the tunnels and read the labels of these sites (null for all). Null removes the person. */
+export async function setPersonLogin(
+  fleet: string,
+  person: string,
+  login: { readonly password: string; readonly sites: readonly string[] | null } | null,
+): Promise<void> {
   const users = usersOf(person);
-  const { tunnelIn, tunnelOut, online, site, echo } = fleetTopics({ fleet, site: "+" });
-  const rules = [
-    `write ${tunnelIn}`,
-    `read ${tunnelOut}`,
-    `read ${online}`,
-    `read ${site}`,
-    `readwrite ${echo}`,
-  ];
-  const blocks = users.map((user) => [`user ${user}`, ...rules.map((rule) => `topic ${rule}`)].join("\n"));
+  const rules = (login?.sites ?? ["+"]).flatMap((name) => {
+    const { tunnelIn, tunnelOut, online, site } = fleetTopics({ fleet, site: name });
+    return [`write ${tunnelIn}`, `read ${tunnelOut}`, `read ${online}`, `read ${site}`];
+  });
+  const lines = [...rules, `readwrite ${fleetTopics({ fleet, site: "" }).echo}`].map(
+    (rule) => `topic ${rule}`,
+  );
+  const blocks = login === null ? [] : users.map((user) => [`user ${user}`, ...lines].join("\n"));
   const others = readTextFile(ACL)
     .trimEnd()
     .split("\n\n")
-    .filter((block) => !blocks.includes(block));
+    .filter((block) => !users.some((user) => block.startsWith(`user ${user}\n`)));
   // The access list comes first, because the server reloads both files when the passwords change.
-  await replaceFileAt(ACL, `${[...others, ...(password === null ? [] : blocks)].join("\n\n")}\n`);
-  await letIn(new Map(users.map((user) => [user, password])));
+  await replaceFileAt(ACL, `${[...others, ...blocks].join("\n\n")}\n`);
+  await letIn(new Map(users.map((user) => [user, login?.password ?? null])));
 }
 
 /** Returns the text of a Mosquitto password file with `logins` in it. The lines of other users stay as they are. */

@@ -13,6 +13,8 @@ import { NODE_FLAG } from "./run-at-sites.ts";
 import { Site } from "./site.ts";
 import { withTunnels } from "./tunnel-client.ts";
 
+const TOKEN_IN_URL = /\/\?token=([\w-]*)$/;
+
 export const CONNECT_FLAGS: readonly FlagSpec[] = [
   NODE_FLAG,
   {
@@ -67,20 +69,14 @@ async function proxySsh(box: Site): Promise<void> {
 /** Serves the site's API and dashboard to those who have a new random token. Resolves with a URL that has the token. */
 async function serveApi(site: Site): Promise<string> {
   const token = randomBytes(24).toString("base64url");
-  // A browser sends its cookies to every port of a host, so each process needs its own name.
-  const cookie = `trivet-${process.pid}`;
   const server = createServer({ requestTimeout: 0 }, (incoming, outgoing) => {
     const { url = "", headers } = incoming;
-    const linked = /^\/\?token=(.*)$/.exec(url)?.[1];
-    const kept = new RegExp(`(?:^|; )${cookie}=([^;]*)`).exec(headers.cookie ?? "")?.[1];
-    if (!isSameSecret(linked ?? parseAuthorization(headers.authorization) ?? kept ?? "", token))
-      fail(outgoing, 401, new TrivetError("no-token", "Open the URL that trivet fleet connect has printed."));
-    else if (linked === undefined)
+    // The page's own requests carry the token in Referer. A cookie would go to every port on this machine, and so to other users.
+    const linked = (TOKEN_IN_URL.exec(url) ?? TOKEN_IN_URL.exec(headers.referer ?? ""))?.[1];
+    if (isSameSecret(parseAuthorization(headers.authorization) ?? linked ?? "", token))
       forward(site, incoming, outgoing).catch((error: unknown) => fail(outgoing, 502, error));
     else
-      outgoing
-        .writeHead(303, { location: "/", "set-cookie": `${cookie}=${token}; HttpOnly; SameSite=Strict` })
-        .end();
+      fail(outgoing, 401, new TrivetError("no-token", "Open the URL that trivet fleet connect has printed."));
   });
   return `${formatUrl("http", LOOPBACK.host, await listenOn(server, LOOPBACK, "--site"))}/?token=${token}`;
 }
@@ -89,14 +85,22 @@ async function serveApi(site: Site): Promise<string> {
 async function forward({ agent }: Site, incoming: IncomingMessage, outgoing: ServerResponse): Promise<void> {
   const {
     cookie: _cookie,
+    referer: _referer,
     authorization: _authorization,
     connection: _connection,
     ...headers
   } = incoming.headers;
-  const sent = request({ agent, method: incoming.method, path: incoming.url, headers });
+  const sent = request({
+    agent,
+    method: incoming.method,
+    path: incoming.url?.replace(TOKEN_IN_URL, "/"),
+    headers,
+  });
   outgoing.once("close", () => outgoing.writableFinished || sent.destroy());
   const response = await responseTo(incoming.pipe(sent), Infinity);
-  outgoing.writeHead(response.statusCode ?? 502, response.headers).flushHeaders();
+  outgoing
+    .writeHead(response.statusCode ?? 502, { ...response.headers, "referrer-policy": "same-origin" })
+    .flushHeaders();
   await pipeline(response, outgoing);
 }
 

@@ -7,6 +7,7 @@ import { siteApi } from "../../cli/api-flags.ts";
 import type { RemoteSite } from "../../cli/command.ts";
 import { waitUntil } from "../../cli/commands/status.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TunnelService } from "../../services/fleet/tunnel/protocol.ts";
 import { SECRET_MODE, sitePaths } from "../fleet/secrets.ts";
 import { withKubernetesProxy } from "./kubernetes-proxy.ts";
@@ -64,8 +65,15 @@ export class Site implements RemoteSite {
       });
     const { key } = parseResponse(response, "key");
     if (!/^[0-9a-f]{64}$/.test(String(key))) throw errorFromResponse(response);
+    const [present, earlier] = [await readFile(path, "utf8"), `${path}.old`];
+    if (present.includes(String(key))) return true;
+    if (existsSync(earlier) && (await readFile(earlier, "utf8")).includes(String(key)))
+      throw new TrivetError(
+        "command-failed",
+        `The site has sent an earlier key, which is in ${earlier}. A box with a stale card may be posing as the site.`,
+      );
     // A thief can pose as the site until `fleet stolen` has run, so the present key must stay available.
-    await appendFile(`${path}.old`, await readFile(path), { mode: SECRET_MODE, flush: true });
+    await appendFile(earlier, present, { mode: SECRET_MODE, flush: true });
     await replaceFileAt(path, `${key}\n`, SECRET_MODE);
     return true;
   }

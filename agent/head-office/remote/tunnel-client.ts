@@ -44,7 +44,7 @@ export async function withTunnels<T>(
   return withBrokerLogin(() => ({ user, password }), args, run)
     .catch((cause: unknown) => {
       if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
-      const advice = `The grant of ${grant.name} has been revoked or replaced, or the server does not have it yet.`;
+      const advice = `The grant of ${grant.name} has expired, has been revoked or replaced, or is not on the server yet.`;
       throw new TrivetError("grant-refused", `${cause.message}\n${advice}`, { cause });
     })
     .finally(() => lock.release());
@@ -108,6 +108,9 @@ export class TunnelClient {
   async open(site: string, { service, node }: Omit<Hello, "grant">): Promise<Socket> {
     const failed = (message: string) => new TrivetError("tunnel-failed", message);
     if (this.#scope.isClosed) throw failed("The broker has closed the connection.");
+    // The site would refuse too, but the broker does not let this person reach it.
+    const { name, sites } = this.person.grant;
+    if (sites?.includes(site) === false) throw failed(`The grant of ${name} is not for site ${site}.`);
     if (!this.#online.has(site))
       throw failed(`Site ${site} is offline. For its last report, run trivet fleet status ${site}`);
     const siteKey = parseTrustedKey(this.broker.fleet.sites[site]?.key ?? "", FLEET_FILE);

@@ -132,7 +132,10 @@ t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
     [["status", "--json=yes"], /--json takes no value/],
     [["status", "--api", "127.0.0.1:4001"], /it must be a URL such as http/],
     [["status", "--api", "http://127.0.0.1:4001/db"], /it must be a URL/],
-    [["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"], /only the new leader's address/],
+    [
+      ["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"],
+      /only one agent, the one that should lead/,
+    ],
     [["sql", "--level", "best", "SELECT 1"], /must be none, weak, linearizable or strong/],
     [["sql", "--timeout", "0", "SELECT 1"], /duration from 1ms to 10m.*\ntrivet: try trivet sql --help\n$/],
     [["sql", "SELECT", "1"], /"1"/],

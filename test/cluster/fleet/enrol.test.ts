@@ -98,9 +98,10 @@ t.test("rekey replaces the secrets of a site, and forgets nothing that the site 
   t.equal(old.password, " old ");
   t.match(await fleet("rekey", "0421"), { code: 2, stderr: /was enrolled with --proxy/ });
   t.equal((await fleet("rekey", "0421", ...proxy)).code, 0);
-  const { identity, password, ...rest } = await read("secrets/0421.site");
+  const { identity, password, order, ...rest } = await read("secrets/0421.site");
   t.strictSame({ ...rest, identity: old.identity, password: old.password }, old);
   t.not(identity, old.identity);
+  t.type(order, "string");
   t.equal(await readFile(join(cwd, "secrets/0421.password"), "utf8"), `${password}\n`);
   t.not(password, old.password);
   for (const name of ["0421.site", "0421.password"])

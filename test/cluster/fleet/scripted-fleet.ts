@@ -42,6 +42,8 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     authorities: null,
     updates: null,
     operators: [operatorPem],
+    grantKey: operatorPem,
+    grants: [],
     sites,
   };
   await writeFile(join(cwd, "fleet.json"), JSON.stringify(list));

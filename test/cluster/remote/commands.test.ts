@@ -113,7 +113,7 @@ t.test("an operator works at remote sites", async (t) => {
     const page = await browser.newPage();
     await page.goto(url.href);
     await page.getByText("till-3").first().waitFor();
-    t.equal(page.url(), `${url.origin}/`);
+    t.strictSame(await page.context().cookies(), [], "a cookie would reach the other ports of this machine");
   });
 
   await t.test("a reader changes nothing, and a revocation ends the reader's tunnels", async (t) => {
@@ -134,6 +134,7 @@ t.test("an operator works at remote sites", async (t) => {
       code: 1,
       stderr: /ssh needs the admin role/,
     });
+    t.match(await office.try("fleet grant ana"), { code: 2, stderr: /the key of bo.*--key/ });
     t.match(await ana.try("fleet revoke bo"), { code: 2, stderr: /no secrets\/fleet.key/ });
 
     const url = await connect(t, ana);
@@ -159,6 +160,9 @@ t.test("an operator works at remote sites", async (t) => {
   await t.test("grants and access tokens expire", async (t) => {
     const cy = await office.hire("cy", "--days 1s");
     await cy.until("--site 0421 status", /The grant of cy expired at .* Renew it/);
+    t.match(await office.run("fleet grant bo"), /bo is admin at all sites/, "a renewal keeps the terms");
+    t.notMatch(await office.read("server/mosquitto.passwd"), /^cy@/m);
+    await office.reloadBroker();
     const token = (await office.run("--site 0421 access create pager --role admin --ttl 15s")).trim();
     t.match(await office.run("--site 0421 access list"), /^pager +admin +20\d\d-/m);
     const use = () =>

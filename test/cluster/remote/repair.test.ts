@@ -42,6 +42,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
 
   await step("`card` notices that the site has changed its key", async (t) => {
     const before = await office.read("secrets/0421.cluster-key");
+    const stale = await office.prepareBox("0421", "stale");
     t.match(await office.try("--site 0421 key rotate"), {
       code: 2,
       stderr: /locks out:\n- spare cards.*add --yes/s,
@@ -55,7 +56,13 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     // This is a desk that has missed the rotation.
     await writeFile(office.path("secrets/0421.cluster-key"), before);
     await office.prepareBox("0421", "spare-2");
-    t.equal(await office.read("card-4/trivet/trivet-key"), after);
+    t.equal(await office.read("card-5/trivet/trivet-key"), after);
+
+    stale.start();
+    await new Till([stale]).sell();
+    t.match(await office.run("--site 0421 status"), /^raft .*leader (till|spare)-/m);
+    t.notMatch(stale.lines.join(), "Applied the fleet documents", "a stale card does not compete for the uplink");
+    await stale.kill();
   });
 
   let fourth = spare;
@@ -110,10 +117,11 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
       stolen.start();
       t.teardown(() => stolen.kill());
 
-      t.match(
-        await office.run("fleet stolen 0421 till-2"),
-        /^ +apps\/till\/pin in the site's document$.*spare cards/ms,
-      );
+      t.match(await office.try("fleet stolen 0421 till-2"), {
+        code: 0,
+        stdout: /^ +apps\/till\/pin in the site's document$/m,
+        stderr: /locks out:\n- spare cards/,
+      });
       await office.reloadBroker();
       await till.during(until("the thief is locked out", WAIT_MS, async () => refusals > 0 || null));
       t.match(

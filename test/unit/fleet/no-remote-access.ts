@@ -10,7 +10,14 @@ export function withoutRemoteAccess() {
   const ignore = () => () => undefined;
   return {
     nodeId: "n1",
-    bus: { peers: () => new Map(), handle: ignore, onDatagram: ignore, request: none, send: none },
+    bus: {
+      peers: () => new Map(),
+      handle: ignore,
+      onDatagram: ignore,
+      request: none,
+      send: none,
+      keyMismatches: () => [],
+    },
     directory: new MemoryDirectory(),
     membership: {} as FleetSiteOptions["membership"],
     remoteAccess: "off",

@@ -1,10 +1,16 @@
 import { generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { type Test, t } from "tap";
 import type { RemoteAccess } from "../../../agent/core/config/settings.ts";
+import { pause } from "../../../agent/platform/clock.ts";
 import type { LogFields } from "../../../agent/platform/logger.ts";
 import { idOfKey } from "../../../agent/services/fleet/signature.ts";
 import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
-import { IDLE_MS, TUNNELS_MAX, TunnelServer } from "../../../agent/services/fleet/site/tunnel-server.ts";
+import {
+  IDLE_MS,
+  OPENINGS,
+  TUNNELS_MAX,
+  TunnelServer,
+} from "../../../agent/services/fleet/site/tunnel-server.ts";
 import { type Grant, signGrant } from "../../../agent/services/fleet/tunnel/grant.ts";
 import {
   FRAME,
@@ -16,7 +22,7 @@ import {
   writeMessage,
 } from "../../../agent/services/fleet/tunnel/protocol.ts";
 import { ReliableStream, type Segment } from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
-import { Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
+import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
@@ -52,6 +58,7 @@ function openBox(t: Test, directory = new MemoryDirectory()) {
   const box = {
     clock,
     audited,
+    peers: new Map(),
     served: [] as string[],
     access: "on" as RemoteAccess,
     operators: [fleetKey],
@@ -94,7 +101,9 @@ function openBox(t: Test, directory = new MemoryDirectory()) {
   const server = new TunnelServer(
     {
       ...options,
+      nodeId: "e".repeat(32),
       nodeName: "till-1",
+      bus: { ...options.bus, peers: () => box.peers },
       tunnelBytesPerS: () => BYTES_PER_S,
       serveApi: (socket, { role }) => box.served.push(role) && socket.pipe(socket),
     },
@@ -163,7 +172,7 @@ t.test(
     const again = openBox(t, directory);
     t.match(await again.open(), { refusal: /expired at 1972-01-01.*the site's time is 1972-12-31/ });
 
-    again.revocations.add({ grants: [], signedMs: new Map([[idOfKey(fleetKey), 5_000 * YEAR_MS]]) });
+    again.revocations.add(idOfKey(fleetKey), { grants: [], signedMs: 5_000 * YEAR_MS });
     t.match(
       await again.open(later),
       { refusal: /expired/ },
@@ -178,8 +187,11 @@ t.test("a revocation ends open tunnels, and no later list or restart undoes it",
   const directory = new MemoryDirectory();
   const box = openBox(t, directory);
   const [{ socket }, other] = [await box.open(), await box.open({ id: "b".repeat(16) })];
-  box.revocations.add({ grants: [GRANT.id], signedMs: new Map([[idOfKey(fleetKey), 1]]) });
-  box.revocations.add({ grants: [], signedMs: new Map([[idOfKey(fleetKey), 2]]) });
+  // The thief of an earlier fleet key has used up that key's room.
+  const flood = Array.from({ length: 2 * GRANTS_MAX }, () => randomBytes(8).toString("hex"));
+  box.revocations.add(idOfKey(newKey()), { grants: flood, signedMs: 9 * YEAR_MS });
+  box.revocations.add(idOfKey(fleetKey), { grants: [GRANT.id], signedMs: 1 });
+  box.revocations.add(idOfKey(fleetKey), { grants: [], signedMs: 2 });
   await runUntil(box.clock, () => socket.resume().destroyed, 3_000);
   t.match(box.audited.at(-1), {
     message: /tunnel ended/,
@@ -188,6 +200,12 @@ t.test("a revocation ends open tunnels, and no later list or restart undoes it",
   });
   t.notOk(other.socket.resume().destroyed);
   t.match(await openBox(t, directory).open(), { refusal: /has been revoked/ });
+  await box.open({ signedMs: 5 * YEAR_MS, expiresMs: 6 * YEAR_MS });
+  t.match(
+    await box.open({ id: "b".repeat(16) }),
+    { refusal: null },
+    "a revoked grant does not move the time",
+  );
 });
 
 t.test("tunnels share one rate limit, end when idle, and are limited in number", async (t) => {
@@ -210,6 +228,33 @@ t.test("tunnels share one rate limit, end when idle, and are limited in number",
   for (let count = TUNNELS_MAX.others; count < TUNNELS_MAX.admin; count++) await box.open();
   t.match(await box.open(), { refusal: /too many open tunnels/ });
   t.equal(box.served.length, TUNNELS_MAX.admin);
+});
+
+t.test("a reader cannot flood the audit trail by opening tunnels", async (t) => {
+  const box = openBox(t);
+  const tryOnce = async (terms: Partial<Grant>) => {
+    const { socket, refusal } = await box.open(terms);
+    socket.destroy();
+    await settle(box.clock, pause(box.clock, 200));
+    return refusal;
+  };
+  let refusal: string | null = null;
+  for (let count = 0; refusal === null && count < 2 * OPENINGS.burst; count++)
+    refusal = await tryOnce({ role: "reader" });
+  t.match(refusal, /too many tunnels lately/);
+  t.ok(box.served.length >= OPENINGS.burst);
+  t.equal(await tryOnce({ name: "bo" }), null);
+});
+
+t.test("a name that two boxes share is refused, and an id picks one", async (t) => {
+  const box = openBox(t);
+  box.peers.set("f".repeat(32), {
+    nodeId: "f".repeat(32),
+    up: true,
+    presence: { name: "till-1", extra: { fleet: {} } },
+  });
+  t.match(await box.open({}, { node: "till-1" }), { refusal: /Use one of their ids: eeeeeeee, ffffffff/ });
+  t.match(await box.open({}, { node: "eeeeeeee" }), { refusal: null });
 });
 
 t.test("an idle tunnel is closed", async (t) => {

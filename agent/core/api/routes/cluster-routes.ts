@@ -84,6 +84,10 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
   router.route("/cluster/recover", { ...local, GET: "local" }, async ({ incoming, parameters }) => {
     const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
     if (incoming.method !== "POST") return json(await control.planRecovery(kept));
+    // A site's uplink can move to another box between the plan and the recovery.
+    const planned = parameters.text("node");
+    if (planned !== undefined && planned !== (await control.planRecovery(kept)).nodeId)
+      throw new TrivetError("conflict", "The plan was for another node. Nothing was changed. Try again.");
     const { clusterId, backup } = await control.recover(kept);
     return json({ recovered: { cluster: clusterId, backup } });
   });

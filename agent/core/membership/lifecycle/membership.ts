@@ -212,6 +212,7 @@ export class Membership {
     const { node, members } = this.status();
     const lost = members.filter(({ reachable }) => !reachable);
     return {
+      nodeId: node.id,
       node: node.name,
       lastWriteMs: member.localData.wallMs,
       lost: lost.map(({ name, nodeId }) => name || nodeId.slice(0, 8)),

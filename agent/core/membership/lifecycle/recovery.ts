@@ -43,7 +43,8 @@ export interface Recovered {
 
 /** What a recovery would keep, and what it would give up. */
 export interface RecoveryPlan {
-  /** The name of the node whose data would be kept. */
+  /** The id and the name of the node whose data would be kept. */
+  readonly nodeId: string;
   readonly node: string;
   /** The cluster's time at the last write that this node has applied. */
   readonly lastWriteMs: number;

@@ -96,24 +96,22 @@ export class Cure {
       await membership.keys.current();
     }
     await this.#site.join(text);
-    logger.log("audit", "Audit: site credentials replaced.", { who: "order", stolen: stolen.join() });
+    logger.log("audit", "Audit: site credentials replaced.", { who: "order" });
     return IDLE_MS;
   }
 
-  /** Removes the boxes with these names, and starts a rotation of the cluster key. */
+  /** Removes the boxes with these names, and starts a rotation of the cluster key. A reachable box stays, since a spare may reuse a name. */
   async #lockOut(names: readonly string[]): Promise<void> {
     const { nodeId: ownId, bus, membership, logger } = this.#options;
-    const nodes = await new ClusterNodes(membership.objects).list();
-    const stolen = names.flatMap((name) => {
-      const named = nodes.filter((node) => node.name === name && node.nodeId !== ownId);
-      if (named.length === 0)
-        logger.log("warn", "The order names a box that is not in the cluster.", { name });
-      // A replacement may have taken the name of the stolen box.
-      const away = named.filter(({ nodeId }) => bus.peers().get(nodeId)?.up !== true);
-      return away.length > 0 ? away : named;
-    });
-    for (const nodeId of new Set(stolen.map((node) => node.nodeId)))
+    const stolen = (await new ClusterNodes(membership.objects).list()).filter(
+      ({ nodeId, name }) => names.includes(name) && nodeId !== ownId && bus.peers().get(nodeId)?.up !== true,
+    );
+    for (const name of names.filter((name) => !stolen.some((node) => node.name === name)))
+      logger.log("audit", "Audit: no missing box has the name in the order.", { who: "order", name });
+    for (const { nodeId, name } of stolen) {
       await membership.remove(nodeId, { isStolen: true });
+      logger.log("audit", "Audit: stolen box removed.", { who: "order", name });
+    }
     if (stolen.length === 0) await membership.keys.rotate();
   }
 

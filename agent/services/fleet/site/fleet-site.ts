@@ -1,4 +1,5 @@
 import { readFile } from "node:fs/promises";
+import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
@@ -67,7 +68,7 @@ export interface SiteFleet {
 export interface FleetSiteOptions
   extends LinkOptions,
     Omit<TunnelOptions & RevocationsOptions & CureOptions, "bus"> {
-  readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"];
+  readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"] & Pick<Bus, "keyMismatches">;
   /** The `remote-access` setting of this box. */
   readonly remoteAccess: RemoteAccess;
   /** Returns the id of the cluster key in use. */
@@ -237,9 +238,11 @@ export class FleetSite {
   /** Reconciles the uplink, the apps and the report with the site's current health. */
   reconcile(health: SiteHealth): void {
     this.#health = health;
-    const { siteFile, clusterId } = this.#options;
+    const { siteFile, clusterId, bus } = this.#options;
     const isUnenrolled = this.#known === null && this.#mirror.all?.has(ENROLMENT) === false;
-    if (isUnenrolled && siteFile !== null && this.#fileReadFor !== clusterId())
+    // A spare card with a stale cluster key forms a cluster of its own. It must not take the uplink from the site that it cannot join.
+    const isStray = bus.keyMismatches().length >= health.statuses.size;
+    if (isUnenrolled && !isStray && siteFile !== null && this.#fileReadFor !== clusterId())
       void this.#joinByFile(siteFile);
     if (this.#isLeader) this.#storingApps.wake();
     else this.#appsStored = null;
@@ -260,8 +263,7 @@ export class FleetSite {
     const { fleet, operators = [] } = this.#known?.enrolment ?? {};
     try {
       const { content, keyId } = openRevocations(list, operators);
-      if (content.fleet === fleet)
-        this.#revocations.add({ grants: content.grants, signedMs: new Map([[keyId, content.signedMs]]) });
+      if (content.fleet === fleet) this.#revocations.add(keyId, content);
     } catch (reason) {
       // A list that is signed with a new fleet key arrives again when the site has learned of that key, because it then reconnects.
       this.#options.logger.log("debug", "Ignored a list of revoked grants.", { reason });

@@ -33,6 +33,9 @@ const [INBOUND, OUTBOUND] = ["tunnel/in", "tunnel/out"];
 export const TUNNELS_MAX = { admin: 32, others: 24 };
 /** The broker can start handshakes at will, so they have limits of their own. A dropped attempt is repeated by its sender. */
 const HANDSHAKES = { countMax: 16, timeoutMs: 30_000, burst: 32, intervalMs: 200 };
+/** Each tunnel writes to the audit trail, which shares the stream with the sales. Only an admin may open them faster than this. */
+export const OPENINGS = { burst: 100, intervalMs: 5_000 };
+const ID_PREFIX_LENGTH_MIN = 8;
 export const IDLE_MS = 15 * 60_000;
 const CHECK_MS = 1_000;
 /** The rate limit does not delay this much traffic after a pause, so that typing stays responsive. */
@@ -54,6 +57,7 @@ export interface Operator {
 }
 
 export interface TunnelOptions extends Pick<Context, "scope" | "clock" | "logger"> {
+  readonly nodeId: string;
   readonly nodeName: string;
   readonly bus: Pick<Bus, "peers" | "send" | "onDatagram">;
   /** Returns the current value of the `tunnel-rate` setting. */
@@ -73,6 +77,8 @@ interface TunnelSite {
   publish(frame: Uint8Array): boolean;
 }
 
+type Box = Readonly<Record<"nodeId" | "name", string>>;
+
 interface Tunnel {
   readonly stream: ReliableStream;
   /** Null during the handshake. */
@@ -86,6 +92,7 @@ export class TunnelServer {
   readonly #scope: Scope;
   readonly #tunnels = new Map<string, Tunnel>();
   readonly #handshakes: RateLimiter;
+  readonly #openings: RateLimiter;
   readonly #closings: Waiters;
   /** The id of the box that last relayed a frame to this one. */
   #relay: string | null = null;
@@ -98,6 +105,7 @@ export class TunnelServer {
     this.#site = site;
     this.#scope = scope.child();
     this.#handshakes = new RateLimiter(clock, HANDSHAKES);
+    this.#openings = new RateLimiter(clock, OPENINGS);
     this.#closings = new Waiters(clock);
     this.#scope.defer(bus.onDatagram(OUTBOUND, (_from, body) => site.publish(body)));
     this.#scope.defer(
@@ -114,18 +122,29 @@ export class TunnelServer {
   onMessage(message: Uint8Array, mayOpen: boolean): void {
     const frame = FRAME.tryDecode(message);
     if (frame === null || (isOpening(frame) && !mayOpen)) return;
-    // If there is no such box, this one takes the tunnel, and tells the operator so.
-    const other = frame.node === this.#options.nodeName ? undefined : this.#otherBoxes.get(frame.node);
-    if (other === undefined) this.#receive(frame);
-    else this.#options.bus.send(other, INBOUND, message);
+    const { nodeId, bus } = this.#options;
+    const [box, ...others] = this.#findBoxes(frame.node);
+    // Unless the name picks one box, this one takes the tunnel, and tells the operator what is wrong.
+    if (box === undefined || others.length > 0 || box.nodeId === nodeId) this.#receive(frame);
+    else bus.send(box.nodeId, INBOUND, message);
   }
 
-  /** The ids of the other boxes that accept tunnels, by name. */
-  get #otherBoxes(): ReadonlyMap<string | null, string> {
-    const boxes = [...this.#options.bus.peers().values()].filter(
-      ({ up, presence }) => up && presence?.extra?.["fleet"],
+  /** The boxes that accept tunnels, beginning with this one. */
+  get #boxes(): readonly Box[] {
+    const { nodeId, nodeName, bus } = this.#options;
+    const others = [...bus.peers().values()].flatMap(({ nodeId: id, up, presence }) =>
+      up && id !== nodeId && presence?.extra?.["fleet"] ? { nodeId: id, name: presence.name } : [],
     );
-    return new Map(boxes.map(({ nodeId, presence }) => [presence?.name ?? "", nodeId]));
+    return [{ nodeId, name: nodeName }, ...others];
+  }
+
+  /** Returns the boxes that have this name, or whose id begins with it. Null means this box. */
+  #findBoxes(wanted: string | null): readonly Box[] {
+    if (wanted === null) return this.#boxes.slice(0, 1);
+    const mayBeId = wanted.length >= ID_PREFIX_LENGTH_MIN;
+    return this.#boxes.filter(
+      ({ nodeId, name }) => name === wanted || (mayBeId && nodeId.startsWith(wanted)),
+    );
   }
 
   #receive(frame: Frame): void {
@@ -174,6 +193,8 @@ export class TunnelServer {
     try {
       grant = await this.#authenticate(hello, keyId, enrolment);
       const operator = { who: `grant:${grant.name}`, role: this.#authorize(grant, hello, enrolment) };
+      this.#adoptTime(grant, enrolment);
+      if (operator.role !== "admin" && !this.#openings.allows(grant.name)) throw tooFast();
       service = await this.#connect(hello, operator);
       scope.signal.throwIfAborted();
       if (this.#openCount >= TUNNELS_MAX[operator.role === "admin" ? "admin" : "others"]) throw tooMany();
@@ -202,14 +223,18 @@ export class TunnelServer {
 
   /** Resolves with the grant if it is genuine, and belongs to the key that the operator has proved to own. */
   async #authenticate(hello: Hello, keyId: string | undefined, { grantKey }: Enrolment): Promise<Grant> {
-    const { revocations } = this.#site;
     if (grantKey === undefined) throw refused("The site's credentials have no grant key.");
     const grant = openGrant(hello.grant, grantKey);
     if (grant.keyId !== keyId) throw refused(`The grant of ${grant.name} belongs to another key.`);
-    await revocations.loaded;
-    if (grant.signedMs > revocations.latestMs([grantKey]))
-      revocations.add({ grants: [], signedMs: new Map([[idOfKey(grantKey), grant.signedMs]]) });
+    await this.#site.revocations.loaded;
     return grant;
+  }
+
+  /** Lets the site's time catch up with a grant. Call this only for a valid one, so that revoking a misdated grant makes it harmless. */
+  #adoptTime({ signedMs }: Grant, { grantKey }: Enrolment): void {
+    const { revocations } = this.#site;
+    if (grantKey && signedMs > revocations.latestMs([grantKey]))
+      revocations.add(idOfKey(grantKey), { grants: [], signedMs });
   }
 
   /** Returns the role that the grant has now. Throws `grant-refused` or `role-too-low` if it does not allow this tunnel. */
@@ -247,9 +272,20 @@ export class TunnelServer {
 
   /** Resolves with the connection to the service, or with null for the API, which runs in this process. */
   async #connect({ service, node }: Hello, operator: Operator): Promise<Socket | null> {
-    const { nodeName, connectKubernetes } = this.#options;
-    if ((node ?? nodeName) !== nodeName) {
-      const names = [nodeName, ...this.#otherBoxes.keys()].sort().join(", ");
+    const { nodeId, nodeName, connectKubernetes } = this.#options;
+    const found = this.#findBoxes(node);
+    if (found.length > 1) {
+      const ids = found.map((box) => box.nodeId.slice(0, ID_PREFIX_LENGTH_MIN)).join(", ");
+      throw new TrivetError(
+        "ambiguous-node",
+        `Several boxes are named ${node}. Use one of their ids: ${ids}.`,
+      );
+    }
+    if (found[0]?.nodeId !== nodeId) {
+      const names = this.#boxes
+        .map(({ name }) => name)
+        .sort()
+        .join(", ");
       throw new TrivetError("unknown-node", `No box named ${node} is reachable. These are: ${names}.`);
     }
     if (service === "api") return null;
@@ -312,6 +348,10 @@ function isOpening({ segment: { ack, number, data } }: Frame): boolean {
 
 function refused(message: string): TrivetError {
   return new TrivetError("grant-refused", message);
+}
+
+function tooFast(): TrivetError {
+  return new TrivetError("overloaded", "You have opened too many tunnels lately. Try again in a minute.");
 }
 
 function tooMany(): TrivetError {

@@ -29,6 +29,8 @@ const POLL_MS_MAX = 3_600_000;
 const SHORT_MAX = 3;
 const SHORT_MS = 60_000;
 const CONTESTED_MS = 600_000;
+/** How long a displaced box without a quorum waits. This exceeds `SHORT_MS`, so that the other side does not think itself contested. */
+const YIELD_MS = 75_000;
 const CONTESTED =
   "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
 const YIELDED = "this box has no quorum, and another box of the site seems to hold the uplink";
@@ -241,10 +243,8 @@ export class Uplink {
     const standing = this.#options.standing?.();
     const isDisplaced = standing === "no quorum" && lastedMs !== null && lastedMs < SHORT_MS;
     const firstMs = standing === "degraded" ? RECLAIM_MS : RECONNECT_MS;
-    const waitMs =
-      isContested || isDisplaced
-        ? CONTESTED_MS
-        : random.float() * Math.min(RECONNECT_MS_MAX, firstMs * 2 ** this.#losses);
+    const backoffMs = random.float() * Math.min(RECONNECT_MS_MAX, firstMs * 2 ** this.#losses);
+    const waitMs = isContested ? CONTESTED_MS : isDisplaced ? YIELD_MS : backoffMs;
     this.#losses += 1;
     this.#fault = isDisplaced ? YIELDED : isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
     const fields = { broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) };

@@ -27,7 +27,7 @@ import { SEGMENT, type Segment } from "./reliable-stream.ts";
 export interface Frame {
   /** The tunnel's id, which the operator picks at random. */
   readonly tunnel: string;
-  /** The name of the box at which the tunnel ends, or null for the box that holds the uplink. */
+  /** The name or id of the box at which the tunnel ends, or null for the box that holds the uplink. */
   readonly node: string | null;
   readonly segment: Segment;
 }

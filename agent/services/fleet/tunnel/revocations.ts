@@ -5,23 +5,26 @@ import type { Task } from "../../../platform/async/scope.ts";
 import { json, list, mapOf, object } from "../../../platform/codec.ts";
 import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
-import { dropOldest } from "../../../platform/lru-cache.ts";
 import { idOfKey } from "../signature.ts";
 import { GRANT_ID, TIME } from "./grant.ts";
 
 const FILE = "revocations.json";
 const SHARE = "fleet/revocations";
-const [GRANTS_MAX, SIGNERS_MAX] = [10_000, 16];
+/** The number of grants that one key can revoke. */
+export const GRANTS_MAX = 4_000;
+const SIGNERS_MAX = 8;
 const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [5_000, 600_000, 5_000];
 
-interface Knowledge {
+/** What one key has signed. */
+interface Signed {
   /** The ids of revoked grants. */
   readonly grants: readonly string[];
-  /** The latest time that each key has signed, by key id. Times are kept apart, so that replacing a stolen key voids its times. */
-  readonly signedMs: ReadonlyMap<string, number>;
+  /** The latest time. */
+  readonly signedMs: number;
 }
 
-const KNOWLEDGE = json(object<Knowledge>({ grants: list(GRANT_ID), signedMs: mapOf(TIME) }));
+/** Keyed by the signer's key id. Signers are kept apart, so that a stolen key's successor is free of its times, and has room of its own. */
+const KNOWLEDGE = json(mapOf(object<Signed>({ grants: list(GRANT_ID), signedMs: TIME })));
 
 export interface RevocationsOptions extends Pick<Context, "scope" | "logger"> {
   /** The agent's data directory. */
@@ -31,14 +34,13 @@ export interface RevocationsOptions extends Pick<Context, "scope" | "logger"> {
 
 /**
  * The revoked grants and the signed times that this box has seen. Tunnels work without a quorum, so revocations must too. They are
- * therefore not in the datastore: each box keeps a file, and sends it to any box that announces another `digest`. Both only ever grow.
+ * therefore not in the datastore: each box keeps a file, and sends it to any box that announces another `digest`.
  */
 export class Revocations {
   /** Resolves once the file has been read. */
   readonly loaded: Promise<void>;
   readonly #options: RevocationsOptions;
-  readonly #grants = new Set<string>();
-  readonly #signedMs = new Map<string, number>();
+  #known: ReadonlyMap<string, Signed> = new Map();
   readonly #saving: Task;
   /** For each other box, the two digests at the last exchange. */
   #shared = new Map<string, string>();
@@ -52,14 +54,14 @@ export class Revocations {
     scope.defer(() => this.#saving.idle());
     this.loaded = readWithBackup(directory, FILE, KNOWLEDGE.decode).then(
       (stored) => {
-        if (stored !== null) this.add(stored);
+        for (const each of stored ?? []) this.add(...each);
       },
       (reason: unknown) =>
         logger.log("warn", "Cannot read the revoked grants. Fetching them again.", { reason }),
     );
     scope.defer(
       bus.handle(SHARE, (_from, body) => {
-        this.add(KNOWLEDGE.decode(body));
+        for (const each of KNOWLEDGE.decode(body)) this.add(...each);
         return new Uint8Array();
       }),
     );
@@ -71,23 +73,27 @@ export class Revocations {
   }
 
   has(grantId: string): boolean {
-    return this.#grants.has(grantId);
+    return [...this.#known.values()].some(({ grants }) => grants.includes(grantId));
   }
 
   /** Returns the latest time that one of `keys` has signed, or 0. */
   latestMs(keys: readonly KeyObject[]): number {
-    return Math.max(0, ...keys.map((key) => this.#signedMs.get(idOfKey(key)) ?? 0));
+    return Math.max(0, ...keys.map((key) => this.#known.get(idOfKey(key))?.signedMs ?? 0));
   }
 
-  /** If not all grants fit, the times stay as they are, so the site does not report the revocations as received. */
-  add({ grants, signedMs }: Knowledge): void {
-    for (const id of grants) if (this.#grants.size < GRANTS_MAX) this.#grants.add(id);
-    if (grants.every((id) => this.has(id)))
-      for (const [keyId, ms] of signedMs)
-        this.#signedMs.set(keyId, Math.max(ms, this.#signedMs.get(keyId) ?? 0));
-    while (this.#signedMs.size > SIGNERS_MAX) dropOldest(this.#signedMs, SIGNERS_MAX);
-    const sorted = [[...this.#grants].sort(), [...this.#signedMs].sort()];
-    this.#digest = createHash("sha256").update(JSON.stringify(sorted)).digest("hex").slice(0, 16);
+  /** Adds what a key has signed. If not all grants fit, its time stays as it is, so the site does not report the revocations as received. */
+  add(keyId: string, added: Signed): void {
+    const { grants: before = [], signedMs: beforeMs = 0 } = this.#known.get(keyId) ?? {};
+    const all = [...new Set([...before, ...added.grants])];
+    const signedMs = all.length > GRANTS_MAX ? beforeMs : Math.max(beforeMs, added.signedMs);
+    const signers = [
+      ...new Map(this.#known).set(keyId, { grants: all.slice(0, GRANTS_MAX).sort(), signedMs }),
+    ];
+    signers.sort(
+      ([oneId, one], [otherId, other]) => other.signedMs - one.signedMs || (oneId < otherId ? -1 : 1),
+    );
+    this.#known = new Map(signers.slice(0, SIGNERS_MAX));
+    this.#digest = createHash("sha256").update(this.#encode()).digest("hex").slice(0, 16);
     this.#saving.wake();
   }
 
@@ -105,7 +111,7 @@ export class Revocations {
   }
 
   #encode(): Uint8Array {
-    return KNOWLEDGE.encode({ grants: [...this.#grants], signedMs: this.#signedMs });
+    return KNOWLEDGE.encode(this.#known);
   }
 
   async #save(): Promise<number> {
