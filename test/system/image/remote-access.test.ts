@@ -274,10 +274,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       await prepareCard(5);
       await plugIn(machines, box(5));
       await untilShown("trivet --site 0421 kubectl get node till-5", /\bReady/);
-      t.match(
-        await untilShown("trivet --site 0421 leave --node till-1", /has left|No box named/),
-        "has erased its keys",
-      );
+      t.match(await type("trivet --site 0421 leave --node till-1"), "has erased its keys");
       const isErased = async () => (await readdir(box(1).pathOf("data/etc/credstore"))).length === 0;
       await eventually("root's copies of the keys are erased", isErased);
       t.notOk(existsSync(box(1).pathOf("data/var/lib/private/trivet/keys.json")));

@@ -94,7 +94,9 @@ t.test("nextRecordChange()", async (t) => {
   t.equal(nextRecordChange(input(leaving)), null, "others have yet to take over");
   const released = { holders: new Set(["a"]) };
   t.equal(nextRecordChange(input(leaving, released)), null, "it has not yet learned that it may leave");
-  t.match(nextRecordChange(input(leaving, { ...released, isHere })), {
+  const stopping = { ...released, isHere, isPresent: () => true };
+  t.equal(nextRecordChange(input(leaving, stopping)), null, "it may still be responding to the operator");
+  t.match(nextRecordChange(input(leaving, { ...released, isHere, isPresent: isHere })), {
     kind: "expel",
     node: { nodeId: "b" },
   });

@@ -189,7 +189,8 @@ export function nextRecordChange(input: RecordsInput): RecordChange | null {
   if (added.length > 0) return { kind: "add", nodes: added };
   for (const node of nodes) {
     const isSpare = !holders.has(node.nodeId);
-    if (node.isLeaving && isSpare && !isHere(node.nodeId))
+    // Wait until its agent has stopped. The ban would cut off its response to `trivet leave`, which another box may have to relay.
+    if (node.isLeaving && isSpare && !isHere(node.nodeId) && !isPresent(node.nodeId))
       return { kind: "expel", node, why: "the node left the cluster" };
     const days = today - node.seenDay;
     // An offline node is normally removed as soon as `days` exceeds `FORGOTTEN_DAYS`. So if its record is even older, or is dated in the

@@ -74,7 +74,6 @@ export interface FleetSiteOptions
   /** Returns the id of the cluster key in use. */
   readonly clusterKeyId: () => string;
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
-  readonly clusterId: () => string | null;
   /** Applies the settings that this box does not override. Resolves with the names of those that wait for a person to restart the agent. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
   /** See `AccessTokens.define`. */

@@ -42,6 +42,7 @@ type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
 export interface LinkOptions extends Context {
   readonly nodeName: string;
+  readonly clusterId: () => string | null;
   readonly stream: StreamService;
   /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: () => number;
@@ -150,7 +151,9 @@ export class SiteLink {
     const reaching = new Map(
       [...statuses].flatMap(([id, status]) => (status ? [[id, status.isLinked] as const] : [])),
     );
-    const isOutage = this.#msSince(this.#leaderlessSinceMs) >= OUTAGE_GRACE_MS;
+    // A node that has left its cluster has no leader either, but the site has no outage.
+    const isOutage =
+      this.#msSince(this.#leaderlessSinceMs) >= OUTAGE_GRACE_MS && this.#options.clusterId() !== null;
     const chooser = isOutage ? [...reaching.keys()].sort()[0] : leader;
     const chosen = statuses.get(chooser ?? "")?.holder ?? null;
     this.#isChooser = chooser === nodeId;
