@@ -82,13 +82,13 @@ export async function grant(args: ParsedArguments): Promise<void> {
   if (plainName.parse(name) === undefined)
     throw new UsageError(`${JSON.stringify(name)} is not a valid name: ${plainName.allowed}`);
   const key = parseTrustedKey(readTextFile(keyPath), keyPath);
+  const own = args.has("key") ? undefined : fleet.grants.findLast(({ keyId }) => keyId === idOfKey(key));
+  if (own !== undefined && own.name !== name)
+    throw new UsageError(`${OWN_KEY} is the key of ${own.name}. Pass the public key of ${name} with --key`);
   if (fleet.grants.some((each) => each.name === name && each.keyId !== idOfKey(key) && isValid(each)))
     throw new UsageError(
       `${name} has a grant for another key. Choose another name, or run trivet fleet revoke ${name} first`,
     );
-  const own = args.has("key") ? undefined : fleet.grants.findLast(({ keyId }) => keyId === idOfKey(key));
-  if (own !== undefined && own.name !== name)
-    throw new UsageError(`${OWN_KEY} is the key of ${own.name}. Pass the public key of ${name} with --key`);
   // A renewal must not widen a grant by leaving out a flag.
   const before = fleet.grants.findLast((each) => each.name === name);
   const sites = parseSites(args, fleet, before?.sites ?? null);

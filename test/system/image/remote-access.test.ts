@@ -285,9 +285,9 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
 
   await step("a box is stolen, and runs on where it reaches the broker", (t) =>
     customer.during(t, async () => {
-      const others = `{ ${SUBNET}.3-${SUBNET}.254, 224.0.0.0/4 }`;
+      // Only the router and head office stay within its reach.
       const drop = (hook: string, match: string) =>
-        `chain ${hook} { type filter hook ${hook} priority -400; ${match} ${others} drop; };`;
+        `chain ${hook} { type filter hook ${hook} priority -400; ${match} ${SUBNET}.2 accept; ${match} ${SUBNET}.0/24 drop; ${match} 224.0.0.0/4 drop; };`;
       await inNetwork(
         box(2),
         `nft 'table ip thief { ${drop("prerouting", "iifname eth0 ip saddr")} ${drop("postrouting", "oifname eth0 ip daddr")} }'`,
