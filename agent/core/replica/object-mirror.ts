@@ -4,6 +4,7 @@ import type { StoredObject } from "../store/data/objects.ts";
 import type { ObjectsService } from "./objects-service.ts";
 
 const TIMEOUT_MS = 5_000;
+const LEADER_WAIT_MS = 2_000;
 /** The longest wait for changes. After each wait, the node checks whether it is still in the same cluster. */
 const WAIT_MS = 20_000;
 /** The retry interval while this node has no cluster or cannot reach a replica. */
@@ -61,7 +62,10 @@ export class ObjectMirror<T> {
     const { signal } = this.#options.scope;
     const clusterId = currentId();
     const where = { kind, namespace: "", limit };
-    const found = await objects.list({ ...where, level: "applied", timeoutMs: TIMEOUT_MS });
+    // After a crash, the store lacks its last writes until there is a leader again. If none appears, stale objects are better than none.
+    const found = await objects
+      .list({ ...where, level: "linearizable", timeoutMs: LEADER_WAIT_MS })
+      .catch(() => objects.list({ ...where, level: "applied", timeoutMs: TIMEOUT_MS }));
     const byName = new Map(found.objects.map((object) => [object.name, read(object)]));
     this.#known = { clusterId, byName };
     for (let after = found.revision; !signal.aborted && currentId() === clusterId; ) {
