@@ -285,13 +285,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
 
   await step("a box is stolen, and runs on where it reaches the broker", (t) =>
     customer.during(t, async () => {
-      // Only the router and head office stay within its reach.
-      const drop = (hook: string, match: string) =>
-        `chain ${hook} { type filter hook ${hook} priority -400; ${match} ${SUBNET}.2 accept; ${match} ${SUBNET}.0/24 drop; ${match} 224.0.0.0/4 drop; };`;
-      await inNetwork(
-        box(2),
-        `nft 'table ip thief { ${drop("prerouting", "iifname eth0 ip saddr")} ${drop("postrouting", "oifname eth0 ip daddr")} }'`,
-      );
+      await machines.network.confine(machines.hosts.indexOf(box(2)), machines.hosts.indexOf(router));
       // The stolen box has no quorum, and competes for the uplink. Whichever box answers, it must never offer a recovery.
       const journal = () =>
         run("journalctl", ["--directory", box(2).pathOf("data/var/log/journal"), "--unit=trivet"]);

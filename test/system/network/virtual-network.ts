@@ -122,6 +122,19 @@ export class VirtualNetwork {
     execFileSync("ip", ["-n", this.#bridge, "link", "set", `port${host + 1}`, state]);
   }
 
+  /** Lets a host reach only `other` from now on. The rules are on the bridge, because this machine's nft may crash on a newer kube-proxy's. */
+  async confine(host: number, other: number): Promise<void> {
+    const [own, allowed] = [`port${host + 1}`, `port${other + 1}`];
+    const rules = `iifname ${own} oifname != ${allowed} drop; oifname ${own} iifname != ${allowed} drop;`;
+    await ip(
+      "netns",
+      "exec",
+      this.#bridge,
+      "nft",
+      `table bridge confine { chain pass { type filter hook forward priority 0; ${rules} }; }`,
+    );
+  }
+
   /** Replaces the network's faults. The hosts apply them a few milliseconds apart. */
   async setFaults(faults: Faults): Promise<void> {
     const { lossPercent = 0, arrivingKbPerSecond, cuts = [], ports = [], dropsMulticast } = faults;
