@@ -5,8 +5,7 @@ import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-err
 import { knownFleet } from "../fleet/fleet-file.ts";
 import { sitePaths } from "../fleet/secrets.ts";
 import { withBroker } from "../fleet/with-broker.ts";
-import { Site } from "../remote/site.ts";
-import { withTunnels } from "../remote/tunnel-client.ts";
+import { fetchClusterKey } from "../remote/site.ts";
 
 /**
  * Compares the site's cluster key in `secrets/` with the site's report, and fetches the new key if the site has changed it. Rejects with
@@ -28,7 +27,7 @@ export async function refreshClusterKey(args: ParsedArguments, site: string): Pr
   if (!report)
     return polled && knownFleet().sites[site]?.replaced
       ? tell(
-          `This card brings site ${site} its new credentials. Prepare spare cards only after the site has reconnected.`,
+          `This card brings site ${site} its new credentials. The site is offline, so the cluster key cannot be checked. Prepare spare cards only after the site has reconnected.`,
         )
       : undefined;
   if (report.clusterKey === hexKeyId(readClusterKey(path).key))
@@ -36,10 +35,7 @@ export async function refreshClusterKey(args: ParsedArguments, site: string): Pr
       ? undefined
       : tell(`Warning: The site is not responding, and its last report had this key. ${unchecked}`);
   try {
-    await withTunnels(args, async (client) => {
-      await client.follow([site]);
-      await (await new Site(client, site, null).prepare("api")).saveClusterKey();
-    });
+    await fetchClusterKey(args, site);
   } catch (cause) {
     const advice = `Try again when the site is online, or save the output of trivet key show on one of its boxes as ${path}.`;
     const message = `Site ${site} has changed its cluster key, and the new one cannot be fetched: ${messageOf(cause)}\nThe card is unchanged. ${advice}`;

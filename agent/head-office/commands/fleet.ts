@@ -25,9 +25,9 @@ import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
 import { COLLECTOR_KEY, FLEET_KEY, GRANT_KEY, makeKey } from "../fleet/secrets.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
-import { stolen } from "../fleet/stolen.ts";
 import { BROKER_CA, CLIENT_KEY, LOGIN_FLAGS } from "../fleet/with-broker.ts";
 import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
+import { stolen } from "../remote/stolen.ts";
 
 /** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [

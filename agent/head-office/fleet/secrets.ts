@@ -1,6 +1,6 @@
 import { generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { writeFile } from "node:fs/promises";
+import { appendFile, writeFile } from "node:fs/promises";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseSigningKey } from "../../services/fleet/signature.ts";
@@ -81,4 +81,18 @@ export function readPassword(path: string): string {
   // Reject control characters, and also a byte order mark, which would become part of the password.
   if (/^[^\p{Cc}\uFEFF]+$/u.test(password)) return password;
   throw new UsageError(`${path} must contain the password on one line, without a byte order mark`);
+}
+
+/** Adds the site's present cluster key to the list of those that the site has replaced, or has been ordered to replace. */
+export async function retireClusterKey(site: string): Promise<void> {
+  const path = sitePaths(site).clusterKey;
+  const key = readTextFile(path).trim();
+  if (!isRetiredKey(site, key))
+    await appendFile(`${path}.old`, `${key}\n`, { mode: SECRET_MODE, flush: true });
+}
+
+/** True if `retireClusterKey` has listed this key, which is in hex. */
+export function isRetiredKey(site: string, key: string): boolean {
+  const path = `${sitePaths(site).clusterKey}.old`;
+  return existsSync(path) && readTextFile(path).includes(key);
 }

@@ -1,22 +1,24 @@
 import { existsSync } from "node:fs";
-import { appendFile, readFile } from "node:fs/promises";
 import { Agent } from "node:http";
 import type { Socket } from "node:net";
 import { errorFromResponse, getApi, parseResponse } from "../../cli/api-client.ts";
 import { siteApi } from "../../cli/api-flags.ts";
-import type { RemoteSite } from "../../cli/command.ts";
+import type { ParsedArguments, RemoteSite } from "../../cli/command.ts";
 import { waitUntil } from "../../cli/commands/status.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TunnelService } from "../../services/fleet/tunnel/protocol.ts";
-import { SECRET_MODE, sitePaths } from "../fleet/secrets.ts";
+import { isRetiredKey, retireClusterKey, SECRET_MODE, sitePaths } from "../fleet/secrets.ts";
 import { withKubernetesProxy } from "./kubernetes-proxy.ts";
-import type { TunnelClient } from "./tunnel-client.ts";
+import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
 
 /** A rotation waits for slow boxes for 30 s at each of two stages. */
 const ROTATION_MS = 120_000;
 /** The site closes an idle connection after 15 s. This is shorter, so that a request is never sent on a connection that is closing. */
 const IDLE_MS = 10_000;
+/** Likewise, the site waits only 10 s for a connection's first request, and a person at a prompt may take longer. */
+const UNUSED_MS = 5_000;
 
 /** One site, or one box of it, as the commands see it. */
 export class Site implements RemoteSite {
@@ -38,7 +40,9 @@ export class Site implements RemoteSite {
 
   /** Opens the first tunnel to a service ahead of time, so that a refusal is reported as it is, and not as some program's network error. */
   async prepare(service: TunnelService): Promise<this> {
-    this.#prepared.set(service, await this.open(service));
+    const socket = await this.open(service);
+    this.#prepared.set(service, socket);
+    setTimeout(() => this.#prepared.get(service) === socket && socket.destroy(), UNUSED_MS).unref();
     return this;
   }
 
@@ -54,27 +58,34 @@ export class Site implements RemoteSite {
     return withKubernetesProxy(this.name, () => this.open("kubernetes"), use);
   }
 
-  async saveClusterKey(): Promise<boolean> {
+  async saveClusterKey(route = "/cluster/key"): Promise<boolean> {
     const path = sitePaths(this.name).clusterKey;
     if (!existsSync(path)) return false;
-    let response = await getApi([siteApi(this)], "/cluster/key");
+    let response = await getApi([siteApi(this)], route);
     if (response.status === 503)
       await waitUntil("the new cluster key", ROTATION_MS, async () => {
-        response = await getApi([siteApi(this)], "/cluster/key");
+        response = await getApi([siteApi(this)], route);
         return response.status === 503 ? errorFromResponse(response).message : null;
       });
     const { key } = parseResponse(response, "key");
     if (!/^[0-9a-f]{64}$/.test(String(key))) throw errorFromResponse(response);
-    const [present, earlier] = [await readFile(path, "utf8"), `${path}.old`];
-    if (present.includes(String(key))) return true;
-    if (existsSync(earlier) && (await readFile(earlier, "utf8")).includes(String(key)))
+    if (readTextFile(path).includes(String(key))) return true;
+    if (isRetiredKey(this.name, String(key)))
       throw new TrivetError(
         "command-failed",
-        `The site has sent an earlier key, which is in ${earlier}. A box with a stale card may be posing as the site.`,
+        `The site has sent an earlier key, which is in ${path}.old. A box with a stale card may be posing as the site.`,
       );
     // A thief can pose as the site until `fleet stolen` has run, so the present key must stay available.
-    await appendFile(earlier, present, { mode: SECRET_MODE, flush: true });
+    await retireClusterKey(this.name);
     await replaceFileAt(path, `${key}\n`, SECRET_MODE);
     return true;
   }
+}
+
+/** Connects to a site, and saves its cluster key in `secrets/`. The site needs no quorum. */
+export function fetchClusterKey(args: ParsedArguments, site: string): Promise<boolean> {
+  return withTunnels(args, async (client) => {
+    await client.follow([site]);
+    return (await new Site(client, site, null).prepare("api")).saveClusterKey("/cluster/key?noleader");
+  });
 }

@@ -1,4 +1,5 @@
 import { stat, writeFile } from "node:fs/promises";
+import { setTimeout as delay } from "node:timers/promises";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
 import { pathOf } from "../../harness/programs.ts";
@@ -98,6 +99,8 @@ t.test("an operator works at remote sites", async (t) => {
     const url = await connect(t, office);
     t.equal((await fetch(`${url.origin}/status`)).status, 401);
     const headers = { authorization: `Bearer ${url.searchParams.get("token")}` };
+    // A person is slower than the site's deadline for a connection's first request.
+    await delay(12_000);
     t.equal((await fetch(`${url.origin}/cluster/access`, { headers })).status, 200);
     t.equal(
       (await fetch(`${url.origin}/status`, { headers: { ...headers, origin: "http://127.0.0.1:1" } })).status,

@@ -61,7 +61,11 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     stale.start();
     await new Till([stale]).sell();
     t.match(await office.run("--site 0421 status"), /^raft .*leader (till|spare)-/m);
-    t.notMatch(stale.lines.join(), "Applied the fleet documents", "a stale card does not compete for the uplink");
+    t.notMatch(
+      stale.lines.join(),
+      "Applied the fleet documents",
+      "a stale card does not compete for the uplink",
+    );
     await stale.kill();
   });
 
@@ -161,14 +165,15 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
   });
 
   await step("a site is cured even if the theft has cost it its quorum", async (t) => {
-    await office.prepareBox("0421", "unused");
+    // This desk has not fetched the cluster key since the first theft.
     await until(
       "the survivor has every sale",
       WAIT_MS,
       async () => (await one.rows("SELECT max(id) FROM sale"))[0]?.[0] === till.sold || null,
     );
     await Promise.all([spare.kill(), fourth.kill()]);
-    await office.run("fleet stolen 0421 spare-1 till-2");
+    await office.until("--site 0421 recover", /add --yes/);
+    t.notMatch(await office.try("fleet stolen 0421 spare-1 till-2"), { stderr: /Warning/ });
     await office.reloadBroker();
     const fifth = plugIn(await office.prepareBox("0421", "till-5"));
     await office.until("--site 0421 recover --yes", /^Recovered/);

@@ -64,6 +64,7 @@ function openBox(t: Test, directory = new MemoryDirectory()) {
     operators: [fleetKey],
     tamper: (frame: Uint8Array): readonly Uint8Array[] => [frame],
     revocations: new Revocations(options),
+    receive: (frame: Uint8Array): void => server.onMessage(frame, true),
     async open(
       terms: Partial<Grant> = {},
       {
@@ -255,6 +256,18 @@ t.test("a name that two boxes share is refused, and an id picks one", async (t) 
   });
   t.match(await box.open({}, { node: "till-1" }), { refusal: /Use one of their ids: eeeeeeee, ffffffff/ });
   t.match(await box.open({}, { node: "eeeeeeee" }), { refusal: null });
+});
+
+t.test("handshakes that never finish keep nobody out", async (t) => {
+  const box = openBox(t);
+  const segment = { ack: 0, number: 0, data: Uint8Array.of(22), isClosed: false };
+  const junk = () => FRAME.encode({ tunnel: randomBytes(8).toString("hex"), node: null, segment });
+  const flood = testScope(box.clock);
+  flood.every(500, () => box.receive(junk()));
+  await runUntil(box.clock, () => box.clock.nowMs() > 10_000);
+  t.match(await box.open(), { refusal: null });
+  t.ok(box.clock.nowMs() < 15_000, "without waiting for their timeout");
+  await flood.close();
 });
 
 t.test("an idle tunnel is closed", async (t) => {

@@ -33,8 +33,8 @@ export interface ClusterControl {
 
 /** The administrative operations on the cluster key and on join tokens. */
 interface KeyControl {
-  /** Resolves with the key that a new box needs. Rejects with `busy` during a rotation. */
-  current(): Promise<Uint8Array>;
+  /** Resolves with the key that a new box needs. Rejects with `busy` during a rotation. The level `applied` needs no quorum. */
+  current(level: "weak" | "applied"): Promise<Uint8Array>;
   /** Requests a rotation of the cluster key. Resolves with the number of the key that will be replaced. */
   rotate(): Promise<number>;
   createToken(limits: {
@@ -95,9 +95,10 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
 
 /** Keys and tokens grant access to the cluster, so they require the admin role. */
 function addKeyRoutes(router: Router, keys: KeyControl): void {
-  router.route("/cluster/key", { GET: "admin" }, async () =>
-    json({ key: Buffer.from(await keys.current()).toString("hex") }),
-  );
+  router.route("/cluster/key", { GET: "admin" }, async ({ parameters }) => {
+    const key = await keys.current(parameters.flag("noleader") ? "applied" : "weak");
+    return json({ key: Buffer.from(key).toString("hex") });
+  });
   router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
     json({ replacing: await keys.rotate() }),
   );

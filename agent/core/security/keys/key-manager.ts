@@ -117,10 +117,10 @@ export class KeyManager {
   }
 
   /** Resolves with the key that a new box needs. Rejects with `busy` while that key is about to change, and otherwise like `rotate`. */
-  async current(): Promise<Uint8Array> {
+  async current(level: "weak" | "applied" = "weak"): Promise<Uint8Array> {
     this.#requireClusterKey();
     const { objects, keys } = this.#options;
-    const { record } = await readKeyRecord(objects, "weak");
+    const { record } = await readKeyRecord(objects, level);
     if (record === null) throw notRecorded();
     const key = keys.ring.keys.find(({ secret }) => hexKeyId(secret) === record.keys[0]?.id);
     if (key !== undefined && record.keys.length === 1 && !record.isDue) return key.secret;

@@ -66,9 +66,16 @@ export class Cure {
 
   async #start(path: string): Promise<void> {
     // `FleetSite` reports a site file that it needs and cannot read.
-    const text = await readFile(path, "utf8").catch(() => "");
-    if (!text.includes('"order"')) return;
+    const text = await readFile(path, "utf8").catch(() => null);
     const { scope, logger } = this.#options;
+    try {
+      if (text === null || parseEnrolment(text).order === undefined) return;
+    } catch (reason) {
+      return logger.log("warn", "The site file is damaged. If it had an order, prepare the card again.", {
+        path,
+        reason,
+      });
+    }
     const onFailed = (reason: unknown): number => {
       const isNew = this.#fault !== messageOf(reason) && !isTrivetError(reason, "busy");
       if (isNew) logger.log("warn", "Cannot carry out the order in the site file yet.", { reason });

@@ -246,7 +246,7 @@ export class FleetSite {
     if (this.#isLeader) this.#storingApps.wake();
     else this.#appsStored = null;
     const [known, { lent }] = [this.#known, this.#cure];
-    this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known);
+    this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known, isStray);
     const digests = [...health.statuses].flatMap(([id, status]) =>
       status && id !== health.nodeId ? [[id, status.revocations] as const] : [],
     );

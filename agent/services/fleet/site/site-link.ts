@@ -116,13 +116,17 @@ export class SiteLink {
     };
   }
 
-  /** Opens and closes the connections, and publishes the report if it has changed. */
-  reconcile(health: SiteHealth, known: StoredFleet | null): void {
+  /**
+   * Opens and closes the connections, and publishes the report if it has changed. `isStray` means that at least as many boxes nearby have
+   * another cluster key. Those may be the real site, so this box then yields like one without a quorum.
+   */
+  reconcile(health: SiteHealth, known: StoredFleet | null, isStray: boolean): void {
     this.#isOnlyNode = health.statuses.size === 1;
     this.#leaderlessSinceMs =
       health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
-    this.#standing = health.leader === null ? "no quorum" : health.health === "ok" ? "whole" : "degraded";
-    if (health.leader !== null && this.#uplink?.isYielding) void this.drop(false);
+    const hasQuorum = health.leader !== null && !isStray;
+    this.#standing = !hasQuorum ? "no quorum" : health.health === "ok" ? "whole" : "degraded";
+    if (hasQuorum && this.#uplink?.isYielding) void this.drop(false);
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
     else void this.drop(false);
     this.#publishReport();
@@ -164,8 +168,9 @@ export class SiteLink {
 
   /** False while another side of the site may have a quorum. This node must then not report an outage, or let an operator recover. */
   get #speaksForSite(): boolean {
-    const since = [this.#leaderlessSinceMs, this.#uplink?.connectedMs ?? null];
-    return this.#leaderlessSinceMs === null || since.every((ms) => this.#msSince(ms) >= UNCONTESTED_MS);
+    const connectedMs = this.#uplink?.connectedMs ?? null;
+    const since = [this.#leaderlessSinceMs ?? connectedMs, connectedMs];
+    return this.#standing !== "no quorum" || since.every((ms) => this.#msSince(ms) >= UNCONTESTED_MS);
   }
 
   #msSince(sinceMs: number | null): number {

@@ -31,8 +31,11 @@ import type { Enrolment } from "./enrolment.ts";
 const [INBOUND, OUTBOUND] = ["tunnel/in", "tunnel/out"];
 /** The number of open tunnels. The last few are reserved for admins, so that other operators cannot lock them out. */
 export const TUNNELS_MAX = { admin: 32, others: 24 };
-/** The broker can start handshakes at will, so they have limits of their own. A dropped attempt is repeated by its sender. */
-const HANDSHAKES = { countMax: 16, timeoutMs: 30_000, burst: 32, intervalMs: 200 };
+/**
+ * The broker can start handshakes at will, so they have limits of their own. A dropped attempt is repeated by its sender.
+ * When all places are taken, a handshake that is older than `slowMs` gives up its place.
+ */
+const HANDSHAKES = { countMax: 16, timeoutMs: 30_000, slowMs: 3_000, burst: 32, intervalMs: 200 };
 /** Each tunnel writes to the audit trail, which shares the stream with the sales. Only an admin may open them faster than this. */
 export const OPENINGS = { burst: 100, intervalMs: 5_000 };
 const ID_PREFIX_LENGTH_MIN = 8;
@@ -81,6 +84,8 @@ type Box = Readonly<Record<"nodeId" | "name", string>>;
 
 interface Tunnel {
   readonly stream: ReliableStream;
+  readonly scope: Scope;
+  readonly startedMs: number;
   /** Null during the handshake. */
   socket: Socket | null;
 }
@@ -163,12 +168,16 @@ export class TunnelServer {
 
   #open(id: string): Tunnel | undefined {
     const enrolment = this.#site.enrolment();
-    const isBusy = this.#tunnels.size - this.#openCount >= HANDSHAKES.countMax;
+    const startedMs = this.#options.clock.nowMs();
+    const [oldest] = [...this.#tunnels.values()].filter(({ socket }) => socket === null);
+    const isFull = oldest !== undefined && this.#tunnels.size - this.#openCount >= HANDSHAKES.countMax;
+    const isBusy = isFull && startedMs - oldest.startedMs < HANDSHAKES.slowMs;
     if (enrolment === null || this.#options.scope.isClosed || isBusy || !this.#handshakes.allows("")) return;
+    if (isFull) void oldest.scope.close();
     const scope = this.#scope.child();
     const send = (segment: Segment): void => this.#send(id, segment);
     const stream = new ReliableStream({ scope, send, delayMs: (bytes) => this.#delayMs(bytes) });
-    const tunnel: Tunnel = { stream, socket: null };
+    const tunnel: Tunnel = { stream, scope, startedMs, socket: null };
     this.#tunnels.set(id, tunnel);
     scope.defer(() => {
       tunnel.socket?.destroy();
@@ -176,14 +185,14 @@ export class TunnelServer {
       this.#closings.changed();
     });
     scope.timeout().set(HANDSHAKES.timeoutMs, () => tunnel.socket === null && void scope.close());
-    this.#handshake(tunnel, scope, enrolment).catch((reason: unknown) => {
+    this.#handshake(tunnel, enrolment).catch((reason: unknown) => {
       this.#options.logger.log("debug", "A tunnel's handshake has failed.", { reason });
       void scope.close();
     });
     return tunnel;
   }
 
-  async #handshake(tunnel: Tunnel, scope: Scope, enrolment: Enrolment): Promise<void> {
+  async #handshake(tunnel: Tunnel, enrolment: Enrolment): Promise<void> {
     const { socket, peerKey } = await secure(tunnel.stream, "site", enrolment.identity);
     const hello = await readMessage(socket, HELLO);
     const { logger, serveApi } = this.#options;
@@ -196,7 +205,7 @@ export class TunnelServer {
       this.#adoptTime(grant, enrolment);
       if (operator.role !== "admin" && !this.#openings.allows(grant.name)) throw tooFast();
       service = await this.#connect(hello, operator);
-      scope.signal.throwIfAborted();
+      tunnel.scope.signal.throwIfAborted();
       if (this.#openCount >= TUNNELS_MAX[operator.role === "admin" ? "admin" : "others"]) throw tooMany();
       tunnel.socket = socket;
       writeMessage(socket, WELCOME, { refusal: null });
@@ -204,7 +213,6 @@ export class TunnelServer {
       else splice(socket, service);
       this.#watch(
         tunnel,
-        scope,
         { ...operator, service: hello.service, grant: grant.id },
         this.#authorize.bind(this, grant, hello, enrolment),
       );
@@ -299,8 +307,7 @@ export class TunnelServer {
 
   /** Audits an open tunnel, and ends it once it is idle, or `authorize` no longer returns its role. */
   #watch(
-    { stream }: Tunnel,
-    scope: Scope,
+    { stream, scope }: Tunnel,
     fields: Operator & { service: string; grant: string },
     authorize: () => TokenRole,
   ): void {

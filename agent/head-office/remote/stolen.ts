@@ -4,29 +4,29 @@ import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { printable } from "../../platform/text-table.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
-import { replaceCredentials } from "./enrol.ts";
-import { openReport } from "./fleet-broker.ts";
-import { FLEET_FILE, knownFleet, knownSite } from "./fleet-file.ts";
-import { sitePaths } from "./secrets.ts";
-import { withBroker } from "./with-broker.ts";
+import { replaceCredentials } from "../fleet/enrol.ts";
+import { openReport } from "../fleet/fleet-broker.ts";
+import { FLEET_FILE, knownFleet, knownSite } from "../fleet/fleet-file.ts";
+import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/secrets.ts";
+import { withBroker } from "../fleet/with-broker.ts";
+import { fetchClusterKey } from "./site.ts";
 
-/** Disables a site's credentials, and makes new ones for its next card. It asks the site nothing, because the thief could answer. */
+/** Disables a site's credentials, and makes new ones for its next card. It relies on nothing from the site, since the thief could answer. */
 export async function stolen(args: ParsedArguments): Promise<void> {
   const [site = "", ...boxes] = args.operands;
   const invalid = boxes.find((name) => plainName.parse(name) === undefined);
   if (invalid !== undefined)
     throw new UsageError(`${JSON.stringify(invalid)} is not the name of a box: ${plainName.allowed}`);
-  const keyPath = sitePaths(knownSite(knownFleet(), site)).clusterKey;
-  const published = await readBroker(args, site);
-  process.stderr.write(`${LOCKED_OUT}\n`);
-  if (published?.report && published.report.clusterKey !== hexKeyId(readClusterKey(keyPath).key))
-    process.stderr.write(
-      `Warning: The site's last report names another cluster key than ${keyPath}. Unless the thief has forged that, the new box cannot join. To fetch the key, run trivet card for this site before this command. The thief could answer that, so the earlier key is kept in ${keyPath}.old.\n`,
-    );
+  knownSite(knownFleet(), site);
+  // The flags describe the site's connection to the broker, not the operator's.
+  const noFlags = { ...args, has: () => false, text: () => undefined };
+  const published = await readBroker(noFlags, site);
+  const warning = published?.report && (await checkClusterKey(noFlags, site, published.report.clusterKey));
+  process.stderr.write(`${LOCKED_OUT}\n${warning ? `Warning: ${warning}\n` : ""}`);
   if (canAsk(args))
     await askToType(
       `Site ${site} will be offline until a box with a new card is plugged in.`,
@@ -34,12 +34,13 @@ export async function stolen(args: ParsedArguments): Promise<void> {
       site,
     );
   const { file, passwordFile, steps } = await replaceCredentials(args, site, boxes);
+  await retireClusterKey(site);
   const sealed = published && listSealed(published.documents, site);
   const lines = [
     `Site ${site} has a new key and a new password. It keeps selling, but is offline until it gets them. Next steps:`,
     ...steps,
     `- Prepare a card with trivet card BOOT-PARTITION --site ${site}, and have its box plugged in. The site then removes ${boxes.join(" and ")}, changes its cluster key, and reconnects.`,
-    "- Once it has reconnected, prepare its spare cards again. That also fetches the new cluster key, which you need after another theft.",
+    "- Once it has reconnected, prepare its spare cards again.",
     ...(sealed === null
       ? [
           "- The thief can read every value that is sealed for this site. The broker is unreachable, so look for `sealed` in your documents.",
@@ -54,11 +55,30 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   printResult(args, { site, stolen: boxes, file, passwordFile, sealed }, lines.join("\n"));
 }
 
+/**
+ * The new box needs the site's cluster key, whose id the site has `reported`. The thief can forge that, and send a false key too. So the
+ * key is fetched only if this desk knows by itself that its copy is stale, because of an earlier theft. Resolves with a warning, or null.
+ */
+async function checkClusterKey(
+  args: ParsedArguments,
+  site: string,
+  reported: string | undefined,
+): Promise<string | null> {
+  const path = sitePaths(site).clusterKey;
+  const { key } = readClusterKey(path);
+  if (reported === hexKeyId(key)) return null;
+  const stale = `The site's last report names another cluster key than ${path}. Unless the thief has forged that, the new box cannot join.`;
+  if (!isRetiredKey(site, Buffer.from(key).toString("hex")))
+    return `${stale} If someone has rotated the key on a box, stop now, and run trivet card first, which fetches it.`;
+  return fetchClusterKey(args, site).then(
+    () => null,
+    (error: unknown) => `${stale} The key cannot be fetched: ${messageOf(error)}`,
+  );
+}
+
 /** Reads the site's documents and its last report. Resolves with null if the broker is unreachable. */
 function readBroker(args: ParsedArguments, site: string) {
-  // The flags describe the site's connection to the broker, not the operator's.
-  const noFlags = { ...args, has: () => false, text: () => undefined };
-  return withBroker(noFlags, async (broker) => {
+  return withBroker(args, async (broker) => {
     const { fleet, sites } = broker.fleet;
     const report = await broker.retainedOn(fleetTopics({ fleet, site }).status);
     return {
