@@ -73,7 +73,7 @@ export class Site implements RemoteSite {
     if (isRetiredKey(this.name, String(key)))
       throw new TrivetError(
         "command-failed",
-        `The site has sent an earlier key, which is in ${path}.old. A box with a stale card may be posing as the site.`,
+        `The site has sent an earlier key, which is in ${path}.old. A box with a stale card may be posing as the site. If the site really uses that key, delete it from that file, and try again.`,
       );
     // A thief can pose as the site until `fleet stolen` has run, so the present key must stay available.
     await retireClusterKey(this.name);

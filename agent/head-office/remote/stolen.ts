@@ -15,7 +15,7 @@ import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/secrets.ts";
 import { withBroker } from "../fleet/with-broker.ts";
 import { fetchClusterKey } from "./site.ts";
 
-/** Disables a site's credentials, and makes new ones for its next card. It relies on nothing from the site, since the thief could answer. */
+/** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */
 export async function stolen(args: ParsedArguments): Promise<void> {
   const [site = "", ...boxes] = args.operands;
   const invalid = boxes.find((name) => plainName.parse(name) === undefined);

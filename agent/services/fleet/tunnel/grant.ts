@@ -21,7 +21,7 @@ export interface Grant {
   readonly expiresMs: number;
 }
 
-/** The grants that the fleet's key has revoked. It is retained on the broker. Sites never forget an id, even if a later list lacks it. */
+/** The grants that the fleet's key has revoked. It is retained on the broker. Sites keep an id even if a later list lacks it. */
 export interface RevocationList {
   readonly fleet: string;
   readonly signedMs: number;
