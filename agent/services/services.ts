@@ -94,7 +94,7 @@ export async function startServices(core: CoreParts): Promise<void> {
   const awaitingSetting = node.scope.child();
   awaitingSetting.every(SETTING_POLL_MS, async () => {
     if (node.settings.backupTo === null) return;
-    backups.push(await add("offsite backups", uploadBackups));
+    backups.push(await add("offsite backups", (context) => uploadBackups(context, fleet)));
     void awaitingSetting.close();
   });
   node.services.add("time zone", new ClusterTimeZone(node));
@@ -263,9 +263,9 @@ async function makeBackups(node: ServiceContext): Promise<ScheduledBackups | nul
   return new ScheduledBackups({ ...node, target });
 }
 
-async function uploadBackups(node: ServiceContext): Promise<ScheduledBackups> {
+async function uploadBackups(node: ServiceContext, fleet: FleetService): Promise<ScheduledBackups> {
   const { BucketTarget } = await import("./backup/bucket-target.ts");
-  const target = new BucketTarget({ ...node, database: node.membership.database });
+  const target = new BucketTarget({ ...node, database: node.membership.database, proxy: () => fleet.proxy });
   return new ScheduledBackups({ ...node, target });
 }
 

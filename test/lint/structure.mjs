@@ -143,7 +143,13 @@ const FOLDERS = {
     packages: ["node:*"],
   },
   "services/backup": {
-    folders: ["core/config", "core/membership", "core/replica", "platform"],
+    folders: [
+      "services/fleet/broker-stream.ts",
+      "core/config",
+      "core/membership",
+      "core/replica",
+      "platform",
+    ],
     packages: ["node:*", "age-encryption", "aws4fetch"],
   },
   "services/devices": {

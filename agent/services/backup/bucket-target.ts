@@ -1,8 +1,6 @@
 import { createHash } from "node:crypto";
 import { once } from "node:events";
 import { createReadStream } from "node:fs";
-import { request as requestPlainly } from "node:http";
-import { request as requestOverTls } from "node:https";
 import { pipeline } from "node:stream";
 import { text as readText } from "node:stream/consumers";
 import { createGzip } from "node:zlib";
@@ -18,7 +16,8 @@ import { json, object, text, uint } from "../../platform/codec.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { startRequest } from "../fleet/broker-stream.ts";
 import { encryptAge } from "./encryption.ts";
 import type { BackupReport, BackupTarget } from "./scheduled-backups.ts";
 
@@ -39,6 +38,8 @@ interface BucketTargetOptions extends Omit<Context, "random"> {
   readonly objects: Pick<ObjectsService, "get" | "write">;
   readonly scratch: Scratch;
   readonly status: () => AgentStatus;
+  /** Returns the proxy through which the site reaches its fleet's broker, or null. */
+  readonly proxy: () => string | null;
 }
 
 /**
@@ -100,7 +101,7 @@ export class BucketTarget implements BackupTarget {
 
   /** Creates, encrypts and uploads one backup. Resolves with the name of the new file. */
   async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
-    const { database, scratch, settings, status, scope } = this.#options;
+    const { database, scratch, settings, status, proxy, scope } = this.#options;
     const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
     // The name includes the cluster id, to distinguish sites that share a bucket prefix, and a rebuilt site from its predecessor.
     const name = `${settings.cluster}-${formatTimeStamp(atMs)}-${status().cluster.id?.slice(0, 8)}.db.gz.age`;
@@ -110,7 +111,7 @@ export class BucketTarget implements BackupTarget {
       // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
       const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
       await scratch.remove(plain);
-      await putObject(url, bucket, { path: encrypted, bytes }, scope.signal);
+      await putObject(url, bucket, { path: encrypted, bytes }, { proxy: proxy(), signal: scope.signal });
       return name;
     } finally {
       await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
@@ -128,16 +129,17 @@ export async function putObject(
   url: string,
   login: URL,
   file: { readonly path: string; readonly bytes: number },
-  signal: AbortSignal,
+  { proxy, signal }: { readonly proxy: string | null; readonly signal: AbortSignal },
 ): Promise<void> {
-  const hash = createHash("sha256");
-  for await (const piece of createReadStream(file.path)) hash.update(piece);
+  const [sha256, md5] = [createHash("sha256"), createHash("md5")];
+  for await (const piece of createReadStream(file.path)) for (const hash of [sha256, md5]) hash.update(piece);
   const region = login.searchParams.get("region");
   const signed = await new AwsV4Signer({
     method: "PUT",
     url,
     service: "s3",
-    headers: { "x-amz-content-sha256": hash.digest("hex") },
+    // A bucket with Object Lock refuses an upload without Content-MD5.
+    headers: { "x-amz-content-sha256": sha256.digest("hex"), "content-md5": md5.digest("base64") },
     accessKeyId: decodeURIComponent(login.username),
     secretAccessKey: decodeURIComponent(login.password),
     ...(region !== null && { region }),
@@ -145,11 +147,14 @@ export async function putObject(
   // Let the server reject the request before the body is sent. A later rejection resets the connection, so its error message is lost.
   const expect = "100-continue";
   const headers = { ...Object.fromEntries(signed.headers), "content-length": file.bytes, expect };
-  const request = (login.protocol === "https:" ? requestOverTls : requestPlainly)(url, {
-    method: "PUT",
-    headers,
-    signal,
-    agent: false,
+  const request = await startRequest(
+    new URL(url),
+    { proxy, authorities: null },
+    { method: "PUT", headers, signal },
+  ).catch((cause: unknown) => {
+    throw new TrivetError("backup-failed", `Cannot connect to ${login.host}: ${messageOf(cause)}.`, {
+      cause,
+    });
   });
   const stall = setTimeout(
     () => request.destroy(new Error(`${login.host} has not responded for ${STALL_MS / 1_000} s.`)),

@@ -1,8 +1,9 @@
 import { type EventEmitter, once } from "node:events";
-import { request } from "node:http";
+import { type ClientRequest, type OutgoingHttpHeaders, request } from "node:http";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls, type TLSSocket } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 import { PORTAL } from "../../core/bus/mqtt-frames.ts";
 import { whyUntrusted } from "../../core/tls/server-trust.ts";
 import { withoutBrackets } from "../../platform/text.ts";
@@ -67,6 +68,25 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
     socket?.destroy();
     throw new TrivetError("broker-unreachable", describeLinkFault(cause), { cause });
   }
+}
+
+/** Connects to a web server as `connectToBroker` does, and starts a request. The caller must end it, and give it a deadline. */
+export async function startRequest(
+  url: URL,
+  route: Pick<BrokerAccess, "proxy" | "authorities">,
+  { method, headers, signal }: { method: string; headers: OutgoingHttpHeaders; signal: AbortSignal },
+): Promise<ClientRequest> {
+  // This throws for a malformed login, so it must come before there is a connection to leave open.
+  const options = urlToHttpOptions(url);
+  const socket = await connectToBroker({ ...route, broker: url.origin, certificate: null }, signal);
+  return request({
+    ...{ ...options, method, signal },
+    // The socket already has TLS if the URL asks for it.
+    protocol: "http:",
+    createConnection: () => socket,
+    // Without an agent, Node would append port 80 to the host, even for HTTPS. S3 signatures cover this header.
+    headers: { ...headers, host: url.host },
+  });
 }
 
 /** Describes why a connection to the broker or proxy failed, as a clause with a troubleshooting hint. */

@@ -1,11 +1,9 @@
-import http, { type ClientRequest, type IncomingMessage } from "node:http";
-import https from "node:https";
+import type { ClientRequest, IncomingMessage } from "node:http";
 import { rootCertificates } from "node:tls";
-import { urlToHttpOptions } from "node:url";
 import type { Context } from "../../platform/async/context.ts";
 import { onBodyBytes, responseTo } from "../../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type BrokerAccess, connectToBroker } from "../fleet/broker-stream.ts";
+import { type BrokerAccess, startRequest } from "../fleet/broker-stream.ts";
 
 const REDIRECTS_MAX = 5;
 /** A response has stalled if fewer than `PROGRESS_BYTES` of its body arrive within `STALL_MS`. */
@@ -31,18 +29,14 @@ export async function openUrl(
   { access, signal }: WebOptions,
 ): Promise<IncomingMessage> {
   const { proxy = null, authorities: own = null } = access ?? {};
-  const route = { proxy, authorities: own && [...rootCertificates, own].join("\n"), certificate: null };
+  const route = { proxy, authorities: own && [...rootCertificates, own].join("\n") };
   let target = new URL(url);
   try {
     for (let redirects = 0; ; redirects++) {
-      // Check the URL before connecting, so that a redirect to an unusable one leaves no connection open.
-      const options = urlToHttpOptions(target);
       if (!/^https?:$/.test(target.protocol)) throw new Error("the server redirects to another protocol");
-      const socket = await connectToBroker({ ...route, broker: target.origin }, signal);
       const headers = offset > 0 ? { range: `bytes=${offset}-` } : {};
-      const get = target.protocol === "https:" ? https.request : http.request;
       const response = await sendUnlessStalled(
-        get({ ...options, headers, signal, createConnection: () => socket }),
+        await startRequest(target, route, { method: "GET", headers, signal }),
       );
       const [statusCode, location] = [response.statusCode, response.headers.location];
       if (statusCode === 200 || statusCode === 206) return response;

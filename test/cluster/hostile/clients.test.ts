@@ -195,7 +195,10 @@ survives(
 const file = { path: join(t.testdir({ backup: "data" }), "backup"), bytes: 4 };
 const upload = (scheme: string) =>
   repeated((host, signal) =>
-    putObject(`${scheme}://${host}/bucket/backup`, new URL(`${scheme}://a:b@${host}`), file, signal),
+    putObject(`${scheme}://${host}/bucket/backup`, new URL(`${scheme}://a:b@${host}`), file, {
+      proxy: null,
+      signal,
+    }),
   );
 survives("an upload to S3", HTTP, upload("http"));
 survives("the TLS handshake with S3", TLS, upload("https"));

@@ -60,6 +60,11 @@ export class FleetService implements Service {
     return this.#site?.sentTopics ?? [];
   }
 
+  /** The proxy through which the site reaches its broker, or null. */
+  get proxy(): string | null {
+    return this.#site?.proxy ?? null;
+  }
+
   presence(): NodeFleetStatus | null {
     return this.#site?.nodeStatus ?? null;
   }

@@ -144,6 +144,10 @@ export class FleetSite {
     return this.#known !== null;
   }
 
+  get proxy(): string | null {
+    return this.#known?.enrolment.proxy ?? null;
+  }
+
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
   get nodeStatus(): NodeFleetStatus | null {
     if (this.#known === null) return null;
