@@ -33,6 +33,7 @@
         <permission><topic>trivet/1/fleet/shop/revoked</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/desired</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/shop/site/${{username}}/resent</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/online</topic></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
         <permission><topic>trivet/1/fleet/shop/site/${{username}}/data</topic><activity>PUBLISH</activity></permission>

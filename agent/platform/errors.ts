@@ -326,6 +326,7 @@ export const ERRORS = {
   "no-keys": FAILED,
   "not-connected": FAILED,
   "not-trivet": FAILED,
+  "publish-unconfirmed": FAILED,
   "other-agent": FAILED,
   unreachable: FAILED,
 

@@ -27,3 +27,13 @@ export function messageOf(error: unknown): string {
   if (error instanceof AggregateError && error.message === "") return error.errors.map(messageOf).join(", ");
   return error instanceof Error ? error.message : String(error);
 }
+
+/** Returns the result of `open`, or null if that throws a `TrivetError`. */
+export function unlessInvalid<T>(open: () => T): T | null {
+  try {
+    return open();
+  } catch (error) {
+    if (error instanceof TrivetError) return null;
+    throw error;
+  }
+}

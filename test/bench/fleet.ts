@@ -160,7 +160,7 @@ for (const [how, address] of [
   version += 1;
   const document = { fleet: "shop", version, settings: { "log-level": "info" }, apps: { till: { version } } };
   const took = await timed(async () => {
-    await boss.publish("", signDocument(document, [operator.privateKey]));
+    await boss.send(boss.published.document("").topic, signDocument(document, [operator.privateKey]), true);
     await untilEverywhere(version);
   });
   say(`a new document reaches all sites, ${how}`, took);

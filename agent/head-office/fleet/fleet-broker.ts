@@ -1,25 +1,26 @@
 import { type KeyObject, randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import type { OnMessageCallback } from "mqtt";
+import type { IClientOptions, OnMessageCallback } from "mqtt";
 import { BrokerClient } from "../../core/bus/broker-client.ts";
 import { systemClock } from "../../platform/clock.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import {
   type BrokerAccess,
   describeLinkFault,
   HEADER_BYTES,
+  inParts,
   prepareBrokerStream,
+  TOPICS_PER_PACKET,
 } from "../../services/fleet/broker-stream.ts";
-import { type FleetDocument, openDocument } from "../../services/fleet/document/fleet-document.ts";
+import type { FleetDocument } from "../../services/fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../services/fleet/private-message.ts";
 import { openJson, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import type { Fleet } from "./fleet-file.ts";
+import { type Copy, Published } from "./published.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
-/** Cloud brokers accept at most this many topics per SUBSCRIBE packet. */
-const TOPICS_PER_PACKET = 8;
 /** Subscriptions are batched so that their retained messages fit into the broker's per-client queue (1,000 by default in Mosquitto). */
 const TOPICS_AT_ONCE = 400;
 /** How long `#echo` waits for the broker to send its test message back. This is long enough for the slowest link. */
@@ -51,6 +52,7 @@ interface PollOptions {
 /** The operator's connection to the fleet's broker. Other clients may publish there, so unsigned documents and reports are ignored. */
 export class FleetBroker {
   readonly fleet: Fleet;
+  readonly published: Published;
   /** Resolves when the connection has ended. */
   readonly closed: Promise<void>;
   readonly #client: BrokerClient;
@@ -60,6 +62,7 @@ export class FleetBroker {
 
   private constructor(fleet: Fleet, client: BrokerClient, url: string) {
     this.fleet = fleet;
+    this.published = new Published(fleet);
     this.#client = client;
     this.#url = url;
     this.closed = client.closed;
@@ -76,40 +79,23 @@ export class FleetBroker {
     access: BrokerAccess,
     login: { readonly user: string; readonly password: string } | null,
   ): Promise<FleetBroker> {
-    const url = access.broker;
-    const unreachable = (reason: unknown): TrivetError =>
-      new TrivetError(
-        "broker-unreachable",
-        `Cannot connect to the broker ${url}: ${describeLinkFault(reason)}.`,
-      );
-    const open = await prepareBrokerStream(access).catch((error: unknown) => {
-      throw unreachable(error);
+    const client = await connectClient(access, {
+      ...(login && { username: login.user, password: login.password }),
     });
-    const client = new BrokerClient(
-      open(),
-      {
-        connectTimeout: CONNECT_TIMEOUT_MS,
-        ...(login && { username: login.user, password: login.password }),
-      },
-      { ...LIMITS, clock: systemClock },
-    );
-    await new Promise<void>((resolve, reject) => {
-      client.once("connect", () => resolve());
-      client.once("error", (error) => reject(unreachable(error)));
-      client.once("close", () => reject(unreachable("the broker closed the connection")));
-    });
-    return new FleetBroker(fleet, client, url);
+    return new FleetBroker(fleet, client, access.broker);
   }
 
-  /** Returns the published documents of `sites` that are signed with the current key. The site "" stands for the fleet-wide document. */
+  /**
+   * Returns the published documents of `sites` that are signed with the current key: the broker's, or this directory's copy if that is
+   * newer. The site "" stands for the fleet-wide document.
+   */
   async documents(sites: readonly string[]): Promise<ReadonlyMap<string, FleetDocument>> {
-    const operators = this.fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
-    const found = await this.#read(sites.map((site) => this.#topicOf(site)));
+    const found = await this.#read(sites.map((site) => this.published.document(site).topic));
     return new Map(
       sites.flatMap((site) => {
-        const bytes = found.get(this.#topicOf(site));
-        const content = bytes && unlessInvalid(() => openDocument(bytes, operators).content);
-        return content ? [[site, content] as const] : [];
+        const copy = this.published.document(site);
+        const newest = copy.update(found.get(copy.topic) ?? null);
+        return newest ? [[site, newest.content] as const] : [];
       }),
     );
   }
@@ -118,36 +104,33 @@ export class FleetBroker {
     return Object.keys(this.fleet.sites);
   }
 
-  /** Returns the retained bytes on the document topic of `site` without verifying them, or null if there are none. */
-  retained(site: string): Promise<Buffer | null> {
-    return this.retainedOn(this.#topicOf(site));
-  }
-
+  /** Returns the retained bytes of `topic` without verifying them, or null if there are none. */
   async retainedOn(topic: string): Promise<Buffer | null> {
     return (await this.#read([topic])).get(topic) ?? null;
   }
 
   /**
-   * Publishes a document and reads it back, because an MQTT 3.1.1 broker acknowledges even the messages that it drops. Rejects
-   * with `command-failed` if the broker does not retain it, and with `broker-unreachable` if nothing was sent.
+   * Publishes a document, reads it back, and saves a copy. An MQTT 3.1.1 broker acknowledges even the messages that it drops. Rejects with
+   * `publish-unconfirmed` if the broker does not retain it, with `broker-unreachable` if nothing was sent, and as `Copy.save` throws.
    */
-  publish(site: string, document: Uint8Array): Promise<void> {
-    return this.retain(this.#topicOf(site), document);
+  publish(site: string, document: Buffer): Promise<void> {
+    return this.retain(this.published.document(site), document);
   }
 
-  /** Like `publish`, for any topic. */
-  async retain(topic: string, document: Uint8Array): Promise<void> {
+  /** Like `publish`, for any signed message. */
+  async retain(copy: Copy<unknown>, document: Buffer): Promise<void> {
+    const { topic } = copy;
     const advice = `Check that this user may write to ${topic}, and that the broker retains messages of ${document.length} bytes.`;
     this.#assertConnected();
-    const kept = await this.#send(topic, Buffer.from(document), true)
+    const kept = await this.send(topic, document, true)
       .then(() => this.retainedOn(topic))
       .catch((cause: unknown) => {
         const message = `Lost the connection to ${this.#url}. The document may not have been published.\n${advice}`;
-        throw new TrivetError("command-failed", message, { cause });
+        throw new TrivetError("publish-unconfirmed", message, { cause });
       });
-    if (kept?.equals(document)) return;
+    if (kept?.equals(document)) return copy.save(document);
     const message = `The broker ${this.#url} dropped the document, or another client overwrote it.\n${advice}`;
-    throw new TrivetError("command-failed", message);
+    throw new TrivetError("publish-unconfirmed", message);
   }
 
   /**
@@ -163,14 +146,14 @@ export class FleetBroker {
     const responded = new Set<string>();
     const isOnline = (online: string): boolean => polled.get(online)?.toString() === "online";
     const take: OnMessageCallback = (topic, payload, { retain }) => {
-      if (payload.length > 0) polled.set(topic, payload);
+      polled.set(topic, payload);
       if (!retain) responded.add(topic);
     };
     const wanted = [...topics.values()].flatMap(({ status, online }) => [status, online]);
     await this.#listening(wanted, take, async () => {
       const withinS = topics.size / RESPONSES_PER_SECOND;
       const { poll, pollSite } = fleetTopics({ fleet, site: only ?? "" });
-      await this.#send(only === undefined ? poll : pollSite, String(withinS), false);
+      await this.send(only === undefined ? poll : pollSite, String(withinS));
       for (let leftMs = 1_000 * withinS + Math.max(RESPONSE_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
         const count = online.filter(({ status }) => responded.has(status)).length;
@@ -190,10 +173,18 @@ export class FleetBroker {
     );
   }
 
-  /** Calls `onMessage` for these topics until the connection ends. Resolves once their retained messages have arrived. */
+  /**
+   * Calls `onMessage` for these topics until the connection ends. Resolves once their retained messages have arrived. Empty messages are
+   * skipped: they clear a retained message, or are the probes of `trivet fleet doctor`.
+   */
   follow(topics: readonly string[], onMessage: OnMessageCallback): Promise<void> {
     this.#client.on("message", onlyFor(topics, onMessage));
     return this.#subscribe(topics);
+  }
+
+  /** Publishes with QoS 1, and resolves when the broker has acknowledged that. */
+  async send(topic: string, payload: string | Buffer, retain = false): Promise<void> {
+    await this.#call((client) => client.publishAsync(topic, payload, { qos: 1, retain }));
   }
 
   /** Publishes with QoS 0. The packet is dropped if the connection has ended. */
@@ -205,17 +196,12 @@ export class FleetBroker {
     return this.#client.close(true);
   }
 
-  #topicOf(site: string): string {
-    const topics = fleetTopics({ fleet: this.fleet.fleet, site });
-    return site === "" ? topics.fleet : topics.site;
-  }
-
   /** Returns the retained messages of `topics`. */
   async #read(topics: readonly string[]): Promise<ReadonlyMap<string, Buffer>> {
     const found = new Map<string, Buffer>();
     const take: OnMessageCallback = (topic, payload, { retain }) => {
       // Accept only retained messages. A broker may forward a message without keeping it for sites that connect later.
-      if (retain && payload.length > 0) found.set(topic, payload);
+      if (retain) found.set(topic, payload);
     };
     await this.#listening(topics, take);
     return found;
@@ -258,17 +244,13 @@ export class FleetBroker {
       this.#client.on("message", take);
     });
     await this.#call((client) => client.subscribeAsync(echo, { qos: 0 }));
-    await this.#send(echo, nonce, false);
+    await this.send(echo, nonce);
     const isHeard = await Promise.race([
       heard.then(() => true),
       this.closed,
       delay(ECHO_MS, false, { ref: false }),
     ]);
     if (!isHeard) throw this.#lost(new Error(`Timed out waiting for a test message on ${echo}.`));
-  }
-
-  async #send(topic: string, payload: string | Buffer, retain: boolean): Promise<void> {
-    await this.#call((client) => client.publishAsync(topic, payload, { qos: 1, retain }));
   }
 
   /** Runs `request` on the MQTT client. Any failure rejects with `broker-unreachable`. */
@@ -294,29 +276,42 @@ export class FleetBroker {
   }
 }
 
-/** Ignores all other topics. A broker could invent any number of them, and so fill a map that is keyed by topic. */
-function onlyFor(topics: readonly string[], onMessage: OnMessageCallback): OnMessageCallback {
-  const wanted = new Set(topics);
-  return (topic, payload, packet) => wanted.has(topic) && onMessage(topic, payload, packet);
+/** Resolves once the broker has accepted the login. Rejects with `broker-unreachable`. */
+export async function connectClient(access: BrokerAccess, options: IClientOptions): Promise<BrokerClient> {
+  const url = access.broker;
+  const unreachable = (reason: unknown): TrivetError =>
+    new TrivetError(
+      "broker-unreachable",
+      `Cannot connect to the broker ${url}: ${describeLinkFault(reason)}.`,
+    );
+  const open = await prepareBrokerStream(access).catch((error: unknown) => {
+    throw unreachable(error);
+  });
+  const client = new BrokerClient(
+    open(),
+    {
+      connectTimeout: CONNECT_TIMEOUT_MS,
+      ...options,
+    },
+    { ...LIMITS, clock: systemClock },
+  );
+  await new Promise<void>((resolve, reject) => {
+    client.once("connect", () => resolve());
+    client.once("error", (error) => reject(unreachable(error)));
+    client.once("close", () => reject(unreachable("the broker closed the connection")));
+  });
+  return client;
 }
 
-function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] {
-  return Array.from({ length: Math.ceil(all.length / size) }, (_, nth) =>
-    all.slice(nth * size, (nth + 1) * size),
-  );
+/** Ignores empty messages and all other topics. A broker could invent any number of topics, and so fill a map that is keyed by topic. */
+function onlyFor(topics: readonly string[], onMessage: OnMessageCallback): OnMessageCallback {
+  const wanted = new Set(topics);
+  return (topic, payload, packet) =>
+    wanted.has(topic) && payload.length > 0 && onMessage(topic, payload, packet);
 }
 
 /** Verifies and parses a site's report. Returns null if the report is invalid or is not signed with `key`. */
 export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
   const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
   return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
-}
-
-export function unlessInvalid<T>(open: () => T): T | null {
-  try {
-    return open();
-  } catch (error) {
-    if (error instanceof TrivetError) return null;
-    throw error;
-  }
 }

@@ -19,10 +19,9 @@ import { json, nullable, object, text } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import { drawTable } from "../../platform/text-table.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import {
   GRANT_ID_BYTES,
   type Grant,
@@ -31,7 +30,7 @@ import {
   signGrant,
   signRevocations,
 } from "../../services/fleet/tunnel/grant.ts";
-import { type FleetBroker, unlessInvalid } from "./fleet-broker.ts";
+import type { FleetBroker } from "./fleet-broker.ts";
 import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./fleet-file.ts";
 import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./secrets.ts";
 import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./server.ts";
@@ -236,14 +235,15 @@ export async function revoke(args: ParsedArguments): Promise<number> {
  */
 export async function publishRevocations(broker: FleetBroker, key: KeyObject): Promise<number> {
   const { fleet, grants } = broker.fleet;
-  const topic = fleetTopics({ fleet, site: "" }).revoked;
-  const retained = await broker.retainedOn(topic);
+  const copy = broker.published.revocations;
   // Keep what another desk has revoked, since its fleet.json may be newer.
-  const published = retained && unlessInvalid(() => openRevocations(retained, [key]).content);
+  const earlier = [await broker.retainedOn(copy.topic), copy.readFile()].flatMap(
+    (bytes) => (bytes && unlessInvalid(() => openRevocations(bytes, [key]).content)) ?? [],
+  );
   // Sites confirm a list by its time, so that must grow even if this desk's clock is behind another's.
-  const signedMs = Math.max(Date.now(), (published?.signedMs ?? 0) + 1);
+  const signedMs = Math.max(Date.now(), ...earlier.map((each) => each.signedMs + 1));
   const ids = new Set([
-    ...(published?.grants ?? []),
+    ...earlier.flatMap((each) => each.grants),
     ...grants.flatMap(({ id, isRevoked }) => (isRevoked ? id : [])),
   ]);
   // The list's time shows a site that these have expired.
@@ -254,7 +254,7 @@ export async function publishRevocations(broker: FleetBroker, key: KeyObject): P
       "too-large",
       "The list of revoked grants is full. A grant leaves it when it expires.",
     );
-  await broker.retain(topic, list);
+  await broker.retain(copy, list);
   return signedMs;
 }
 

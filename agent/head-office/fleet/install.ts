@@ -182,7 +182,7 @@ async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetD
   if (reports.some(({ report }) => report?.seen.fleet))
     throw new TrivetError(
       "conflict",
-      "The broker has lost the fleet's document, which the sites still have. Publish it again first.",
+      "Neither the broker nor this directory has the fleet's document, which the sites still have. Publish it again first.",
     );
   const text = existsSync(DOCUMENT_FILE) ? readTextFile(DOCUMENT_FILE) : null;
   const wanted =

@@ -192,7 +192,7 @@ function assertBased(path: string, { version, site }: FleetDocument, before: Fle
   const get = `trivet fleet get${site === undefined ? "" : ` ${site}`}`;
   throw new TrivetError(
     "conflict",
-    `${path} ${based}, but the broker has version ${before.version}. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
+    `${path} ${based}, but version ${before.version} has been published. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
   );
 }
 

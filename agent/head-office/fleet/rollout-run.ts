@@ -7,10 +7,11 @@ import { Progress } from "../../cli/transfer.ts";
 import { describeTime } from "../../core/placement/plan/explain.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { type Fleet, knownFleet } from "./fleet-file.ts";
+import { Resender } from "./resender.ts";
 import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
 import {
   describeProgress,
@@ -56,7 +57,7 @@ interface Outcome {
 }
 
 /**
- * Publishes the steps of a rollout as long as the sites stay healthy. Progress is derived from the broker's document and the sites'
+ * Publishes the steps of a rollout as long as the sites stay healthy. Progress is derived from the published document and the sites'
  * reports, so the command can be killed and restarted. One run may span several connections.
  *
  * `run` and `undo` reject with `conflict` if another document has been published, and with `command-failed` if the rollout stalls, for
@@ -128,10 +129,12 @@ class RolloutRun {
   async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
     const { soakMs, deadlineMs, stopAt } = this.#options;
     const firstSteps = await this.#firstSteps(broker);
+    const resender = new Resender(broker);
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
     for (let logged = ""; ; ) {
       const sites = await this.#poll(broker, (site, polled) => {
+        resender.onReport(site, polled);
         const first = firstSteps.get(site) ?? step;
         if (first.version <= step.version) return [this.#evaluate(site, polled, step, first)];
         this.#noteHealth(site, polled);
@@ -139,6 +142,7 @@ class RolloutRun {
       });
       if ((await this.#current(broker, step)) !== step) return sites;
       await this.#save();
+      await resender.resend();
       const line = `${step.label}: ${describeProgress(sites)}`;
       if (process.stderr.isTTY) showProgress(line);
       else if (line !== logged) log(line);
@@ -243,17 +247,23 @@ class RolloutRun {
 
   /** Returns the latest step that was published, or null if none was. Republishes it if the broker has lost it or has an older step. */
   async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
+    const copy = broker.published.document("");
+    const retained = await broker.retainedOn(copy.topic);
+    // Another desk may have published with a new key.
+    if (retained !== null && copy.open(retained) === null) throw new TrivetError("conflict", SUPERSEDED);
+    const newest = copy.update(retained);
+    // Without the broker's document, only the sites can show that this directory's copy is out of date.
+    const reported = retained || known ? 0 : newest ? this.#newestSeen : await this.#awaitNewestSeen(broker);
+    const version = Math.max(newest?.content.version ?? 0, reported);
     // Compare the bytes, because an unrelated document may have the same version as a step.
-    const bytes = await broker.retained("");
-    const lost = bytes === null && (known?.version ?? (await this.#awaitNewestSeen(broker)));
-    const found = this.#all.find((step) => bytes?.equals(bytesOf(step)) ?? step.version === lost);
-    const version = found?.version ?? (lost || (await broker.documents([""])).get("")?.version);
+    const bytes = version === newest?.content.version ? newest.bytes : null;
+    const found = this.#all.find((step) => bytes?.equals(bytesOf(step)) ?? step.version === version);
     if (!found && version !== this.#options.rollout.base) throw new TrivetError("conflict", SUPERSEDED);
     const versions = [version, this.#newestSeen, this.#reached];
     const furthest = this.#all.findLast((step) => versions.includes(step.version));
     if (furthest === undefined) return null;
     this.#reached = furthest.version;
-    if (lost || furthest !== found) await broker.publish("", bytesOf(furthest));
+    if (!retained?.equals(bytesOf(furthest))) await broker.publish("", bytesOf(furthest));
     return furthest;
   }
 
@@ -289,6 +299,8 @@ function stalled(why: string): TrivetError {
 
 /** A rollout takes hours, so it must survive a broker restart. These values allow an outage of about an hour. */
 const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
+/** A run ends when the broker has failed this often to confirm a step. Once is not enough, since one of its nodes may have died just then. */
+const PUBLISH_ATTEMPTS = 3;
 
 export const SOAK = durationFlag({
   name: "soak",
@@ -308,6 +320,7 @@ export const DEADLINE = durationFlag({
  */
 export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
   const run = loadRun(path, args);
+  let unconfirmed = 0;
   // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
@@ -321,8 +334,9 @@ export async function rollOut(args: ParsedArguments, path = args.operand): Promi
           : EXIT_CODE.done;
       });
     } catch (error) {
-      if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
-      log(`${error.message} Retrying.`);
+      const isUnconfirmed = isTrivetError(error, "publish-unconfirmed") && ++unconfirmed < PUBLISH_ATTEMPTS;
+      if (retries === 0 || !(isUnconfirmed || isTrivetError(error, "broker-unreachable"))) throw error;
+      log(`${messageOf(error)} Retrying.`);
       await delay(RETRY_MS);
     }
   }

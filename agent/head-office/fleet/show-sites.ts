@@ -3,17 +3,20 @@ import { resolveApis } from "../../cli/api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
 import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
-import type { PolledSite } from "./fleet-broker.ts";
+import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
+import { Resender } from "./resender.ts";
+import { describeSites } from "./site-progress.ts";
 import { withBroker } from "./with-broker.ts";
 
 const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
 /** A site's health, worst first. An unresponsive site is shown as `no uplink`, or as `no quorum` if its last report said so. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
-/** A site's document state, worst first. A site is `behind` if its documents differ from the broker's or are signed with a revoked key. */
+/** A site's document state, worst first. A site is `behind` if its documents differ from the published ones or are signed with a revoked key. */
 const STATES = [
   "hijacked",
   "failed",
@@ -40,11 +43,16 @@ export async function showSites(args: ParsedArguments): Promise<number> {
   return withBroker(args, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
-    const newest = documents.get("")?.version;
+    const onProgress = process.stderr.isTTY ? showProgress : undefined;
+    const reports = [...(await broker.reports({ only, onProgress }))];
+    // If neither the broker nor this directory has the document, the other sites still show that one is missing.
+    const reported = reports.reduce(
+      (most, [, { report }]) => Math.max(most, Number(report?.seen.fleet) || 0),
+      0,
+    );
+    const newest = documents.get("")?.version ?? (reported || undefined);
     const keys = keyIdsOf(fleet);
-    const sites = [
-      ...(await broker.reports({ only, onProgress: process.stderr.isTTY ? showProgress : undefined })),
-    ]
+    const sites = reports
       .map(([site, polled]) =>
         summarizeSite(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
       )
@@ -54,13 +62,25 @@ export async function showSites(args: ParsedArguments): Promise<number> {
     if (only === undefined)
       printResult(args, shown, [...formatTable(shown), formatSummary(sites, newest)].join("\n"));
     else printResult(args, sites[0], sites.flatMap(formatDetails).join("\n"));
+    await resendTo(broker, sites);
     if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
       return EXIT_CODE.noQuorum;
     return unhealthy.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
-/** Rates one site. `published` has the versions of the two documents on the broker, and `keys` has the IDs of the keys in fleet.json. */
+/** Sends the missing documents to the sites that are behind. A failure does not change the outcome of the command. */
+async function resendTo(broker: FleetBroker, sites: readonly SiteStatus[]): Promise<void> {
+  const resender = new Resender(broker, { graceMs: 0 });
+  for (const status of sites) resender.onReport(status.site, status);
+  const note = await resender.resend().then(
+    (served) => served.length > 0 && `Sent the missing documents again to ${describeSites(served)}.`,
+    (error: unknown) => `Cannot send the missing documents again. ${messageOf(error)}`,
+  );
+  if (note) process.stderr.write(`${note}\n`);
+}
+
+/** Rates one site. `published` has the versions of its two documents, and `keys` has the IDs of the keys in fleet.json. */
 export function summarizeSite(
   site: string,
   polled: PolledSite,

@@ -43,26 +43,38 @@ export function withBroker<T>(args: ParsedArguments, act: BrokerAction<T>): Prom
 
 /** Like `withBroker`. It logs in as `user` if `secrets/` has that user's password, unless the broker's URL has another login. */
 export function withBrokerAs<T>(user: OfficeUser, args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
-  const findLogin = () =>
-    existsSync(passwordPath(user)) ? { user, password: readPassword(passwordPath(user)) } : null;
-  return withBrokerLogin(findLogin, args, act);
+  return withBrokerLogin(() => findOfficeLogin(user), args, act);
+}
+
+export function findOfficeLogin(user: OfficeUser): BrokerUrl["login"] {
+  return existsSync(passwordPath(user)) ? { user, password: readPassword(passwordPath(user)) } : null;
 }
 
 /** Like `withBroker`. It logs in with the result of `findLogin`, unless the broker's URL has a login or names another broker. */
 export async function withBrokerLogin<T>(
-  findLogin: () => { readonly user: string; readonly password: string } | null,
+  findLogin: () => BrokerUrl["login"],
   args: ParsedArguments,
   act: BrokerAction<T>,
 ): Promise<T> {
   const fleet = knownFleet();
+  const { access, login } = resolveBroker(fleet, findLogin, args);
+  const broker = await FleetBroker.open(fleet, access, login);
+  return act(broker, fleet).finally(() => broker.close());
+}
+
+/** Returns the broker and the login that the flags, the environment and the fleet's directory select. */
+export function resolveBroker(
+  fleet: Fleet,
+  findLogin: () => BrokerUrl["login"],
+  args: ParsedArguments,
+): { readonly access: BrokerAccess; readonly login: BrokerUrl["login"] } {
   const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = parseBrokerFlag(url);
   // Send a stored password only to the fleet's own broker, so that a mistyped --broker cannot leak it.
   const stored = login === null && address === parseBrokerUrl(fleet.broker)?.broker ? findLogin() : null;
   const authorities = readBrokerCa(args) ?? fleet.authorities;
   const access = { broker: address, authorities, ...readConnectionOptions(args) };
-  const broker = await FleetBroker.open(fleet, access, login ?? stored);
-  return act(broker, fleet).finally(() => broker.close());
+  return { access, login: login ?? stored };
 }
 
 export function readBrokerCa(args: ParsedArguments): string | null {

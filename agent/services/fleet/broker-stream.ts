@@ -12,6 +12,8 @@ import { BROKER_PORTS } from "./broker-url.ts";
 
 /** The allowance for the topic and the MQTT header in a packet. */
 export const HEADER_BYTES = 1_024;
+/** Cloud brokers accept at most this many topics per SUBSCRIBE packet. */
+export const TOPICS_PER_PACKET = 8;
 /** The timeout for each connection step: proxy, TCP and TLS. */
 const TIMEOUT_MS = 30_000;
 /** Raises Node's default of 250 ms per address of a host, because one round trip over a satellite link takes longer than that. */
@@ -100,6 +102,12 @@ export function describeLinkFault(error: unknown): string {
   // Match the message text, because the `ws` package sets no code on this error.
   const [, status] = /^Unexpected server response: (\d+)/.exec(message) ?? [];
   return status === undefined ? message : `a web server responded with HTTP ${status}: ${PORTAL}`;
+}
+
+export function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] {
+  return Array.from({ length: Math.ceil(all.length / size) }, (_, nth) =>
+    all.slice(nth * size, (nth + 1) * size),
+  );
 }
 
 interface Target {

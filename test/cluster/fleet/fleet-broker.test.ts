@@ -44,7 +44,8 @@ t.test("documents() misses none on a slow connection, because publish would over
   const near = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);
   t.teardown(() => near.close());
   const document = { fleet: "shop", version: 7, apps: { till: "x".repeat(60_000) } };
-  await near.publish("", signDocument(document, [privateKey]));
+  // `publish` would leave a copy, which `documents` would find without the broker.
+  await near.send(fleetTopics({ fleet: "shop", site: "" }).fleet, signDocument(document, [privateKey]), true);
   const far = await FleetBroker.open(fleet, accessTo(await slowly(t, port)), null);
   t.teardown(() => far.close());
   t.equal((await far.documents([""])).get("")?.version, 7);

@@ -1,7 +1,7 @@
 import { spawn } from "node:child_process";
 import { generateKeyPairSync } from "node:crypto";
 import { once } from "node:events";
-import { readFile, writeFile } from "node:fs/promises";
+import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
@@ -173,6 +173,7 @@ t.test("trivet fleet rollout", async (t) => {
         const [, last, undo] = await fleet.prepare(...PILOT);
         await fleet.run(...ROLLOUT, "--soak", "0s");
         await fleet.revertToBase();
+        await rm(join(fleet.cwd, "published"), { recursive: true });
         if (absences > 0) await fleet.loseReports();
         absent = absences;
         t.match(await fleet.run(...ROLLOUT, "--soak", "0s", "--deadline", "30s"), {
@@ -320,6 +321,8 @@ t.test("trivet fleet rollout", async (t) => {
     await fleet.run(...ROLLOUT, "--deadline", "1ms");
     isPilotUp = true;
     await fleet.loseDocument();
+    // The rollout goes on at another machine.
+    await rm(join(fleet.cwd, "published"), { recursive: true });
     t.match(await fleet.run(...ROLLOUT, "--soak", "0s"), {
       code: 0,
       stderr: /no longer has the fleet document/,

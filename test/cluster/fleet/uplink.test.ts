@@ -204,17 +204,33 @@ t.test("a site is served as soon as its broker's access list is fixed", async (t
   const operator = await connectAsync(url);
   t.teardown(() => operator.endAsync());
   await operator.publishAsync(fleetTopics(PLACE).site, "what is wanted", { retain: true, qos: 1 });
-  // This clock skips the ten minutes before the next attempt.
-  const hasty: typeof systemClock = {
-    ...systemClock,
-    setTimer: (delayMs, fire) => systemClock.setTimer(delayMs >= 600_000 ? 100 : delayMs, fire),
-  };
-  const { uplink, documents } = start(t, { broker: url }, "pw", hasty);
+  const { uplink, documents } = start(t, { broker: url }, "pw", hastyClock());
   await until("it is not served", DEADLINE_MS, async () => (uplink.fault === null ? null : true));
   t.strictSame(documents, []);
   isOpen = true;
   await until("it is served", DEADLINE_MS, async () => (uplink.fault === null ? true : null));
   await until("the document is there", DEADLINE_MS, async () => (documents.length > 0 ? true : null));
+});
+
+t.test("a subscription that fails is soon tried again, and then ever more rarely", async (t) => {
+  const { fleet } = fleetTopics(PLACE);
+  let failures = 8;
+  const broker = await Aedes.createBroker({
+    authorizeSubscribe: (_, wanted, done) =>
+      done(null, wanted.topic === fleet && failures-- > 0 ? null : wanted),
+  });
+  const server = createTcpServer(broker.handle);
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => new Promise<void>((resolve) => broker.close(() => server.close(() => resolve()))));
+  const url = `mqtt://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const operator = await connectAsync(url);
+  t.teardown(() => operator.endAsync());
+  await operator.publishAsync(fleet, "what is wanted", { retain: true, qos: 1 });
+  const waitsS: number[] = [];
+  const { uplink, documents } = start(t, { broker: url }, "pw", hastyClock(waitsS));
+  await until("the document is there", DEADLINE_MS, async () => documents[0] ?? null);
+  t.strictSame(waitsS, [10, 20, 40, 80, 160, 320, 600, 600]);
+  t.equal(uplink.fault, null);
 });
 
 t.test("an address that takes a second to respond is not abandoned for one that fails", async (t) => {
@@ -363,6 +379,16 @@ t.test("the keepalive shortens behind a balancer that closes idle connections", 
   t.strictSame(keepalives.filter(Boolean), [300, 25, 10, 5]);
   t.equal(uplink.fault, null);
 });
+
+/** Returns a clock that skips the waits after a denial, and adds them to `waitsS`. The deadline for acknowledgements stays. */
+function hastyClock(waitsS: number[] = []): typeof systemClock {
+  const setTimer: typeof systemClock.setTimer = (delayMs, fire) => {
+    const isRetry = delayMs >= 10_000 && delayMs !== 450_000;
+    if (isRetry) waitsS.push(delayMs / 1_000);
+    return systemClock.setTimer(isRetry ? 100 : delayMs, fire);
+  };
+  return { ...systemClock, setTimer };
+}
 
 /** Stands in for the DNS: `both.test` has an IPv4 and an IPv6 address, and `nowhere.test` does not exist. */
 function resolveTestNames(t: Test): void {

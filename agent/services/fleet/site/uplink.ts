@@ -2,9 +2,17 @@ import type { Duplex } from "node:stream";
 import { BrokerClient } from "../../../core/bus/broker-client.ts";
 import { FLEET_KEEPALIVE_S } from "../../../core/config/settings.ts";
 import type { Context } from "../../../platform/async/context.ts";
+import { Backoff } from "../../../platform/async/retry.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import type { Clock } from "../../../platform/clock.ts";
-import { describeLinkFault, HEADER_BYTES, prepareBrokerStream } from "../broker-stream.ts";
+import { messageOf } from "../../../platform/trivet-error.ts";
+import {
+  describeLinkFault,
+  HEADER_BYTES,
+  inParts,
+  prepareBrokerStream,
+  TOPICS_PER_PACKET,
+} from "../broker-stream.ts";
 import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
 import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
@@ -34,8 +42,12 @@ const YIELD_MS = 75_000;
 const CONTESTED =
   "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
 const YIELDED = "this box has no quorum, and another box of the site seems to hold the uplink";
-/** The retry interval after the broker's ACL has denied access. */
-const DENIED_MS = 600_000;
+/**
+ * The backoff after the broker has refused a subscription, or has not echoed the site's message. MQTT 3.1.1 does not tell a denial from
+ * a passing fault, such as a node of the broker that has just died. Even half of the first wait lets the connection settle.
+ */
+const [DENIED_MS, DENIED_MS_MAX] = [2 * SETTLE_MS, 600_000];
+const RESENT_NAMES = ["fleet", "site", "revoked"] as const;
 
 /** Returns a site's topics. To suit cloud brokers, no topic has more than 6 slashes, and sites subscribe without wildcards. */
 export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
@@ -48,6 +60,8 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     poll: `${root}/ask`,
     /** Requests a report from this site only. In contrast, `poll` requests one from every site, including those on metered links. */
     pollSite: `${root}/site/${site}/ask`,
+    /** Carries a document that this site lacks, although it should have been retained. See `formatResent`. */
+    resent: `${root}/site/${site}/resent`,
     /** Carries the stream's messages to the collector, which confirms them on `receipt`. */
     data: `${root}/site/${site}/data`,
     receipt: `${root}/site/${site}/receipt`,
@@ -59,6 +73,34 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
     echo: `${root}/echo`,
   } as const;
+}
+
+/** The topics that a site subscribes to. */
+export const SITE_READS = [
+  "fleet",
+  "site",
+  "resent",
+  "online",
+  "poll",
+  "pollSite",
+  "receipt",
+  "tunnelIn",
+  "revoked",
+] as const;
+
+/** A signed message that head office sends again. `name` is the topic in `fleetTopics` that should have delivered it. */
+export interface Resent {
+  readonly name: (typeof RESENT_NAMES)[number];
+  readonly bytes: Buffer;
+}
+
+export function formatResent({ name, bytes }: Resent): Buffer {
+  return Buffer.concat([Buffer.from(`${name} `), bytes]);
+}
+
+function parseResent(payload: Buffer): Resent | null {
+  const name = RESENT_NAMES.find((each) => payload.toString("latin1", 0, each.length + 1) === `${each} `);
+  return name === undefined ? null : { name, bytes: payload.subarray(name.length + 1) };
 }
 
 /**
@@ -96,6 +138,7 @@ export class Uplink {
   /** The timer for the next attempt to connect or to subscribe. */
   readonly #retry: Timeout;
   readonly #settling: Timeout;
+  readonly #denials: Backoff;
   readonly keepalive: Keepalive;
   #client: BrokerClient | null = null;
   #losses = 0;
@@ -113,6 +156,7 @@ export class Uplink {
     this.#scope = options.scope.child();
     this.#retry = this.#scope.timeout();
     this.#settling = this.#scope.timeout();
+    this.#denials = new Backoff(DENIED_MS, DENIED_MS_MAX, options.random);
     this.#topics = fleetTopics(options.enrolment);
     this.keepalive = new Keepalive(options.clock, options.keepaliveS);
     this.#connect();
@@ -216,6 +260,7 @@ export class Uplink {
       this.#connectedMs = clock.nowMs();
       this.#fault = null;
       logger.log("info", "Connected to the fleet broker.", { broker });
+      this.#denials.reset();
       this.#subscribe(client);
       this.#options.onConnected?.();
     });
@@ -254,16 +299,17 @@ export class Uplink {
   }
 
   #subscribe(client: BrokerClient): void {
-    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked } = this.#topics;
     let isRefused = false;
-    client.subscribe(
-      [fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked],
-      { qos: 1 },
-      (error, granted) => {
-        if (error === null && granted?.every(({ qos }) => qos !== 128) === true)
-          return this.#options.onSubscribed?.();
+    // QoS 1 would add nothing in a clean session, and on NATS it needs a replicated consumer per topic, which fails while a node is down.
+    const packets = inParts(
+      SITE_READS.map((name) => this.#topics[name]),
+      TOPICS_PER_PACKET,
+    );
+    Promise.all(packets.map((topics) => client.subscribeAsync([...topics], { qos: 0 }))).then(
+      () => this.#options.onSubscribed?.(),
+      (error: unknown) => {
         isRefused = true;
-        this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
+        this.#onDenied(client, `the broker has refused a subscription: check its ACL (${messageOf(error)})`);
       },
     );
     this.#publishRetained("online", "online");
@@ -277,17 +323,23 @@ export class Uplink {
     });
   }
 
-  /** Records an ACL denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
+  /** Records a denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
   #onDenied(client: BrokerClient, reason: string): void {
-    if (this.#client !== client || this.#scope.isClosed) return;
+    if (this.#client !== client || this.#scope.isClosed || this.#retry.isSet) return;
     this.#fault = reason;
-    this.#retry.set(DENIED_MS, () => this.#subscribe(client));
+    this.#retry.set(this.#denials.nextMs(), () => this.#subscribe(client));
     this.#options.logger.log("warn", "The fleet broker denied this site access to its topics.", { reason });
   }
 
   #onMessage(topic: string, payload: Buffer): void {
-    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked } = this.#topics;
-    if (topic === fleet || topic === site) {
+    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked, resent } = this.#topics;
+    if (topic === resent) {
+      const found = parseResent(payload);
+      if (found === null) return;
+      // The site's other document may follow, and neither must be applied without the other.
+      if (!this.#settling.isSet) this.#settling.set(SETTLE_MS, () => this.#deliverDocuments());
+      this.#onMessage(this.#topics[found.name], found.bytes);
+    } else if (topic === fleet || topic === site) {
       // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
       if (payload.length === 0) return;
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
