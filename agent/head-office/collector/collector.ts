@@ -13,6 +13,7 @@ import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
 import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
+import { Resender } from "../fleet/resender.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
 import type { Sink, SiteMessages } from "./sink.ts";
 
@@ -26,10 +27,9 @@ const CANNOT_WRITE = "Cannot write to the database. Will retry.";
 const RETRY_MS = 1_000;
 /** All rows of the `site` table are rewritten at this interval, so that the dashboard can detect a collector that has stopped. */
 const REFRESH_MS = 600_000;
-const NO_DOCUMENTS = { fleet: undefined, site: undefined };
 
 export interface CollectorOptions extends Pick<Context, "scope" | "clock" | "logger"> {
-  readonly broker: Pick<FleetBroker, "fleet" | "follow" | "post">;
+  readonly broker: FleetBroker;
   /** The sites that this collector serves. */
   readonly sites: readonly string[];
   readonly key: KeyObject;
@@ -65,6 +65,7 @@ export class Collector {
   readonly #changed = new Set<Site>();
   readonly #statuses = new Map<Site, SiteStatus>();
   readonly #storing: Task;
+  readonly #resender: Resender;
   readonly #warnings: RateLimiter;
   readonly #counts = { messages: 0, rejected: 0 };
 
@@ -74,6 +75,7 @@ export class Collector {
     this.#sites = new Map(
       sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null }]),
     );
+    this.#resender = new Resender(options.broker);
     this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
     this.#storing = scope.every(REFRESH_MS, () => this.#storeMessages());
   }
@@ -88,6 +90,12 @@ export class Collector {
     await broker.follow(topics, (topic, payload) => this.#onMessage(topic, payload));
     // Start writing the `site` rows only after subscribing, because every site seems offline until the retained messages arrive.
     const refresh = (): void => this.#sites.forEach((site) => void this.#changed.add(site));
+    const onPublished = (name: string): void => {
+      const site = this.#sites.get(name);
+      if (site === undefined) refresh();
+      else this.#changed.add(site);
+    };
+    await this.#resender.follow({ ...this.#options, onPublished });
     scope.every(REFRESH_MS, refresh, "now");
     scope.every(RETRY_MS, () => this.#storeSites(), "now");
   }
@@ -212,7 +220,13 @@ export class Collector {
         site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
       site.signedReport = null;
       const { name, isOnline, report } = site;
-      const status = summarizeSite(name, { isOnline, hasAnswered: isOnline, report }, NO_DOCUMENTS, keyIds);
+      const status = summarizeSite(
+        name,
+        { isOnline, hasAnswered: isOnline, report },
+        broker.published.versionsFor(name),
+        keyIds,
+      );
+      this.#resender.onReport(name, status);
       taken.set(site, status);
       this.#statuses.set(site, status);
       bytes += JSON.stringify(status).length;
