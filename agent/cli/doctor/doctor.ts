@@ -39,16 +39,7 @@ export const doctorCommand: Command = {
   async run(args) {
     const box = args.site ? null : await readBox(args);
     const findings = box ? await runChecks(box) : await fetchFindings(args);
-    const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
-    const problems = count("problem");
-    const lines = [
-      ...findings.map(({ result, check, text }) =>
-        printable(`${result.padEnd(9)}${check.padEnd(11)}${text}`),
-      ),
-      "",
-      `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
-    ];
-    printResult(args, { problems, findings }, lines.join("\n"));
+    const code = printFindings(args, findings);
     const path = args.text("report");
     if (box !== null && path !== undefined) {
       await writeReport(path, box, findings, args.text("log-file"));
@@ -56,13 +47,26 @@ export const doctorCommand: Command = {
         `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
       );
     }
-    return problems > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+    return code;
   },
   async tabulate(args) {
     const values = (await fetchFindings(args)).map(({ result, check, text }) => [result, check, text]);
     return { columns: ["RESULT", "CHECK", "FOUND"], values };
   },
 };
+
+/** Prints one line for each finding, and the totals. Returns the exit code. */
+export function printFindings(args: ParsedArguments, findings: readonly NamedFinding[]): number {
+  const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
+  const problems = count("problem");
+  const lines = [
+    ...findings.map(({ result, check, text }) => printable(`${result.padEnd(9)}${check.padEnd(11)}${text}`)),
+    "",
+    `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
+  ];
+  printResult(args, { problems, findings }, lines.join("\n"));
+  return problems > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+}
 
 const REMOTE_MS = 45_000;
 

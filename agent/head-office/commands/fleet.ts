@@ -16,6 +16,7 @@ import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { createDeviceToken, TOKEN_FLAGS } from "../fleet/device-token.ts";
+import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
 import { GRANT_FLAGS, grant, listGrants, revoke } from "../fleet/grants.ts";
@@ -141,6 +142,17 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet status 0421": "lists all problems of site 0421",
       },
       run: showSites,
+    },
+    {
+      name: "doctor",
+      summary: "check that the broker can serve a fleet, and say what to fix",
+      operands: "[SITE]",
+      flags: [BROKER_NODE, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet doctor": "exits with 3 if there is a problem",
+        "trivet fleet doctor 0421": "also checks the rights of site 0421, if it is offline",
+      },
+      run: doctor,
     },
     {
       name: "connect",
