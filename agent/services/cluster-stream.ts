@@ -2,7 +2,6 @@ import type { Settings } from "../core/config/settings.ts";
 import type { AgentStatus } from "../core/membership/view/agent-status.ts";
 import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
 import { HEAD_OFFICE, type StreamService, type StreamState } from "../core/replica/stream-service.ts";
-import { ROW } from "../core/store/data/codecs.ts";
 import { asciiLowerCase } from "../core/store/sql/sql-tokens.ts";
 import type { Context } from "../platform/async/context.ts";
 import type { Task } from "../platform/async/scope.ts";
@@ -46,10 +45,10 @@ export class ClusterStream implements Service {
       handle: (body) => this.#capture(body),
     },
     {
-      path: "/stream/resend",
+      path: "/stream/snapshot",
       roles: { POST: "writer" },
       bodyBytesMax: BODY_BYTES_MAX,
-      handle: (body) => this.#resend(body),
+      handle: (body) => this.#snapshot(body),
     },
   ];
   readonly #options: ClusterStreamOptions;
@@ -152,18 +151,18 @@ export class ClusterStream implements Service {
   }
 
   /**
-   * Appends a table's next rows to the stream (see `StreamRequest`). Takes `{"table", "after"}`, and responds with `{"rows", "after"}`. If
-   * head office is far behind, the response is `{"mustWait": true}` instead, because more rows would evict messages that it has not read.
+   * Appends a table's next rows to the stream. Takes `{"table", "begin"}`, and responds with the number of `rows` so far, or with null at the
+   * end. If head office is far behind, the response is `{"mustWait": true}` instead, because more rows would evict messages that it has not read.
    */
-  async #resend(body: Uint8Array): Promise<object> {
-    const { table, after: cursor } = parseBody(body);
-    const after = cursor === undefined ? [] : ROW.decode(Buffer.from(`${cursor}`, "base64"));
+  async #snapshot(body: Uint8Array): Promise<object> {
+    const { stream } = this.#options;
+    const { table, begin } = parseBody(body);
+    if (begin === true) await stream.write({ kind: "reset", table }, TIMEOUT);
     await this.#refresh("linearizable");
     if (this.#behind?.reader === HEAD_OFFICE) return { mustWait: true };
-    const result = await this.#options.stream.write({ kind: "resend", table, after }, TIMEOUT);
-    invariant(result.kind === "rows", "a resend has a result of another kind");
-    const [rows, ...next] = result.values[0] ?? [];
-    return { rows, after: Buffer.from(ROW.encode(next)).toString("base64") };
+    const result = await stream.write({ kind: "scan", table }, TIMEOUT);
+    invariant(result.kind === "rows", "a scan has a result of another kind");
+    return { rows: result.values[0]?.[0] };
   }
 }
 
@@ -179,7 +178,7 @@ export function streamProblems({ missing, behind }: StreamReport): readonly stri
 }
 
 function parseBody(body: Uint8Array) {
-  const { table, off, after } = parseJsonObject(body) ?? {};
-  if (typeof table === "string" && /^[^\0]+$/.test(table)) return { table, off, after };
+  const { table, off, begin } = parseJsonObject(body) ?? {};
+  if (typeof table === "string" && /^[^\0]+$/.test(table)) return { table, off, begin };
   throw new TrivetError("bad-parameter", 'The body must be a JSON object with the name of a "table".');
 }

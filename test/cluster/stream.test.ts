@@ -70,15 +70,15 @@ t.test("row changes reach readers on any box", async (t) => {
     });
     t.match(await trivet("capture", "sale", "--all"), {
       code: 0,
-      stdout: /sale, \$rows\/stock.\nSent all 1 rows of sale/,
+      stdout: /sale, \$rows\/stock.\nSent all rows of sale/,
     });
     const lines = await take(
       follow(third, "topic=$rows/sale&from=0"),
-      ({ payload }) => payload?.op === "insert",
+      ({ payload }) => payload?.op === "complete",
     );
     t.strictSame(
       lines.map(({ id, payload }) => `${id} ${payload?.op}`),
-      ["0 undefined", "2 reset", "3 reset", "4 insert"],
+      ["0 undefined", "2 reset", "3 reset", "4 snapshot", "5 complete"],
     );
     t.match(
       (await trivet("status")).stdout,
@@ -95,7 +95,7 @@ t.test("row changes reach readers on any box", async (t) => {
     async (t) => {
       const [seen, sales] = [[] as Line[], 60];
       const reading = (async () => {
-        for (let [from, nth] = [4, 0]; seen.length < sales; nth++) {
+        for (let [from, nth] = [5, 0]; seen.length < sales; nth++) {
           const agent = nth % 2 === 0 ? first : second;
           await take(follow(agent, `topic=$rows/+&from=${from}`), (line) => {
             from = line.id ?? from;

@@ -1,4 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
+import type { JsonObject } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
@@ -14,7 +15,7 @@ export const captureCommand: Command = {
   summary: "put a table's changes into the stream",
   operands: "TABLE",
   flags: [
-    { name: "all", doc: "also send a reset, and then every row that the table has now" },
+    { name: "all", doc: "also send a reset, and then a snapshot with every row of the table" },
     { name: "off", doc: "stop capturing the table" },
     JSON_FLAG,
     API_FLAG,
@@ -25,7 +26,7 @@ export const captureCommand: Command = {
   async run(args) {
     const [table, off, apis] = [args.operand, args.has("off"), resolveApis(args)];
     if (off && args.has("all")) throw new UsageError("--all and --off cannot be used together");
-    // Both requests below are safe to retry. A row may be sent twice, but readers of the stream treat an insert as an upsert.
+    // Both requests below are safe to retry. At worst, the snapshot begins again.
     const post = async (path: string, body: object) =>
       parseResponse(
         await requestApi(apis, {
@@ -37,29 +38,27 @@ export const captureCommand: Command = {
       );
     const { captured } = await post("/stream/capture", { table, off });
     const lines = [`Topics of the captured tables: ${[captured].flat().join(", ") || "none"}.`];
-    let total = 0;
-    const progress = new Progress("");
-    for (
-      let [after, isDone, sinceMs]: [unknown, boolean, number] = [
-        undefined,
-        !args.has("all"),
-        performance.now(),
-      ];
-      !isDone;
-    ) {
-      const { rows = 0, mustWait, after: next = after } = await post("/stream/resend", { table, after });
-      [total, after, isDone] = [total + Number(rows), next, rows === 0 && !mustWait];
-      progress.show(`${total} rows sent${mustWait ? "; waiting for head office" : ""}`);
-      if (!mustWait) sinceMs = performance.now();
-      else if (performance.now() - sinceMs < READER_WAIT_MS) await delay(POLL_MS);
-      else
-        throw new TrivetError(
-          "command-failed",
-          `Stopped after ${total} rows, because head office is too far behind. Run this again when it has caught up.`,
-        );
+    if (args.has("all")) {
+      await sendSnapshot((begin) => post("/stream/snapshot", { table, begin }));
+      lines.push(`Sent all rows of ${table} to the stream.`);
     }
-    progress.show("");
-    if (args.has("all")) lines.push(`Sent all ${total} rows of ${table} to the stream.`);
-    printResult(args, { captured, rows: total }, lines.join("\n"));
+    printResult(args, { captured }, lines.join("\n"));
   },
 };
+
+async function sendSnapshot(step: (begin: boolean) => Promise<JsonObject>): Promise<void> {
+  const progress = new Progress("");
+  let sinceMs = performance.now();
+  for (let response = await step(true); response["rows"] !== null; response = await step(false)) {
+    const { rows, mustWait } = response;
+    progress.show(mustWait ? "waiting for head office" : `${rows} rows sent`);
+    if (!mustWait) sinceMs = performance.now();
+    else if (performance.now() - sinceMs < READER_WAIT_MS) await delay(POLL_MS);
+    else
+      throw new TrivetError(
+        "command-failed",
+        "Stopped, because head office is too far behind. If the site sends this table, it continues by itself once head office has caught up.",
+      );
+  }
+  progress.show("");
+}

@@ -1,4 +1,5 @@
 import type {
+  CaptureProgress,
   MessageBody,
   STEP_OUTCOMES,
   StreamReader,
@@ -49,6 +50,8 @@ export const STEPS_MAX = 400;
 export interface StreamService {
   /** Rejects like `SqlService.query`. */
   state(options: ObjectReadOptions): Promise<StreamState>;
+  /** Rejects like `SqlService.query`. */
+  progress(options: ObjectReadOptions): Promise<CaptureProgress>;
   /** Rejects with `not-capturable`, or like `SqlService.execute`. */
   write(request: StreamRequest, options: { readonly timeoutMs: number }): Promise<StatementResult>;
   /** Applies up to `STEPS_MAX` steps in one command, and resolves with a result for each. Rejects like `SqlService.execute`. */

@@ -33,7 +33,7 @@ const ROUTES = {
   ],
   writer: [
     ...["POST /db/execute", "POST /db/request", "POST /db/session", "POST /db/add"],
-    ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c", "POST /stream/capture", "POST /stream/resend"],
+    ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c", "POST /stream/capture", "POST /stream/snapshot"],
   ],
   admin: [
     ...["POST /db/load", "POST /boot", "GET /settings", "POST /fleet/join"],

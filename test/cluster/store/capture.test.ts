@@ -83,7 +83,7 @@ class Replay {
 
   add({ id, topic, payload }: Message): void {
     if (id !== ++this.last) throw new Error(`message ${id} follows ${this.last - 1}`);
-    const [table, { op, key, row }] = [topic.replace("$rows/", ""), JSON.parse(payload)];
+    const [table, { op, key, row, column, value }] = [topic.replace("$rows/", ""), JSON.parse(payload)];
     const rows = this.#tables.get(table);
     const keyOf = (from: Row): string => JSON.stringify(Object.keys(key).map((column) => from[column]));
     if (op === "reset") {
@@ -91,6 +91,9 @@ class Replay {
       this.stale.add(table);
       return;
     }
+    if (op === "add column")
+      for (const [name, old] of rows ?? []) rows?.set(name, { ...old, [column.name]: value });
+    if (key === undefined) return;
     rows?.delete(keyOf(key));
     if (row) rows?.set(keyOf(row), row);
   }
@@ -130,7 +133,7 @@ for (let seed = 1; seed <= SEEDS; seed++)
       await other.dryRun(statements, { transaction: isAtomic });
       if (rng.below(100) === 0) await other.reopen();
       await apply((index) => entry(index, statements, isAtomic), rng.below(100) === 0);
-      for (const table of [...replay.stale]) await apply(streamEntry({ kind: "resend", table, after: [] }));
+      for (const table of [...replay.stale]) await apply(streamEntry({ kind: "scan", table }));
       replay.stale.clear();
       for (const table of TABLES) {
         const [found, wanted] = [replay.rowsOf(table), await rowsOf(node, table)];

@@ -293,6 +293,7 @@ function runSql(content: Content, { session, statements, timeMs }: SqlCommand): 
 }
 
 function publish(content: Content, { session, timeMs, request }: StreamCommand): Effect {
+  if (request.kind === "fork") return NO_EFFECT;
   const [step] = request.kind === "steps" ? request.steps : [];
   if (step?.kind !== "commit") throw new Error("the model's stream only takes messages");
   const append = (): CommandResult => {

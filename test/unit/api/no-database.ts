@@ -6,7 +6,15 @@ function none(): never {
 
 /** A stub for tests that use neither backups nor the stream. */
 export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> = {
-  stream: { state: none, write: none, read: none, step: none, reader: none, retained: none },
+  stream: {
+    state: none,
+    write: none,
+    read: none,
+    step: none,
+    progress: none,
+    reader: none,
+    retained: none,
+  },
   database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

@@ -85,7 +85,7 @@ pin("commands", COMMAND, [
   { kind: "upgrade", timeMs, format: 1 },
   { kind: "stream", timeMs, session, request: { kind: "capture", table: "t", isOn: true } },
   { kind: "stream", timeMs, session, request: { kind: "configure", tables: ["t"], limitBytes: 5 } },
-  { kind: "stream", timeMs, session, request: { kind: "resend", table: "t", after: [1, "x"] } },
+  { kind: "stream", timeMs, session, request: { kind: "check", table: "t", buckets: [1, 255] } },
   {
     ...{ kind: "stream", timeMs, session },
     request: {

@@ -32,6 +32,14 @@ export async function capturing(
   return node;
 }
 
+/** Takes the steps of a table's scan until it has ended. Resolves with their number. */
+export async function scan(node: StoreNode, table: string): Promise<number> {
+  for (let steps = 1; ; steps++) {
+    const [result] = await node.applyNext(streamEntry({ kind: "scan", table }));
+    if (result?.kind !== "rows" || result.values[0]?.[0] === null) return steps;
+  }
+}
+
 /** Returns the stored messages after the id `after`. */
 export async function messagesOf({ store }: StoreNode, after = 0): Promise<readonly Message[]> {
   const limits = { limit: Number.POSITIVE_INFINITY, bytesMax: Number.POSITIVE_INFINITY };

@@ -2,19 +2,25 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { STREAM_AGE_MS } from "../../../agent/core/store/data/limits.ts";
-import type { SqlValue } from "../../../agent/core/store/data/types.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 import { load } from "./load-database.ts";
-import { commandEntry, type StoreNode, sqlCommand, timeOf } from "./store-node.ts";
-import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
+import { commandEntry, StoreNode, sqlCommand, timeOf } from "./store-node.ts";
+import { capturing, messagesOf, scan, streamEntry } from "./stream-node.ts";
 
 const SALE = "CREATE TABLE Sale (id INTEGER PRIMARY KEY, what)";
-const RESET = '{"op":"reset"}';
+const RESET =
+  '{"op":"reset","columns":[{"name":"id","type":"INTEGER"},{"name":"what","type":""}],"key":["id"]}';
+const DROPPED = '{"op":"reset","columns":[],"key":[]}';
 
 /** Runs the statements as one command, and returns the payloads of its messages. */
 async function payloadsOf(node: StoreNode, ...statements: readonly string[]): Promise<readonly string[]> {
   const { revision } = node.store.stream;
   await node.execute(statements);
   return (await messagesOf(node, revision)).map(({ payload }) => payload);
+}
+
+function progressOf({ store }: StoreNode) {
+  return store.readState({ kind: "progress" }, { timeoutMs: DEADLINE_MS });
 }
 
 function insertMany(count: number, what = "'tea'"): string {
@@ -40,13 +46,14 @@ t.test("a change becomes a message", async (t) => {
     "x'ff00'": '{"hex":"FF00"}',
     "json('[1]')": '"[1]"',
     "char(0)": '"\\u0000"',
+    "CAST(x'220aff' AS TEXT)": '{"hex":"220AFF"}',
   };
   for (const [sql, json] of Object.entries(values))
     t.strictSame(await payloadsOf(node, `REPLACE INTO sale VALUES (1, ${sql})`), [
       `{"op":"insert","key":{"id":1},"row":{"id":1,"what":${json}}}`,
     ]);
   t.strictSame(await payloadsOf(node, "INSERT INTO sale VALUES (2, zeroblob(9000000))"), [
-    '{"op":"insert","key":{"id":2},"row":{"id":2},"truncated":true}',
+    '{"op":"insert","key":{"id":2},"row":{"id":2,"what":{"omitted":9000000}}}',
   ]);
   t.strictSame(
     await payloadsOf(node, "INSERT INTO sale VALUES (3, 1), (3, 2)"),
@@ -70,12 +77,23 @@ t.test("a reset says that rows have changed without messages", async (t) => {
     "ALTER TABLE sale DROP missing",
   ];
   t.strictSame(await payloadsOf(node, ...harmless), []);
-  t.strictSame(await payloadsOf(node, "ALTER TABLE sale ADD cents"), [RESET]);
+  t.strictSame(await payloadsOf(node, "ALTER TABLE sale ADD cents INT DEFAULT '5'"), [
+    '{"op":"add column","column":{"name":"cents","type":"INT"},"value":5}',
+  ]);
+  t.match(await payloadsOf(node, "ALTER TABLE sale ADD twice AS (2 * cents)"), [/^{"op":"reset".*"twice"/]);
+  t.strictSame(
+    (await payloadsOf(node, "ALTER TABLE sale DROP twice", "ALTER TABLE sale DROP cents")).slice(1),
+    [RESET],
+  );
 
   const path = join(t.testdir(), "backup.db");
   await node.store.backUp(path, { format: "database", leaveBytes: 0 });
-  t.notMatch(await readFile(path, "latin1"), /_trivet_|\$rows/, "a backup has neither triggers nor messages");
-  t.strictSame(await payloadsOf(node, "DROP TABLE sale"), ['{"op":"delete","key":{"id":5}}', RESET]);
+  t.notMatch(
+    await readFile(path, "latin1"),
+    /_trivet_(?!origin)|\$rows/,
+    "a backup has neither triggers nor messages",
+  );
+  t.strictSame(await payloadsOf(node, "DROP TABLE sale"), ['{"op":"delete","key":{"id":5}}', DROPPED]);
   t.strictSame(
     [...node.store.schema.captured],
     [
@@ -90,8 +108,8 @@ t.test("a reset says that rows have changed without messages", async (t) => {
     await node.execute(["DELETE FROM item"]);
     await node.reopen();
     t.strictSame(
-      (await messagesOf(node, revision)).map(({ payload }) => payload),
-      [RESET, RESET, '{"op":"delete","key":{"id":5}}'],
+      (await messagesOf(node, revision)).map(({ payload }) => JSON.parse(payload).op),
+      ["reset", "reset", "delete"],
     );
   }
 });
@@ -135,7 +153,7 @@ t.test("only an ordinary table with a key can be captured", async (t) => {
     "the setting replaces the list",
   );
   t.strictSame(
-    await payloadsOf(node, "CREATE TABLE later (id PRIMARY KEY)"),
+    await payloadsOf(node, "CREATE TABLE later (id INTEGER PRIMARY KEY, what)"),
     [RESET],
     "the setting may name a future table",
   );
@@ -168,7 +186,7 @@ t.test("a table that is rebuilt in one request sends only resets", async (t) => 
     SALE,
     "INSERT INTO sale SELECT * FROM copy",
   ];
-  t.strictSame(await payloadsOf(node, ...rebuild), [RESET, RESET]);
+  t.strictSame(await payloadsOf(node, ...rebuild), [DROPPED, RESET]);
   t.equal((await payloadsOf(node, insertMany(1))).length, 1);
 });
 
@@ -225,26 +243,69 @@ t.test("unusual schemas are captured correctly", async (t) => {
   }
 });
 
-t.test("a table is resent in pieces, in the order of its key", async (t) => {
+t.test("a snapshot reads a table in steps, in the order of its key", async (t) => {
   const ids = Array.from({ length: 6_000 }, (_, nth) => nth + 1);
   const pair = "CREATE TABLE pair (id, what, PRIMARY KEY (what COLLATE NOCASE, id DESC)) WITHOUT ROWID";
-  const fill = "INSERT INTO pair SELECT id, iif(id % 2, 'a', 'B') FROM sale";
+  // Text that is not UTF-8 must survive as a cursor.
+  const fill =
+    "INSERT INTO pair SELECT id, iif(id % 3, iif(id % 3 = 1, 'a', 'B'), CAST(x'80' AS TEXT)) FROM sale";
   const node = await capturing(t, [SALE, insertMany(ids.length), pair, fill], "sale", "pair");
-  const orders = { SALE: ids, pair: [1, 0].flatMap((rest) => ids.filter((id) => id % 2 === rest).reverse()) };
-  for (const [table, wanted] of Object.entries(orders)) {
-    const [counts, { revision }] = [[] as SqlValue[], node.store.stream];
-    for (let after: readonly SqlValue[] = []; counts.at(-1) !== 0; ) {
-      const [result] = await node.applyNext(streamEntry({ kind: "resend", table, after }));
-      const [count = 0, ...next] = result?.kind === "rows" ? (result.values[0] ?? []) : [];
-      counts.push(count);
-      after = next;
-    }
-    t.ok(counts.length > 2, `${counts}`);
-    t.equal(
-      (await messagesOf(node, revision + 1)).map(({ payload }) => JSON.parse(payload).key.id).join(),
-      wanted.join(),
-    );
+  const orders = {
+    SALE: ids,
+    pair: [1, 2, 0].flatMap((rest) => ids.filter((id) => id % 3 === rest).reverse()),
+  };
+  for (const [nth, [table, wanted]] of Object.entries(orders).entries()) {
+    const { revision } = node.store.stream;
+    t.ok((await scan(node, table)) > 1);
+    const payloads = (await messagesOf(node, revision)).map(({ payload }) => JSON.parse(payload));
+    t.strictSame(payloads.pop(), { op: "complete", since: nth + 1, rows: ids.length });
+    t.equal(payloads.map(({ key }) => key.id).join(), wanted.join());
   }
+  t.strictSame((await progressOf(node)).scanned, []);
+});
+
+t.test("a backup records its position, and a restore or a recovery begins a timeline", async (t) => {
+  const found = async (member: string): Promise<StoreNode> => {
+    const node = await StoreNode.create();
+    t.teardown(() => node.remove());
+    await node.applyNext((index) => ({ index, term: 1, command: null, configuration: Buffer.from(member) }));
+    return node;
+  };
+  const [node, blank, path] = [await found("a"), await found("b"), join(t.testdir(), "backup.db")];
+  await node.execute([SALE]);
+  await node.store.backUp(`${path}-early`, { format: "database", leaveBytes: 0 });
+  await node.applyNext(streamEntry({ kind: "capture", table: "sale", isOn: true }));
+  await node.execute([insertMany(2)]);
+  await node.store.backUp(path, { format: "database", leaveBytes: 0 });
+  await node.execute([insertMany(2)]);
+  await load(node, path);
+  await node.applyNext(streamEntry({ kind: "fork", member: "a" }));
+  await load(node, `${path}-early`);
+  await node.reopen();
+  const { timelines, scanned } = await progressOf(node);
+  const [first, second] = timelines.map(({ id }) => id);
+  t.strictSame(
+    timelines.map(({ after, ancestors }) => [after, ancestors]),
+    [
+      [0, []],
+      [5, [{ timeline: first, id: 3 }]],
+      [
+        6,
+        [
+          { timeline: first, id: 3 },
+          { timeline: second, id: 6 },
+        ],
+      ],
+      [7, null],
+    ],
+  );
+  t.strictSame(scanned, ["sale"]);
+
+  await load(blank, path);
+  const rebuilt = (await progressOf(blank)).timelines;
+  t.strictSame(rebuilt.at(-1)?.ancestors, [{ timeline: first, id: 3 }]);
+  t.equal(new Set([...timelines, ...rebuilt].map(({ id }) => id)).size, 6);
+  t.equal((await payloadsOf(blank, insertMany(1))).length, 1, "the backup's tables are captured at once");
 });
 
 t.test("on a full disk, the messages about a DELETE do not forbid it", async (t) => {

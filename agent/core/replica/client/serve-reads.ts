@@ -62,6 +62,7 @@ export const READ_REQUEST = struct<ReadRequest>({
     stream: {},
     reader: { name: nullable(text) },
     retained: { from: text, to: text },
+    progress: {},
   }),
 });
 

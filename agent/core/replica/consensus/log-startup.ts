@@ -40,7 +40,8 @@ export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
  * Appends a configuration that makes the local member `voter` the only member. Every entry in the log will then be committed, because some
  * may have been acknowledged to clients. Call this only if the other members are permanently shut out of the cluster.
  *
- * Also raises the etcd revision before any other write, because etcd clients may have seen revisions that only the other members had.
+ * Before any other write, also raises the etcd revision and begins a new timeline of the stream. etcd clients and head office may have
+ * seen changes that only the other members had.
  */
 export async function recoverCluster(
   log: ReplicaLog,
@@ -53,25 +54,27 @@ export async function recoverCluster(
   const index = (entries.at(-1)?.index ?? base.index) + 1;
   const configuration = { voters: [voter], outgoing: [], learners: [] };
   const entry = { kind: "configuration", index, term, configuration } as const;
-  const raising = commandsToRaise(entries, store).map((each, nth): Entry => {
+  const commands = commandsAfterRecovery(entries, voter, store).map((each, nth): Entry => {
     return { kind: "command", index: index + 1 + nth, term, command: ownBytes(COMMAND.encode(each)) };
   });
   const next = { term, vote: voter, commit: hardState.commit };
-  await log.append({ hardState: next, entries: [entry, ...raising] });
-  return { base, entries: [...entries, entry, ...raising], hardState: next };
+  await log.append({ hardState: next, entries: [entry, ...commands] });
+  return { base, entries: [...entries, entry, ...commands], hardState: next };
 }
 
-/** Returns the commands that raise the etcd revision after a recovery. If no key was ever written, returns none, to leave etcd unused. */
-function commandsToRaise(
+/** Returns the first commands of a recovered cluster. If no key was ever written, the etcd revision stays, to leave etcd unused. */
+function commandsAfterRecovery(
   entries: readonly Entry[],
+  member: MemberId,
   store: Pick<Store, "kv" | "lastTimeMs">,
 ): readonly Command[] {
   // Check the log as well as the store, because the store may not have applied the whole log.
   const logged = entries.flatMap((entry) => (entry.kind === "command" ? COMMAND.decode(entry.command) : []));
+  const stamp = { timeMs: logged.at(-1)?.timeMs ?? store.lastTimeMs, session: null };
+  const fork: Command = { kind: "stream", ...stamp, request: { kind: "fork", member } };
   if (store.kv.bytes === 0 && !logged.some((command) => command.kind === "kv" || "keysChunk" in command))
-    return [];
-  const timeMs = logged.at(-1)?.timeMs ?? store.lastTimeMs;
-  return [{ kind: "kv", timeMs, session: null, method: "raise-revision", request: new Uint8Array(0) }];
+    return [fork];
+  return [{ kind: "kv", ...stamp, method: "raise-revision", request: new Uint8Array(0) }, fork];
 }
 
 /** True if the log has never been part of a cluster, or has lost all its contents. */

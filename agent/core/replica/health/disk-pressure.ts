@@ -179,7 +179,7 @@ export class DiskPressure {
       case "kv":
         return !mayAddData(proposal.method, proposal.request);
       case "stream":
-        return proposal.request.kind !== "resend" && !publishes(proposal.request);
+        return proposal.request.kind !== "scan" && !publishes(proposal.request);
       case "load": {
         // The node that received the upload has already checked that it fits. Subtract 1, because a load's first chunk is empty. The final
         // entry has no chunk. It needs more space only if the load adds to the existing data instead of replacing it.

@@ -198,6 +198,7 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
     write,
     state: (options) => datastore.read({ kind: "stream" }, at(options)),
     reader: async (name, options) => (await datastore.read({ kind: "reader", name }, at(options))).reader,
+    progress: (options) => datastore.read({ kind: "progress" }, at(options)),
     async step(steps, options) {
       const result = await write({ kind: "steps", steps }, options);
       invariant(result.kind === "rows", "steps have no rows");

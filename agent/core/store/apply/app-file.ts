@@ -2,18 +2,39 @@ import { join } from "node:path";
 import { addDatabase } from "../backup/add-database.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import { stageRestored } from "../backup/restored-file.ts";
+import type { CaptureProgress, Timeline } from "../data/stream.ts";
 import { changesTriggers } from "../data/stream-request.ts";
-import type { EntryOutcome, LoadCommand, StreamCommand } from "../data/types.ts";
+import {
+  type EntryOutcome,
+  type LoadCommand,
+  NOTHING_CHANGED,
+  type StatementResult,
+  type StreamCommand,
+} from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { SchemaTraits } from "../store.ts";
 import { Capture } from "../stream/capture.ts";
 import { READERS_SCHEMA, StreamReaders } from "../stream/stream-readers.ts";
 import { STREAM_SCHEMA, StreamTable } from "../stream/stream-table.ts";
+import { SCANS_SCHEMA } from "../stream/table-scans.ts";
+import {
+  beginTimeline,
+  historyAt,
+  ORIGIN_TABLE,
+  readSavedOrigin,
+  readTimelines,
+} from "../stream/timelines.ts";
 import { CommandRunner } from "./command-runner.ts";
 import { type Executed, type Guarded, ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 
-export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA, ...STREAM_SCHEMA, ...READERS_SCHEMA];
+export const APP_SCHEMA = [
+  ...SESSION_SCHEMA,
+  ...LOAD_SCHEMA,
+  ...STREAM_SCHEMA,
+  ...READERS_SCHEMA,
+  ...SCANS_SCHEMA,
+];
 
 /** `app.db`, which holds the user's tables and the stream. */
 export class AppFile extends ReplicatedDatabase {
@@ -53,6 +74,16 @@ export class AppFile extends ReplicatedDatabase {
     return this.schema.hasVirtualTable && this.runner.hasVirtualTableOpen();
   }
 
+  get progress(): CaptureProgress {
+    return { timelines: readTimelines(this.file), scanned: this.capture.scans.tables };
+  }
+
+  /** Begins a new cluster's timeline. Its first `configuration` makes the id unique, because member ids are random. */
+  beginFirstTimeline(configuration: Uint8Array): void {
+    this.file.begin();
+    beginTimeline(this.file, { after: 0, ancestors: [] }, Buffer.from(configuration).toString("hex"));
+  }
+
   override execute(index: number, command: Guarded, run: () => Executed): EntryOutcome {
     return super.execute(index, command, () => {
       const executed = run();
@@ -64,10 +95,7 @@ export class AppFile extends ReplicatedDatabase {
   writeStream(index: number, command: StreamCommand): EntryOutcome {
     const { request, timeMs } = command;
     return super.execute(index, command, () => {
-      const result =
-        request.kind === "steps"
-          ? this.readers.run(request.steps, timeMs)
-          : this.capture.run(request, timeMs);
+      const result = this.#run(index, command);
       if (changesTriggers(request)) this.runner.noteSchemaChange();
       this.stream.settle(timeMs, true, this.readers.confirmed);
       return { results: [result] };
@@ -79,10 +107,14 @@ export class AppFile extends ReplicatedDatabase {
     this.readers.moveExpiries(ms);
   }
 
-  /** Appends a reset message to the stream for each table that is captured now, or was captured before the restore (`formerTables`). */
-  resetAfterRestore(formerTables: Iterable<string>, timeMs: number): void {
-    this.file.begin();
-    this.capture.reset([...formerTables, ...this.capture.formats.keys()], timeMs);
+  /** Begins the timeline of a restored database. `formerTables` were captured before the restore, and may no longer exist. */
+  continueRestored(formerTables: Iterable<string>, index: number, timeMs: number): void {
+    const { file, capture } = this;
+    file.begin();
+    const origin = readSavedOrigin(file.connection);
+    file.connection.run(`DROP TABLE IF EXISTS ${ORIGIN_TABLE}`);
+    capture.inherit(origin?.captured ?? []);
+    this.#fork(origin?.history ?? null, `${index} ${timeMs}`, timeMs, formerTables);
     this.stream.settle(timeMs, true, this.readers.confirmed);
   }
 
@@ -93,5 +125,23 @@ export class AppFile extends ReplicatedDatabase {
       if (command.chunk === null) this.runner.noteSchemaChange();
       return { results: [result] };
     });
+  }
+
+  #run(index: number, { request, timeMs }: StreamCommand): StatementResult {
+    if (request.kind === "steps") return this.readers.run(request.steps, timeMs);
+    if (request.kind !== "fork") return this.capture.run(request, timeMs);
+    const history = historyAt(readTimelines(this.file), this.stream.view.revision);
+    this.#fork(history, `${index} ${request.member}`, timeMs);
+    return NOTHING_CHANGED;
+  }
+
+  #fork(
+    ancestors: Timeline["ancestors"],
+    seed: string,
+    timeMs: number,
+    moreTables: Iterable<string> = [],
+  ): void {
+    beginTimeline(this.file, { after: this.stream.view.revision, ancestors }, seed);
+    this.capture.reset([...moreTables, ...this.capture.formats.keys()], timeMs);
   }
 }

@@ -168,6 +168,8 @@ export class StateMachine {
     if (entry.command === null) this.#stateView = null;
     if (entry.term > this.#applied.term) this.#state.beginTerm(entry);
     if (entry.configuration !== undefined) this.#state.saveConfiguration(entry.index, entry.configuration);
+    if (entry.index === 1 && entry.configuration !== undefined && !this.app.has(entry.index))
+      this.app.beginFirstTimeline(entry.configuration);
     if (this.app.runner.hasChangedSchema) this.app.schema = readSchemaTraits(this.app.file, this.app.capture);
     this.#applied = { index: entry.index, term: entry.term };
     this.#uncommittedEntries += 1;
@@ -222,6 +224,7 @@ export class StateMachine {
   readState(request: StateRequest): StateResponse {
     if (request.kind === "history" && request.space === "stream")
       return { kind: request.kind, ...this.app.stream.history(request.revision, request.limits) };
+    if (request.kind === "progress") return { kind: request.kind, ...this.app.progress };
     if (request.kind === "reader" || request.kind === "retained") return this.app.readers.read(request);
     try {
       return this.#state.read(request, this.#applied.index);
@@ -250,7 +253,7 @@ export class StateMachine {
       }
       case "load": {
         const [sql, keys] = [this.app.load(index, command), this.#state.load(index, command)];
-        if (this.app.isSuperseded) this.#adoptRestored(command.timeMs);
+        if (this.app.isSuperseded) this.#adoptRestored(index, command.timeMs);
         return { ...sql, results: [...sql.results, ...keys.results] };
       }
       case "clock-leap":
@@ -291,7 +294,7 @@ export class StateMachine {
   }
 
   /** Switches to `restored.db`, and rolls this entry back in the old file. `SqliteStore.apply` has already ended any open snapshot. */
-  #adoptRestored(timeMs: number): void {
+  #adoptRestored(index: number, timeMs: number): void {
     const [old, { formats }] = [this.app.file, this.app.capture];
     copyReservedTables(old, this.#directory);
     old.run("ROLLBACK");
@@ -302,7 +305,7 @@ export class StateMachine {
     this.#isRestoring = true;
     // Scrub the whole file to compute its page checksums.
     for (let page: number | null = 1; page !== null; ) page = this.app.file.pages.scrub(page).next;
-    this.app.resetAfterRestore(formats.keys(), timeMs);
+    this.app.continueRestored(formats.keys(), index, timeMs);
     // Report a schema change to force a commit before the next entry. That commit renames `restored.db` to `app.db`.
     this.app.runner.noteSchemaChange();
   }

@@ -9,6 +9,7 @@ import { withFile, writeWhole } from "../engine/sync-files.ts";
 import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupFormat } from "../store.ts";
+import { ORIGIN_TABLE, readOrigin, writeOrigin } from "../stream/timelines.ts";
 
 /** A job that creates a backup in a separate thread. The source files must not change while it runs. */
 export interface ExportOptions {
@@ -52,10 +53,11 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
 }
 
 /**
- * Writes the user's data in `source` to a new file. VACUUM omits free pages and copies each index in order, so it needs no memory for
- * sorting. Throws `SqliteError`.
+ * Writes the user's data in `source`, and its `Origin`, to a new file. VACUUM omits free pages and copies each index in order, so it needs
+ * no memory for sorting. Throws `SqliteError`.
  */
 export function copyUserData(source: SqliteConnection, path: string): void {
+  const origin = readOrigin(source);
   createEmpty(path);
   source.run(`VACUUM INTO ${quoteText(path)}`);
   withUnjournaled(source.wasm, path, (copy) => {
@@ -64,6 +66,7 @@ export function copyUserData(source: SqliteConnection, path: string): void {
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
     for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
     copy.run("DROP TABLE IF EXISTS sqlite_stat4");
+    if (origin !== null) writeOrigin(copy, origin);
     copy.run("PRAGMA incremental_vacuum");
   });
 }
@@ -96,7 +99,8 @@ const CARRIAGE_RETURN = 0x0d;
 /** The user's tables with their type and SQL. Full-text indexes come last, and their shadow tables are omitted. */
 const TABLES = `SELECT l.name, l.type, s.sql FROM pragma_table_list AS l
   JOIN sqlite_schema AS s ON s.name = l.name AND s.type = 'table'
-  WHERE l.schema = 'main' AND l.type <> 'shadow' AND l.name NOT GLOB 'sqlite_*' ORDER BY l.type = 'virtual', s.rowid`;
+  WHERE l.schema = 'main' AND l.type <> 'shadow' AND l.name NOT GLOB 'sqlite_*' AND l.name <> '${ORIGIN_TABLE}'
+  ORDER BY l.type = 'virtual', s.rowid`;
 const REST = `SELECT sql FROM sqlite_schema
   WHERE type <> 'table' AND sql IS NOT NULL ORDER BY type = 'trigger', rowid`;
 

@@ -7,6 +7,7 @@ import { StatementError } from "../data/statement-error.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withUnjournaled } from "../engine/sqlite-connection.ts";
 import { quoteName } from "../sql/sql-tokens.ts";
+import { ORIGIN_TABLE } from "../stream/timelines.ts";
 import { listStoredTables } from "./add-database.ts";
 
 /**
@@ -19,7 +20,7 @@ import { listStoredTables } from "./add-database.ts";
  */
 export const RESTORED_NAME = "restored.db";
 
-const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_trivet_*' ORDER BY rowid";
+const RESERVED_TABLES = `SELECT name, sql FROM sqlite_schema WHERE name GLOB '_trivet_*' AND name <> '${ORIGIN_TABLE}' ORDER BY rowid`;
 
 /**
  * Moves the verified database at `path`, which `source` has open, to `restored.db`, and returns its number of rows.

@@ -158,10 +158,10 @@ export const SLOW_CALL_MS = 50;
 export const STREAM_BYTES = 128 * 1024 * 1024;
 /** A message is kept at least this long, unless the stream is full. */
 export const STREAM_AGE_MS = 3_600_000;
-/** If a captured row's values are larger than this, its stream message has only the row's key. */
+/** If a captured row's values are larger than this, its stream message omits the largest of them. */
 export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
-/** A `resend` command stops appending a table's rows to the stream once it has appended this much. */
-export const RESEND_BYTES = 256 * 1024;
+/** A step of a table's scan ends once the messages of its rows have this size. */
+export const SCAN_BYTES = 256 * 1024;
 /** The limits on the number of named readers of the stream, and on the total size of their states. */
 export const [READERS_MAX, READER_BYTES_MAX] = [10_000, 16 * 1024 * 1024];
 /** The limit on the total size of the retained messages. */

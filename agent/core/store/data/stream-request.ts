@@ -1,5 +1,4 @@
 import { bool, bytes, list, nullable, optional, struct, text, uint, union } from "../../../platform/codec.ts";
-import { ROW } from "./codecs.ts";
 import type { NewMessage, ReaderUpdate, StreamStep } from "./stream.ts";
 import type { StreamRequest } from "./types.ts";
 
@@ -16,8 +15,11 @@ const STEP = union<StreamStep>({
 export const STREAM_REQUEST = union<StreamRequest>({
   capture: { table: text, isOn: bool },
   configure: { tables: nullable(list(text)), limitBytes: uint },
-  resend: { table: text, after: ROW },
+  reset: { table: text },
   steps: { steps: list(STEP) },
+  check: { table: text, buckets: list(uint) },
+  scan: { table: text },
+  fork: { member: text },
 });
 
 /** True if the request carries messages from a publisher. Messages on the topic `except` do not count. */

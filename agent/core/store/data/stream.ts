@@ -1,4 +1,4 @@
-import { bytes, struct, uint } from "../../../platform/codec.ts";
+import { bytes, object, struct, text, uint } from "../../../platform/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
 /**
@@ -26,6 +26,39 @@ export interface StreamView extends SpaceView {
   /** The size of the messages, which the store keeps within `limitBytes`. */
   readonly bytes: number;
   readonly limitBytes: number;
+}
+
+export interface StreamPosition {
+  /** The `id` of a `Timeline`. */
+  readonly timeline: string;
+  /** The id of a message. */
+  readonly id: number;
+}
+
+export const STREAM_POSITION = object<StreamPosition>({ timeline: text, id: uint });
+
+/**
+ * A part of the stream in which the site's data has never gone back, like a timeline in PostgreSQL. A new cluster, a restore and a
+ * recovery each begin one. A message's id is unique only within its timeline, because a rebuilt site starts again at 1.
+ */
+export interface Timeline {
+  readonly id: string;
+  /** The id of the last message before this timeline. */
+  readonly after: number;
+  /**
+   * The earlier timelines whose changes are in this timeline's data, each with its last such message. It is empty for a new cluster, and
+   * null if the data is from a file that does not record its position.
+   */
+  readonly ancestors: readonly StreamPosition[] | null;
+}
+
+export const ANCESTORS_MAX = 256;
+
+export interface CaptureProgress {
+  /** Oldest first. */
+  readonly timelines: readonly Timeline[];
+  /** The tables with an unfinished snapshot or check, in lower case. */
+  readonly scanned: readonly string[];
 }
 
 /** A reader with a stored position in the stream: an MQTT session, or head office. Its unread messages stay until the stream is full. */
@@ -74,12 +107,14 @@ export interface ReaderUpdate extends Omit<StreamReader, "state"> {
 export const STEP_OUTCOMES = ["done", "resumed", "fenced", "full"] as const;
 
 export type StreamReadRequest =
+  | { readonly kind: "progress" }
   /** If `name` is null, returns the reader that is furthest behind. */
   | { readonly kind: "reader"; readonly name: string | null }
   /** Returns a page of the retained messages whose topics lie between `from` and `to`, inclusive, in the order of their topics. */
   | { readonly kind: "retained"; readonly from: string; readonly to: string };
 
 export type StreamReadResponse =
+  | ({ readonly kind: "progress" } & CaptureProgress)
   | { readonly kind: "reader"; readonly reader: StreamReader | null }
   | {
       readonly kind: "retained";

@@ -124,11 +124,14 @@ export type StreamRequest =
   | { readonly kind: "capture"; readonly table: string; readonly isOn: boolean }
   /** Applies the settings. `tables` is the new list of tables to capture, or null to keep the list. The tables need not exist yet. */
   | { readonly kind: "configure"; readonly tables: readonly string[] | null; readonly limitBytes: number }
-  /**
-   * Appends the next rows of a captured table to the stream, as inserts. If `after` is empty, a reset message comes first. The result is
-   * one row: the count of appended rows, followed by the `after` for the next request. The count is 0 at the end of the table.
-   */
-  | { readonly kind: "resend"; readonly table: string; readonly after: readonly SqlValue[] }
+  /** Appends a reset for a captured table, and begins its snapshot. See `TableScans`. */
+  | { readonly kind: "reset"; readonly table: string }
+  /** Begins to compute the table's checksums, and to append its rows in `buckets`. Does nothing if the table is being scanned. */
+  | { readonly kind: "check"; readonly table: string; readonly buckets: readonly number[] }
+  /** Advances the table's snapshot or check. The result is the number of rows that it has read so far, or NULL once it has ended. */
+  | { readonly kind: "scan"; readonly table: string }
+  /** Begins a new timeline, because later messages may have been lost with other nodes. `member` is the node that continues. */
+  | { readonly kind: "fork"; readonly member: string }
   /** The result has one row for each step: the index of its outcome in `STEP_OUTCOMES`, and the reader's `owner`. */
   | { readonly kind: "steps"; readonly steps: readonly StreamStep[] };
 

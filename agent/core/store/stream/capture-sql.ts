@@ -1,4 +1,5 @@
 import { CAPTURED_ROW_BYTES_MAX } from "../data/limits.ts";
+import type { Column } from "../data/row-change.ts";
 import { ROWS_TOPIC } from "../data/stream.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import { quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
@@ -14,7 +15,7 @@ import { quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
 
 export interface TableShape {
   readonly name: string;
-  readonly columns: readonly string[];
+  readonly columns: readonly (Column & { readonly isGenerated: boolean })[];
   /** The columns of the primary key, with the collation and sort order of its index. */
   readonly key: readonly IndexPart[];
   /** The columns that identify one row. This is the rowid if the table has one, because such a table allows NULL in its primary key. */
@@ -45,7 +46,7 @@ export function readShape(connection: SqliteConnection, wanted: string): TableSh
   );
   if (name === undefined) return null;
   const found = connection.readRows(
-    `SELECT name, pk, iif("notnull", dflt_value, NULL) FROM pragma_table_xinfo(${quoteText(name)})`,
+    `SELECT name, pk, iif("notnull", dflt_value, NULL), type, hidden FROM pragma_table_xinfo(${quoteText(name)})`,
   );
   const indexes = connection
     .readRows(
@@ -67,7 +68,12 @@ export function readShape(connection: SqliteConnection, wanted: string): TableSh
   const conflicts = indexes.map((index) => conflictIn(index, aliasOf(name), newValues));
   const hasRowid = isWithoutRowid === "0";
   if (hasRowid && keyIndex) conflicts.push(isSame([ROWID], "NEW"));
-  return { name, columns: [...newValues.keys()], key, identity: hasRowid ? [ROWID] : key, conflicts };
+  const columns = found.map(([column = "", , , type = "", hidden]) => ({
+    name: column,
+    type,
+    isGenerated: hidden !== "0",
+  }));
+  return { name, columns, key, identity: hasRowid ? [ROWID] : key, conflicts };
 }
 
 function readParts(connection: SqliteConnection, index: string): readonly IndexPart[] {
@@ -173,7 +179,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
   const note = (conflict: string): string =>
     `INSERT INTO ${NOTES} (topic, payload, ${slots}) SELECT ${topic}, ${deletion(shape, null)}, ${key.map(({ sql }) => sql)} ${from} ${conflict};`;
   // Mention every column, because SQLite computes the generated columns of NEW from only the columns that a trigger mentions.
-  const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column))};`;
+  const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column.name))};`;
   const others = conflicts.map((conflict) => note(`${conflict} AND NOT (${isSame(identity, "OLD")})`));
   return [
     ...always,
@@ -183,30 +189,45 @@ export function defineTriggers(shape: TableShape): readonly string[] {
 }
 
 /**
- * Returns a query that reads the table in `identity` order. Each result row holds an insert message, followed by the `identity` columns.
- * To resume after a row, bind the first `depth` values of that row's identity. The query then selects the rows that match the first
- * `depth - 1` values and sort after the last value. Unlike a single comparison of whole keys, this condition can use any index.
+ * Returns a query that reads the table in `identity` order. Each result row holds a snapshot message as a blob, followed by the row's
+ * cursor. That has two values for each `identity` column: the column's value, and whether it is text. Text is passed as a blob, because it
+ * may not be UTF-8.
+ *
+ * To resume after a row, bind its cursor for the first `depth` columns. The query then selects the rows that match in the first
+ * `depth - 1` columns and sort later in the last. Unlike a single comparison of whole keys, this condition can use any index.
  */
-export function selectInserts(shape: TableShape, depth: number): string {
+export function selectRows(shape: TableShape, depth: number): string {
   const { name, identity } = shape;
-  const where = identity
-    .slice(0, depth)
-    .map(({ sql, isDescending }, nth) => `${sql} ${nth < depth - 1 ? "=" : isDescending ? "<" : ">"} ?`);
+  const where = identity.slice(0, depth).map(({ sql, isDescending }, nth) => {
+    const [value, isText] = [`?${2 * nth + 1}`, `?${2 * nth + 2}`];
+    return `${sql} ${nth < depth - 1 ? "=" : isDescending ? "<" : ">"} iif(${isText}, CAST(${value} AS TEXT), ${value})`;
+  });
   const order = identity
     .slice(Math.max(0, depth - 1))
     .map(({ sql, isDescending }) => `${sql} ${isDescending ? "DESC" : "ASC"}`);
-  return `SELECT ${message(shape, "insert", null, null)}, ${identity.map(({ sql }) => sql)} FROM main.${quoteName(name)} WHERE ${where.join(" AND ") || 1} ORDER BY ${order}`;
+  const cursor = identity.map(
+    ({ sql }) => `iif(typeof(${sql}) = 'text', CAST(${sql} AS BLOB), ${sql}), typeof(${sql}) = 'text'`,
+  );
+  return `SELECT CAST(${message(shape, "snapshot", null, null)} AS BLOB), ${cursor} FROM main.${quoteName(name)} WHERE ${where.join(" AND ") || 1} ORDER BY ${order}`;
+}
+
+/** Returns a query for the "add column" message of a column that was just added. All rows have the same value in it. */
+export function selectAddition(table: string, { name, type }: Column): string {
+  const value = `(SELECT ${jsonOf(quoteName(name), CAPTURED_ROW_BYTES_MAX)} FROM main.${quoteName(table)} LIMIT 1)`;
+  const column = `json_object('name', ${quoteText(name)}, 'type', ${quoteText(type)})`;
+  return `SELECT CAST(json_object('op', 'add column', 'column', ${column}, 'value', ${value}) AS BLOB)`;
 }
 
 /** The row that generated SQL refers to: "OLD" or "NEW" in a trigger, or null for the current row of a query. */
 type Row = string | null;
 
 function message(shape: TableShape, op: string, keyRow: Row, row: Row): string {
-  const [{ columns }, key] = [shape, shape.key.map(({ column }) => column)];
-  const start = `'op', '${op}', 'key', ${objectOf(keyRow, key)}`;
+  const [columns, key] = [shape.columns.map(({ name }) => name), shape.key.map(({ column }) => column)];
   const size = columns.map((column) => `ifnull(octet_length(${fieldOf(row, column)}), 0)`).join(" + ");
-  const [whole, cut] = [objectOf(row, columns), `${objectOf(row, key)}, 'truncated', json('true')`];
-  return `iif(${size} <= ${CAPTURED_ROW_BYTES_MAX}, json_object(${start}, 'row', ${whole}), json_object(${start}, 'row', ${cut}))`;
+  // A row that is too large keeps its key and its small values, so that a photo does not hide the amount of a sale.
+  const share = Math.floor(CAPTURED_ROW_BYTES_MAX / columns.length);
+  const cut = objectOf(row, columns, (column) => (key.includes(column) ? null : share));
+  return `json_object('op', '${op}', 'key', ${objectOf(keyRow, key)}, 'row', iif(${size} <= ${CAPTURED_ROW_BYTES_MAX}, ${objectOf(row, columns)}, ${cut}))`;
 }
 
 function deletion({ key }: TableShape, row: Row): string {
@@ -216,14 +237,23 @@ function deletion({ key }: TableShape, row: Row): string {
   )})`;
 }
 
+/** Returns the SQL for a JSON object of `columns`. */
+function objectOf(
+  row: Row,
+  columns: readonly string[],
+  bytesMax: (column: string) => number | null = () => null,
+): string {
+  return `json_object(${columns.map((column) => `${quoteText(column)}, ${jsonOf(fieldOf(row, column), bytesMax(column))}`)})`;
+}
+
 /**
- * Returns the SQL for a JSON object of `columns`. Blobs are hex-encoded, because `json_object` rejects them. Text gets `|| ''` appended,
- * because `json_object` would otherwise embed the output of a JSON function as JSON instead of as a string.
+ * Returns the SQL for a `RowValue`, which is omitted if it exceeds `bytesMax`. Blobs are hex-encoded, because `json_object` rejects them.
+ * Text gets `|| ''` appended, because `json_object` would otherwise embed the output of a JSON function as JSON instead of as a string.
  */
-function objectOf(row: Row, columns: readonly string[]): string {
-  const jsonOf = (value: string): string =>
-    `CASE typeof(${value}) WHEN 'blob' THEN json_object('hex', hex(${value})) WHEN 'text' THEN ${value} || '' ELSE ${value} END`;
-  return `json_object(${columns.map((column) => `${quoteText(column)}, ${jsonOf(fieldOf(row, column))}`)})`;
+function jsonOf(value: string, bytesMax: number | null): string {
+  const whole = `CASE typeof(${value}) WHEN 'blob' THEN json_object('hex', hex(${value})) WHEN 'text' THEN ${value} || '' ELSE ${value} END`;
+  const size = `octet_length(${value})`;
+  return bytesMax === null ? whole : `iif(${size} > ${bytesMax}, json_object('omitted', ${size}), ${whole})`;
 }
 
 function fieldOf(row: Row, column: string): string {

@@ -1,6 +1,6 @@
-import { RESEND_BYTES } from "../data/limits.ts";
+import type { TableChange } from "../data/row-change.ts";
 import { StatementError, toErrorResult } from "../data/statement-error.ts";
-import { NOTHING_CHANGED, type SqlValue, type StatementResult, type StreamRequest } from "../data/types.ts";
+import { NOTHING_CHANGED, type StatementResult, type StreamRequest } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { asciiLowerCase, quoteName } from "../sql/sql-tokens.ts";
 import {
@@ -10,13 +10,13 @@ import {
   KEY_COLUMNS_MAX,
   NOTES,
   readShape,
-  selectInserts,
+  selectAddition,
+  type TableShape,
   topicOf,
 } from "./capture-sql.ts";
 import type { StreamTable } from "./stream-table.ts";
+import { TableScans } from "./table-scans.ts";
 
-/** The "reset" message. It signals to readers that a table's rows have changed in ways that no other message reports. */
-const RESET = '{"op":"reset"}';
 const FORMATS =
   "SELECT tbl_name, sql FROM sqlite_temp_schema WHERE name GLOB '_trivet_AFTER INSERT *' ORDER BY name";
 const TRIGGERS =
@@ -24,7 +24,7 @@ const TRIGGERS =
 const DELETE_NOTES = `DELETE FROM ${NOTES}`;
 const TABLES_MAX = 100;
 
-type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" }>;
+type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" | "fork" }>;
 
 /**
  * Keeps the triggers of `capture-sql.ts` consistent with the schema. This class caches nothing about the triggers between commands. They
@@ -33,6 +33,7 @@ type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" }>;
 export class Capture {
   /** The tables to capture, in lower case. Some may not exist yet. */
   tables: readonly string[];
+  readonly scans: TableScans;
   readonly #file: DatabaseFile;
   readonly #stream: StreamTable;
   /** The tables that the current command has dropped or renamed. If the command rebuilds one, the rows copied back are not reported. */
@@ -43,6 +44,7 @@ export class Capture {
   constructor(file: DatabaseFile, stream: StreamTable) {
     this.#file = file;
     this.#stream = stream;
+    this.scans = new TableScans(file, stream);
     this.tables = JSON.parse(String(file.readMeta("captured") ?? "[]"));
     if (this.isOn) this.#syncTriggers();
   }
@@ -75,26 +77,46 @@ export class Capture {
 
   /**
    * Runs `change`, which may change the schema. Then appends a reset for each captured table that has appeared, disappeared or changed its
-   * columns. If this method throws, the caller must roll back. The triggers of the table named by `altered` are removed first, because they
-   * would block a DROP COLUMN.
+   * columns, unless it has only gained one. If this method throws, the caller must roll back. The triggers of the table named by `altered`
+   * are removed first, because they would block a DROP COLUMN.
    */
   followSchema<T>(timeMs: number, altered: string | null, change: () => T): T {
     if (!this.isOn) return change();
     const file = this.#file;
     const [before, version] = [this.formats, file.readNumber("PRAGMA schema_version")];
+    const shape = altered === null ? null : this.#shapeOf(altered);
     if (altered !== null)
       this.#dropTriggers((name) => asciiLowerCase(name.replace(/^\S+ \S+ /, "")) === asciiLowerCase(altered));
     const result = change();
     if (altered === null && file.readNumber("PRAGMA schema_version") === version) return result;
     const rowid = file.connection.lastInsertRowid;
-    const after = this.#renew(before, timeMs);
+    const after = this.#renew(
+      before,
+      timeMs,
+      (table) => table === shape?.name && this.#reportAddition(shape, timeMs),
+    );
     for (const table of before.keys()) if (!after.has(table)) this.#muted.add(asciiLowerCase(table));
     file.internals.resetCounters(file.connection, rowid);
     return result;
   }
 
+  /** Signals to readers that rows have changed in ways that no other message reports, and begins a snapshot of each table that exists. */
   reset(tables: Iterable<string>, timeMs: number): void {
-    for (const table of new Set(tables)) this.#stream.append(topicOf(table), RESET, timeMs);
+    for (const table of new Set(tables)) {
+      const shape = this.#shapeOf(table);
+      const columns = shape?.columns.map(({ name, type }) => ({ name, type })) ?? [];
+      const reset: TableChange = { op: "reset", columns, key: shape?.key.map(({ column }) => column) ?? [] };
+      this.#stream.append(topicOf(table), JSON.stringify(reset), timeMs);
+      if (shape === null) this.scans.cancel(table);
+      else this.scans.beginSnapshot(table);
+    }
+  }
+
+  /** Captures the tables that a restored backup names, unless this site has chosen its own. Otherwise the first sales would be missed. */
+  inherit(tables: readonly string[]): void {
+    if (this.#file.readMeta("captured") !== null || tables.length === 0) return;
+    this.#setTables(tables.filter((table) => !table.includes("\0")).slice(0, TABLES_MAX));
+    this.#syncTriggers();
   }
 
   /** Applies a request. If it fails, nothing changes and the error is returned as the result. */
@@ -115,7 +137,7 @@ export class Capture {
       return NOTHING_CHANGED;
     }
     const table = asciiLowerCase(request.table);
-    if (request.kind === "resend") return this.#resend(table, request.after, timeMs);
+    if (request.kind !== "capture") return this.#scan(request, timeMs);
     this.#choose(
       request.isOn ? [...this.tables, table] : this.tables.filter((each) => each !== table),
       timeMs,
@@ -128,39 +150,62 @@ export class Capture {
   }
 
   #choose(names: readonly string[], timeMs: number): void {
+    this.#setTables(names);
+    // A table that is no longer captured gets no reset, because its rows have not changed.
+    const kept = [...this.formats].filter(([table]) => this.tables.includes(asciiLowerCase(table)));
+    for (const table of this.scans.tables) if (!this.tables.includes(table)) this.scans.cancel(table);
+    this.#renew(new Map(kept), timeMs);
+  }
+
+  #setTables(names: readonly string[]): void {
     this.tables = [...new Set(names.map(asciiLowerCase))].sort();
     if (this.tables.length > TABLES_MAX)
       throw new StatementError("not-capturable", `At most ${TABLES_MAX} tables can be captured.`);
     this.#file.writeMeta("captured", JSON.stringify(this.tables));
-    // A table that is no longer captured gets no reset, because its rows have not changed.
-    const kept = [...this.formats].filter(([table]) => this.tables.includes(asciiLowerCase(table)));
-    this.#renew(new Map(kept), timeMs);
   }
 
-  #resend(table: string, after: readonly SqlValue[], timeMs: number): StatementResult {
-    const shape = this.topics.get(table) ? readShape(this.#file.connection, table) : null;
+  /** Returns null unless the table has its triggers. */
+  #shapeOf(table: string): TableShape | null {
+    return this.topics.get(asciiLowerCase(table)) ? readShape(this.#file.connection, table) : null;
+  }
+
+  #scan(
+    request: Extract<CaptureRequest, { kind: "reset" | "check" | "scan" }>,
+    timeMs: number,
+  ): StatementResult {
+    const shape = this.#shapeOf(request.table);
     if (shape === null)
-      throw new StatementError("not-capturable", `The table ${table} is not being captured.`);
-    if (after.length === 0) this.reset([shape.name], timeMs);
-    let [rows, bytes, last] = [0, 0, after];
-    for (let depth = after.length; depth >= Math.min(after.length, 1) && bytes < RESEND_BYTES; depth--)
-      this.#file.read(selectInserts(shape, depth), after.slice(0, depth), (row) => {
-        const payload = String(row.readColumn(0));
-        this.#stream.append(topicOf(shape.name), payload, timeMs);
-        [rows, bytes] = [rows + 1, bytes + payload.length];
-        last = shape.identity.map((_, nth) => row.readColumn(nth + 1));
-        return bytes < RESEND_BYTES;
-      });
-    return { kind: "rows", columns: [], types: [], values: [[rows, ...last]] };
+      throw new StatementError("not-capturable", `The table ${request.table} is not being captured.`);
+    if (request.kind === "scan")
+      return { kind: "rows", columns: [], types: [], values: [[this.scans.advance(shape, timeMs)]] };
+    if (request.kind === "reset") this.reset([shape.name], timeMs);
+    else this.scans.beginCheck(shape.name, request.buckets);
+    return NOTHING_CHANGED;
   }
 
-  /** Updates the triggers, appends a reset for each table whose format differs from `before`, and returns the new formats. */
-  #renew(before: ReadonlyMap<string, string>, timeMs: number): ReadonlyMap<string, string> {
+  /** Appends an "add column" message if an ALTER TABLE has added an ordinary column to the table. Returns false if it has not. */
+  #reportAddition({ name, columns }: TableShape, timeMs: number): boolean {
+    const added = this.#shapeOf(name)?.columns[columns.length];
+    if (added === undefined || added.isGenerated) return false;
+    const payload = this.#file.connection.readValue(selectAddition(name, added));
+    this.#stream.append(topicOf(name), payload as Uint8Array, timeMs);
+    return true;
+  }
+
+  /**
+   * Updates the triggers, and returns the new formats. Appends a reset for each table whose format differs from `before`, unless `report`
+   * returns true for it.
+   */
+  #renew(
+    before: ReadonlyMap<string, string>,
+    timeMs: number,
+    report: (table: string) => boolean = () => false,
+  ): ReadonlyMap<string, string> {
     this.#syncTriggers();
     const after = this.formats;
-    const tables = [...before.keys(), ...after.keys()];
+    const tables = [...new Set([...before.keys(), ...after.keys()])];
     this.reset(
-      tables.filter((table) => before.get(table) !== after.get(table)),
+      tables.filter((table) => before.get(table) !== after.get(table) && !report(table)),
       timeMs,
     );
     return after;

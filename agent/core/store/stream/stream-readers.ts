@@ -67,7 +67,7 @@ export class StreamReaders {
     this.#file.run("UPDATE _trivet_readers SET expires = expires + ?", [ms]);
   }
 
-  read(request: StreamReadRequest): StreamReadResponse {
+  read(request: Exclude<StreamReadRequest, { readonly kind: "progress" }>): StreamReadResponse {
     const { kind } = request;
     if (kind === "retained") {
       const source = "_trivet_retained WHERE topic BETWEEN ? AND ? ORDER BY topic";

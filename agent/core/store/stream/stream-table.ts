@@ -1,7 +1,8 @@
 import { ownBytes } from "../../../platform/codec.ts";
 import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
 import { STREAM_AGE_MS, STREAM_BYTES } from "../data/limits.ts";
-import { MESSAGE_BODY, type StreamView } from "../data/stream.ts";
+import { hexInvalidText } from "../data/row-change.ts";
+import { MESSAGE_BODY, ROWS_TOPIC, type StreamView } from "../data/stream.ts";
 import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
@@ -122,13 +123,13 @@ export function readMessages(
 ): ChangePage {
   const page = new ChangePage(limits);
   file.read(
-    `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details FROM ${source}`,
+    `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details, topic GLOB '${ROWS_TOPIC}*' FROM ${source}`,
     parameters,
     (row) => {
       const blob = (column: number) => row.readColumn(column) as Uint8Array;
       const event = MESSAGE_BODY.encode({
         atMs: Number(row.readColumn(1)),
-        payload: blob(3),
+        payload: row.readColumn(5) === 1 ? hexInvalidText(blob(3)) : blob(3),
         details: blob(4),
       });
       return page.add({ revision: Number(row.readColumn(0)), key: blob(2), event: ownBytes(event) });

@@ -131,6 +131,7 @@ export function responseBytes(response: StateResponse): number {
     case "kv-leases":
       return sum(response.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
     case "kv-hash":
+    case "progress":
       return 0;
   }
 }
