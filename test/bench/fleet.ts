@@ -58,6 +58,7 @@ function enter(site: string, url: string): void {
       ...{
         seen: { fleet: version, site: null },
         revokedMs: 0,
+        boxes: [],
         clusterKey: "0".repeat(16),
         nodes: 3,
         voters: 3,

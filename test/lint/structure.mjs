@@ -122,6 +122,7 @@ const FOLDERS = {
         "core/tls",
         "core/security/access-tokens.ts",
         "core/security/keys/wrapped-key.ts",
+        "core/store/data/row-change.ts",
         "core/store/data/stream.ts",
       ],
       ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "platform"],
@@ -179,7 +180,7 @@ const FOLDERS = {
   },
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
   "head-office": {
-    layers: ["fleet", "remote", "card", "collector", "commands"],
+    layers: ["fleet", "remote", "card", "database", "collector", "commands"],
     folders: ["*"],
     packages: ["*"],
   },

@@ -1,12 +1,20 @@
 import { createHash, type KeyObject } from "node:crypto";
-import { promisify } from "node:util";
+import { isDeepStrictEqual, promisify } from "node:util";
 import { brotliCompress, brotliDecompressSync, constants } from "node:zlib";
 import { decryptWith, encryptFor } from "../../core/security/keys/wrapped-key.ts";
+import { BUCKETS } from "../../core/store/data/row-change.ts";
 import {
-  type Codec,
+  ANCESTORS_MAX,
+  STREAM_POSITION,
+  type StreamPosition,
+  type Timeline,
+} from "../../core/store/data/stream.ts";
+import {
+  bool,
   json,
   list,
   nullable,
+  object,
   optional,
   struct,
   text,
@@ -17,8 +25,8 @@ import { isSignedBy, SIGNATURE_BYTES, signAs } from "../../platform/identity-key
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /**
- * Messages between a site and head office that the broker can neither read nor forge. A message is JSON that is compressed, encrypted for
- * the receiver, and then signed by the sender. A packet consists of the signature followed by the ciphertext.
+ * The batches that a site sends to head office, and their receipts. The broker can neither read nor forge them. Each is JSON that is
+ * encrypted for the receiver, and then signed by the sender. A packet consists of the signature followed by the ciphertext.
  */
 
 /** The size limit of a packet. It is below the 128 KiB that cloud brokers accept, but leaves room for an incompressible 64 KiB row. */
@@ -38,6 +46,37 @@ export interface SentMessage {
   readonly hex?: string | undefined;
 }
 
+/** Consecutive messages of one timeline, without those on topics that the site does not send. */
+export interface Batch extends Pick<Timeline, "ancestors"> {
+  readonly timeline: string;
+  /** The end of the previous batch, or null if there was none. The collector refuses a batch unless it has everything up to there. */
+  readonly previous: StreamPosition | null;
+  /** The id at which the batch ends. */
+  readonly last: number;
+  /** True if the last transaction continues in the next batch. */
+  readonly isPartial: boolean;
+  /** The number of later messages in the site's stream, on any topic. */
+  readonly backlog: number;
+  /** See `SendConfig["keep-purged"]`. */
+  readonly keepPurged: readonly string[];
+  readonly messages: readonly SentMessage[];
+}
+
+/** What the collector tells a site about one batch. */
+export interface Receipt {
+  /** Null if the batch is stored. Otherwise earlier messages are missing, and this has the collector's position on each timeline. */
+  readonly positions: readonly StreamPosition[] | null;
+  /** The scans that the collector wants: a snapshot if `buckets` is null, or else a check. See `StreamRequest`. */
+  readonly scans: readonly { readonly table: string; readonly buckets: readonly number[] | null }[];
+  /** The reason why head office's tables may be wrong about this site, or null. The site adds it to its report. */
+  readonly problem: string | null;
+}
+
+export const STORED: Receipt = { positions: null, scans: [], problem: null };
+
+/** Message ids are below this number, so that the collector can combine one with a timeline's number. */
+export const ID_LIMIT = 2 ** 40;
+
 const hex = where(
   text,
   "hexadecimal digits",
@@ -48,62 +87,93 @@ const SENT_MESSAGE = where(
   "one payload",
   (message) => (message.text === null) !== (message.hex === undefined),
 );
+const BATCH = json(
+  where(
+    object<Batch>({
+      timeline: where(text, "a timeline's id", (id) => /^[0-9a-f]{1,32}$/.test(id)),
+      ancestors: nullable(
+        where(list(STREAM_POSITION), "a short list", ({ length }) => length <= ANCESTORS_MAX),
+      ),
+      previous: nullable(STREAM_POSITION),
+      last: where(uint, "a message's id", (id) => id < ID_LIMIT),
+      isPartial: bool,
+      backlog: uint,
+      keepPurged: list(text),
+      messages: list(SENT_MESSAGE),
+    }),
+    "messages in order",
+    ({ messages, last }) => messages.every(({ id }, nth) => id > (messages[nth - 1]?.id ?? 0) && id <= last),
+  ),
+);
+const bucket = where(uint, "a bucket's number", (nth) => nth < BUCKETS);
+const RECEIPT = json(
+  object<Receipt>({
+    positions: nullable(list(STREAM_POSITION)),
+    scans: list(object({ table: text, buckets: nullable(list(bucket)) })),
+    problem: nullable(text),
+  }),
+);
 
-interface Contents {
-  readonly data: readonly SentMessage[];
-}
-
-const CODECS: { readonly [Kind in keyof Contents]: Codec<Contents[Kind]> } = {
-  data: json(list(SENT_MESSAGE)),
-};
-
-/** A message is valid only for its own kind, fleet and site. */
-interface Channel<Kind> {
-  readonly kind: Kind;
+/** One end of the connection between a site and the collector. A packet is valid only for its own fleet and site. */
+export interface Channel {
   readonly fleet: string;
   readonly site: string;
+  /** This end's private key. */
+  readonly own: KeyObject;
+  /** The other end's raw Ed25519 public key. */
+  readonly other: Uint8Array;
 }
 
-/** Resolves with the packet, or with null if it is too large. `to` is a raw Ed25519 public key. Rejects with `signing-key-unusable`. */
-export async function encryptMessage<Kind extends keyof Contents>(
-  { kind, fleet, site }: Channel<Kind>,
-  content: Contents[Kind],
-  keys: { readonly from: KeyObject; readonly to: Uint8Array },
-): Promise<Buffer | null> {
-  const plain = CODECS[kind].encode(content);
+/** Resolves with the packet, or with null if it is too large. Rejects with `signing-key-unusable`. */
+export async function sealBatch(channel: Channel, batch: Batch): Promise<Buffer | null> {
+  const plain = BATCH.encode(batch);
   if (plain.length > PLAIN_BYTES_MAX) return null;
-  const body = encryptFor(keys.to, [kind, fleet, site], await promisify(brotliCompress)(plain, COMPRESSION));
-  if (body === null) throw new TrivetError("signing-key-unusable", "The receiver's public key is invalid.");
-  const packet = Buffer.concat([signAs(keys.from, kind, [body]), body]);
+  const body = encrypt(channel, "data", await promisify(brotliCompress)(plain, COMPRESSION));
+  const packet = Buffer.concat([signAs(channel.own, "data", [body]), body]);
   return packet.length > PRIVATE_BYTES_MAX ? null : packet;
 }
 
-/** Returns the content, or null if the message is malformed, is not signed by a key in `from`, or is not encrypted for `to`. */
-export function decryptMessage<Kind extends keyof Contents>(
-  { kind, fleet, site }: Channel<Kind>,
-  packet: Buffer,
-  keys: { readonly from: readonly Uint8Array[]; readonly to: KeyObject },
-): Contents[Kind] | null {
+/** Returns null if the packet is malformed, is not signed by the other end, or is not encrypted for this one. */
+export function openBatch({ fleet, site, own, other }: Channel, packet: Buffer): Batch | null {
   const [signature, body] = [packet.subarray(0, SIGNATURE_BYTES), packet.subarray(SIGNATURE_BYTES)];
-  if (!keys.from.some((sender) => isSignedBy(sender, signature, kind, [body]))) return null;
-  const compressed = decryptWith(keys.to, [kind, fleet, site], body);
+  if (!isSignedBy(other, signature, "data", [body])) return null;
+  const compressed = decryptWith(own, ["data", fleet, site], body);
   try {
     return (
-      compressed &&
-      CODECS[kind].tryDecode(brotliDecompressSync(compressed, { maxOutputLength: PLAIN_BYTES_MAX }))
+      compressed && BATCH.tryDecode(brotliDecompressSync(compressed, { maxOutputLength: PLAIN_BYTES_MAX }))
     );
   } catch {
     return null;
   }
 }
 
-/** A receipt is the collector's signature of a packet's hash. Every packet is unique, so a receipt confirms exactly one packet. */
-export function signReceipt(packet: Uint8Array, collector: KeyObject): Buffer {
-  return signAs(collector, "receipt", [sha256(packet)]);
+/**
+ * A receipt's signature covers the hash of the batch's packet. Every packet is unique, so a receipt answers exactly one. The usual receipt,
+ * `STORED`, is only that signature. Throws `signing-key-unusable`.
+ */
+export function sealReceipt(channel: Channel, packet: Uint8Array, receipt: Receipt): Buffer {
+  const isUsual = isDeepStrictEqual(receipt, STORED);
+  const body = isUsual ? Buffer.of() : encrypt(channel, "receipt", RECEIPT.encode(receipt));
+  return Buffer.concat([signAs(channel.own, "receipt", [sha256(packet), body]), body]);
 }
 
-export function isReceiptFor(packet: Uint8Array, receipt: Uint8Array, collector: Uint8Array): boolean {
-  return isSignedBy(collector, receipt, "receipt", [sha256(packet)]);
+/** Returns null unless `sealed` is the other end's receipt for `packet`. */
+export function openReceipt(
+  { fleet, site, own, other }: Channel,
+  packet: Uint8Array,
+  sealed: Uint8Array,
+): Receipt | null {
+  const [signature, body] = [sealed.subarray(0, SIGNATURE_BYTES), sealed.subarray(SIGNATURE_BYTES)];
+  if (!isSignedBy(other, signature, "receipt", [sha256(packet), body])) return null;
+  if (body.length === 0) return STORED;
+  const plain = decryptWith(own, ["receipt", fleet, site], body);
+  return plain && RECEIPT.tryDecode(plain);
+}
+
+function encrypt({ fleet, site, other }: Channel, kind: "data" | "receipt", plain: Uint8Array): Buffer {
+  const body = encryptFor(other, [kind, fleet, site], plain);
+  if (body === null) throw new TrivetError("signing-key-unusable", "The receiver's public key is invalid.");
+  return body;
 }
 
 function sha256(bytes: Uint8Array): Buffer {

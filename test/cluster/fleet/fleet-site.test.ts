@@ -96,7 +96,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   await site.join(JSON.stringify(enrolment));
   const reconcile = (leader: string | null): void =>
     site.reconcile({
-      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [] },
+      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [], boxes: [] },
       statuses: new Map([["n1", site.nodeStatus]]),
     });
   await until("it belongs to the fleet", DEADLINE_MS, async () => {

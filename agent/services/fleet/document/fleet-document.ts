@@ -50,6 +50,8 @@ export interface SendConfig {
   /** The public key of the collector (`trivet fleet collect`), which receives the data at head office. See `formatKeyLine`. */
   readonly to: string;
   readonly "kbit-per-second"?: number;
+  /** The tables whose rows stay at head office when the site deletes them. */
+  readonly "keep-purged"?: readonly string[];
 }
 
 export interface SoftwareEntry {
@@ -127,7 +129,12 @@ const ENTRY_FIELDS: readonly string[] = [
   "version",
   "attempt",
 ] satisfies (keyof SoftwareEntry)[];
-const SEND_FIELDS: readonly string[] = ["topics", "to", "kbit-per-second"] satisfies (keyof SendConfig)[];
+const SEND_FIELDS: readonly string[] = [
+  "topics",
+  "to",
+  "kbit-per-second",
+  "keep-purged",
+] satisfies (keyof SendConfig)[];
 const TOKEN_FIELDS: readonly string[] = ["hash", "role", "topics"] satisfies (keyof DeviceToken)[];
 const PARTS: readonly string[] = [
   "settings",
@@ -261,13 +268,15 @@ function checkEntry(name: string, entry: unknown, faults: string[], notes: strin
 }
 
 function checkSend(send: JsonObject, faults: string[], notes: string[]): void {
-  const { topics, to, "kbit-per-second": rate = 1 } = send;
+  const { topics, to, "kbit-per-second": rate = 1, "keep-purged": kept = [] } = send;
   if (!areTopicFilters(topics))
     faults.push('`send.topics` must be a list of MQTT topic filters, such as ["$rows/#"]');
   if (parseKeyLine(to) === null)
     faults.push("`send.to` must be the collector's public key: the middle line of its .pem file");
   if (typeof rate !== "number" || rate < 1)
     faults.push("`send.kbit-per-second` must be a number of at least 1");
+  if (!Array.isArray(kept) || !kept.every(isText))
+    faults.push("`send.keep-purged` must be a list of tables, such as [sale]");
   notes.push(...unknownMembers(send, SEND_FIELDS, "`send` field"));
 }
 

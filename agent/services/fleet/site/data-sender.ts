@@ -1,40 +1,41 @@
-import { isUtf8 } from "node:buffer";
-import {
-  describeLoss,
-  HEAD_OFFICE,
-  LOST_TOPIC,
-  type StreamMessage,
-  type StreamService,
-} from "../../../core/replica/stream-service.ts";
+import { isDeepStrictEqual } from "node:util";
+import { HEAD_OFFICE, type StreamService } from "../../../core/replica/stream-service.ts";
 import { matchesTopic } from "../../../core/replica/topic-filter.ts";
-import { AUDIT_TOPIC } from "../../../core/store/data/stream.ts";
+import { AUDIT_TOPIC, type StreamPosition, type Timeline } from "../../../core/store/data/stream.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
+import type { Task } from "../../../platform/async/scope.ts";
 import { pause, pauseAtMost } from "../../../platform/clock.ts";
-import { uint } from "../../../platform/codec.ts";
+import { list, nullable, struct, text, uint } from "../../../platform/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
+import { RateLimiter } from "../../../platform/rate-limiter.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { SendConfig } from "../document/fleet-document.ts";
-import { encryptMessage, isReceiptFor, PLAIN_BYTES_MAX, type SentMessage } from "../private-message.ts";
+import { type Channel, openReceipt, type Receipt, sealBatch } from "../private-message.ts";
 import { parseKeyLine } from "../signature.ts";
 import type { Enrolment } from "./enrolment.ts";
+import { endAt, type Gathered, gather, shrink } from "./gather-batch.ts";
 
 /** The minimum interval between batches when there is no backlog. Each batch costs a signature, a receipt and a write to the log. */
 const BATCH_MS = 10_000;
+/** A site sends a batch at least this often, even an empty one, so that head office notices if it has lost messages. */
+const HEARTBEAT_MS = 3_600_000;
+/** The broker can forge the collector's call for a batch, so the site follows only so many. */
+const CALLS = { burst: 30, intervalMs: BATCH_MS };
 const RETRY_MS = 1_000;
 const RESEND_MS = { min: 10_000, max: 300_000 };
 const IDLE_WAIT_MS = 60_000;
 const KBIT_PER_SECOND = 200;
 /** The site's report shows unsent messages only once the oldest reaches this age. Otherwise the report would change with every batch. */
 const LATE_MS = 600_000;
-/** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */
-const PAGES_MAX = 100;
+/** The problem becomes part of this node's presence, which must stay small. */
+const PROBLEM_LENGTH_MAX = 300;
 const TIMEOUT = { timeoutMs: 10_000 };
 const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
 
 export interface DataSenderOptions extends Context {
   readonly stream: StreamService;
-  readonly enrolment: Enrolment;
+  readonly enrolment: Pick<Enrolment, "fleet" | "site" | "identity">;
   /** If null, the sender sends nothing, and only deletes the stream reader that tracks head office's position. */
   readonly send: SendConfig | null;
   /** Publishes a packet on the site's `data` topic, or drops it if there is no connection. */
@@ -48,39 +49,60 @@ export interface SenderStatus {
   readonly lost?: number;
 }
 
-/** The stream reader that tracks head office's position. `lost` counts the lost messages, and is stored as the reader's state. */
-interface Place {
-  readonly owner: number;
-  readonly position: number;
+/** The state of the stream reader that tracks head office's position. */
+interface Progress {
+  /** The position at which the site began to send. Earlier messages do not count as lost. */
+  readonly start: number;
+  /** The end of the last confirmed batch, or null. The reader is further ahead if it has skipped messages on other topics since. */
+  readonly confirmed: number | null;
+  /** The number of messages that never reached head office. */
   readonly lost: number;
+  /** The topic filters for which head office has missed no message. A table that is sent, but matches none of these, needs a snapshot. */
+  readonly whole: readonly string[];
 }
 
-/** The messages for head office, up to the id `last`. On a `LOST_TOPIC` message, `lost` is the number of messages that it replaces. */
-interface Batch {
-  readonly messages: readonly (SentMessage & { readonly lost?: number })[];
-  readonly last: number;
-  readonly hasMore: boolean;
+const PROGRESS = struct<Progress>({ start: uint, confirmed: nullable(uint), lost: uint, whole: list(text) });
+
+interface Place extends Progress {
+  readonly owner: number;
+  readonly position: number;
 }
 
 /**
  * Sends the stream to the collector at head office, one batch at a time. The position advances only when the collector's receipt arrives,
  * so this node or the next holder of the uplink may send a batch again. The collector ignores messages that it already has.
+ *
+ * The sender also advances the scans of the tables that it sends. It does that only while it has no backlog, so a snapshot of any size
+ * neither fills the stream nor delays a sale by more than one step.
  */
 export class DataSender {
   readonly #options: DataSenderOptions;
   readonly #backoff: Backoff;
+  readonly #calls: RateLimiter;
+  readonly #task: Task;
   #place: Place | null = null;
-  /** The packet for which no receipt has arrived yet. */
-  #pending: { readonly packet: Buffer; readonly to: Uint8Array; readonly sinceMs: number } | null = null;
-  /** Aborted to end the wait for a receipt. */
+  /** The packet that was sent last, and its receipt once that has arrived. */
+  #flight: { readonly packet: Buffer; readonly channel: Channel; receipt: Receipt | null } | null = null;
+  /** The time of the oldest unconfirmed message, if one is on its way. */
+  #unsentSinceMs: number | null = null;
+  /** Aborted to end the wait for messages or for a receipt. */
   #waiting = new AbortController();
   /** The time at which the rate limit allows the next packet. */
   #allowedMs = 0;
+  /** The time from which a batch is sent even if it is empty. */
+  #dueMs = 0;
+  /** The scans that the last receipt has asked for, until they have begun. */
+  #wanted: Receipt["scans"] = [];
+  /** False once a run has found no scan to advance. The next run may then wait for messages. */
+  #mayHaveScans = true;
+  /** See `Receipt.problem`. */
+  problem: string | null = null;
 
   constructor(options: DataSenderOptions) {
-    const { scope, random, logger, send } = options;
+    const { scope, clock, random, logger, send } = options;
     this.#options = options;
     this.#backoff = new Backoff(2 * RESEND_MS.min, RESEND_MS.max, random);
+    this.#calls = new RateLimiter(clock, CALLS);
     scope.defer(() => this.#waiting.abort());
     const run = (): Promise<number> => (send === null ? this.#forget() : this.#sendNext(send));
     const onFailed = (reason: unknown): number => {
@@ -88,26 +110,36 @@ export class DataSender {
       logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot send to head office yet.", { reason });
       return RETRY_MS;
     };
-    scope.every(RETRY_MS, () => run().catch(onFailed), "now");
+    this.#task = scope.every(RETRY_MS, () => run().catch(onFailed), "now");
   }
 
   get status(): SenderStatus {
-    const [sinceMs, lost] = [this.#pending?.sinceMs ?? Infinity, this.#place?.lost];
+    const [sinceMs, lost] = [this.#unsentSinceMs ?? Infinity, this.#place?.lost];
     const isLate = this.#options.clock.wallMs() - sinceMs > LATE_MS;
     return { ...(isLate && { unsentSince: Math.floor(sinceMs / 1_000) }), ...(lost && { lost }) };
   }
 
-  /** Resends the pending batch without waiting for the retry delay. Call this after a reconnect. */
-  resend(): void {
+  /** Sends a batch now: the one that has no receipt yet, or else the next, even if that is empty. Call this after a reconnect. */
+  sendNow(): void {
+    if (this.#options.send === null) return;
+    this.#dueMs = 0;
     this.#backoff.reset();
     this.#waiting.abort();
+    this.#task.wake();
   }
 
-  onReceipt(receipt: Uint8Array): void {
-    const pending = this.#pending;
-    if (pending === null || !isReceiptFor(pending.packet, receipt, pending.to)) return;
-    this.#pending = null;
-    this.resend();
+  /** Takes a message from the `receipt` topic. An empty one is the collector's call for a batch. */
+  onReceipt(sealed: Uint8Array): void {
+    if (sealed.length === 0) {
+      if (this.#calls.allows("")) this.sendNow();
+      return;
+    }
+    const flight = this.#flight;
+    if (flight === null || flight.receipt !== null) return;
+    flight.receipt = openReceipt(flight.channel, flight.packet, sealed);
+    if (flight.receipt === null) return;
+    this.#backoff.reset();
+    this.#waiting.abort();
   }
 
   /** Removes the reader, which would otherwise keep the stream from being trimmed. */
@@ -121,102 +153,195 @@ export class DataSender {
     return IDLE_WAIT_MS * 60;
   }
 
-  /** Sends one batch and saves the new position. Resolves with the delay until the next batch. */
+  /** Sends one batch, saves the new position, and advances a scan. Resolves with the delay until the next run. */
   async #sendNext(send: SendConfig): Promise<number> {
-    const { stream, logger } = this.#options;
-    this.#place ??= await this.#open();
-    const { owner, position, lost: lostBefore } = this.#place;
-    const { messages, last, hasMore } = await this.#deliver(await this.#gather(position, send), send);
-    if (last === position) return 0;
-    const count = messages.reduce((sum, { lost = 0 }) => sum + lost, 0);
-    const place = { owner, position: last, lost: lostBefore + count };
-    const reader = { name: HEAD_OFFICE, owner, position: last, lifeMs: null, state: uint.encode(place.lost) };
-    const [result] = await stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
+    const { stream, scope, clock, logger } = this.#options;
+    this.#place ??= await this.#open(send);
+    const place = this.#place;
+    if (!(await this.#waitForWork(place.position))) return 0;
+    const { revision: end } = await stream.state(CURRENT);
+    const gathered = await gather(
+      { position: place.position, end },
+      (after) => stream.read({ after, waitMs: TIMEOUT.timeoutMs, signal: scope.signal }),
+      (topic) => matchesAny([AUDIT_TOPIC, ...send.topics], topic),
+    );
+    let [batch, { confirmed }] = [gathered, place];
+    if (gathered.messages.length > 0 || clock.nowMs() >= this.#dueMs) {
+      // Read the timelines after the messages, so that the timeline of each message is known.
+      const { timelines } = await stream.progress(CURRENT);
+      const { sent, receipt } = await this.#deliver(gathered, { confirmed, end, timelines }, send);
+      this.#wanted = receipt.scans;
+      this.problem = receipt.problem?.slice(0, PROBLEM_LENGTH_MAX) ?? null;
+      if (receipt.positions !== null) return this.#rewind(place, timelines, receipt.positions);
+      // The rest of a partial transaction may be on other topics. The collector must still learn that it has ended.
+      if (sent.isPartial) this.#dueMs = 0;
+      [batch, confirmed] = [sent, sent.last];
+    }
+    const losses = batch.messages.flatMap(({ loss }) => loss ?? []);
+    const count = losses.reduce((sum, loss) => sum + loss.count, 0);
+    const isTrimmed = losses.some(({ cause }) => cause === "trimmed");
+    const whole = isTrimmed ? [] : place.whole.filter((filter) => send.topics.includes(filter));
+    const next = { ...place, position: batch.last, confirmed, lost: place.lost + count, whole };
+    await this.#save(next);
     if (count > 0) logger.log("warn", "Some messages never reached head office.", { count });
-    // The commit fails if a delayed `open` from the uplink's previous holder has taken the reader. If so, reopen it for the next batch.
-    this.#place = result?.outcome === "done" ? place : null;
-    return hasMore ? 0 : BATCH_MS;
+    this.#mayHaveScans = true;
+    if (batch.hasMore) return 0;
+    this.#mayHaveScans = await this.#advanceScans(next, send);
+    return this.#mayHaveScans || batch.last === place.position ? 0 : BATCH_MS;
   }
 
-  async #open(): Promise<Place> {
+  /** Waits for a message after `position`, unless there is other work. Resolves with false if there is still nothing to do. */
+  async #waitForWork(position: number): Promise<boolean> {
+    const { stream, scope, clock } = this.#options;
+    if (this.#mayHaveScans || clock.nowMs() >= this.#dueMs) return true;
+    scope.signal.throwIfAborted();
+    this.#waiting = new AbortController();
+    const { last } = await stream.read({
+      after: position,
+      waitMs: IDLE_WAIT_MS,
+      signal: this.#waiting.signal,
+    });
+    return last > position;
+  }
+
+  async #open({ topics }: SendConfig): Promise<Place> {
     const { stream } = this.#options;
-    const step = {
-      kind: "open",
-      name: HEAD_OFFICE,
-      isFresh: false,
-      position: 0,
-      lifeMs: null,
-      state: uint.encode(0),
-    } as const;
+    const step = { kind: "open", name: HEAD_OFFICE, isFresh: false, position: 0, lifeMs: null } as const;
     const [result] = await stream.step([step], TIMEOUT);
     const reader = await stream.reader(HEAD_OFFICE, CURRENT);
     if (!result || !reader)
       throw new TrivetError("conflict", "Another node has removed head office's reader.");
-    return { owner: result.owner, position: reader.position, lost: uint.decode(reader.state) };
+    const { position, state } = reader;
+    const progress =
+      state.length > 0
+        ? PROGRESS.decode(state)
+        : { start: position, confirmed: null, lost: 0, whole: position === 0 ? topics : [] };
+    // An earlier run may have left a partial transaction at the collector.
+    this.#dueMs = 0;
+    return { ...progress, owner: result.owner, position };
   }
 
-  /** Waits for messages after `position`, and reads a batch. If the batch does not compress into one packet, `#deliver` shrinks it. */
-  async #gather(position: number, { topics }: SendConfig): Promise<Batch> {
-    const { stream, scope } = this.#options;
-    const messages: Batch["messages"][number][] = [];
-    let [after, last, bytes] = [position, position, 0];
-    for (let pages = 0; pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
-      const page = await stream.read({ after, waitMs: pages === 0 ? IDLE_WAIT_MS : 0, signal: scope.signal });
-      if (page.last === after) return { messages, last, hasMore: false };
-      for (const message of page.messages) {
-        if (message.id > last + 1) messages.push(lossOf(last + 1, message.id - 1, message.atMs));
-        last = message.id;
-        if (![AUDIT_TOPIC, ...topics].some((filter) => matchesTopic(filter, message.topic))) continue;
-        messages.push(toSent(message));
-        bytes += message.topic.length + message.payload.length;
-      }
-      after = page.last;
-    }
-    return { messages, last, hasMore: true };
+  async #save(place: Place): Promise<void> {
+    if (isDeepStrictEqual(place, this.#place)) return;
+    const { owner, position } = place;
+    const reader = { name: HEAD_OFFICE, owner, position, lifeMs: null, state: PROGRESS.encode(place) };
+    const [result] = await this.#options.stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
+    // The commit fails if a delayed `open` from the uplink's previous holder has taken the reader. The next run opens it again.
+    if (result?.outcome !== "done")
+      throw new TrivetError("conflict", "Another node has taken head office's reader.");
+    this.#place = place;
   }
 
-  /** Sends as much of the batch as fits into a packet, and resolves with that part once head office has confirmed it. */
-  async #deliver(batch: Batch, send: SendConfig): Promise<Batch> {
-    const { enrolment, publish, scope, clock } = this.#options;
-    const [first, to] = [batch.messages[0], parseKeyLine(send.to)];
-    invariant(to !== null, "`checkDocument` has accepted an invalid key");
-    if (first === undefined) return batch;
-    const packet = await encryptMessage({ ...enrolment, kind: "data" }, batch.messages, {
-      from: enrolment.identity,
-      to,
+  /** Goes back to the last message that head office has. If the stream no longer has the next ones, the next batch reports them as lost. */
+  async #rewind(
+    place: Place,
+    timelines: readonly Timeline[],
+    positions: readonly StreamPosition[],
+  ): Promise<number> {
+    const known = timelines.map(({ id, after }, nth) => {
+      const held = positions.find(({ timeline }) => timeline === id)?.id ?? 0;
+      const end = Math.min(held, timelines[nth + 1]?.after ?? Infinity);
+      return end > after && end < (place.confirmed ?? 0) ? end : 0;
     });
-    if (packet === null) return this.#deliver(shrink(batch), send);
+    const position = Math.max(place.start, ...known);
+    const message = "Head office lacks messages that it had confirmed. Sending them again.";
+    this.#options.logger.log("warn", message, { after: position });
+    await this.#save({ ...place, position, confirmed: position > place.start ? position : null });
+    this.#dueMs = 0;
+    return 0;
+  }
+
+  /** Begins the scans that head office needs, and takes one step of a scan. Resolves with false if there was none to take. */
+  async #advanceScans(place: Place, { topics }: SendConfig): Promise<boolean> {
+    const { stream, logger } = this.#options;
+    const [{ tables }, { scanned }] = await Promise.all([stream.state(CURRENT), stream.progress(CURRENT)]);
+    const scans: string[] = [];
+    for (const [table, topic] of tables) {
+      if (topic === null || !matchesAny(topics, topic)) continue;
+      const wanted = scanned.includes(table) ? undefined : this.#wanted.find((each) => each.table === table);
+      if (!matchesAny(place.whole, topic) || wanted?.buckets === null)
+        await stream.write({ kind: "reset", table }, TIMEOUT);
+      else if (wanted) await stream.write({ kind: "check", table, buckets: wanted.buckets }, TIMEOUT);
+      else if (!scanned.includes(table)) continue;
+      scans.push(table);
+    }
+    this.#wanted = [];
+    await this.#save({ ...place, whole: topics });
+    const [table] = scans;
+    if (table === undefined) return false;
+    try {
+      await stream.write({ kind: "scan", table }, TIMEOUT);
+      return true;
+    } catch (reason) {
+      if (!isTrivetError(reason, "disk-full")) throw reason;
+      // Keep sending at the usual pace. The scan is tried again after the next batch.
+      logger.log("debug", "Cannot read a table for head office yet.", { table, reason });
+      return false;
+    }
+  }
+
+  /** Sends as much of `gathered` as fits into a packet and into one timeline. Resolves with that part and its receipt. */
+  async #deliver(
+    gathered: Gathered,
+    {
+      confirmed,
+      end,
+      timelines,
+    }: Pick<Progress, "confirmed"> & { end: number; timelines: readonly Timeline[] },
+    send: SendConfig,
+  ): Promise<{ readonly sent: Gathered; readonly receipt: Receipt }> {
+    const { enrolment } = this.#options;
+    const other = parseKeyLine(send.to);
+    invariant(other !== null, "`checkDocument` has accepted an invalid key");
+    const channel = { fleet: enrolment.fleet, site: enrolment.site, own: enrolment.identity, other };
+    const {
+      id: timeline,
+      ancestors,
+      last,
+    } = timelineOf(timelines, gathered.messages[0]?.id ?? gathered.last);
+    const previous =
+      confirmed === null ? null : { timeline: timelineOf(timelines, confirmed).id, id: confirmed };
+    const header = { timeline, ancestors, previous, keepPurged: send["keep-purged"] ?? [] };
+    for (let sent = endAt(gathered, last); ; sent = shrink(sent)) {
+      const packet = await sealBatch(channel, { ...header, ...sent, backlog: end - sent.last });
+      if (packet === null) continue;
+      this.#unsentSinceMs = sent.messages[0]?.at ?? this.#options.clock.wallMs();
+      const receipt = await this.#transmit(packet, channel, send);
+      this.#unsentSinceMs = null;
+      return { sent, receipt };
+    }
+  }
+
+  /** Publishes the packet until its receipt has arrived. */
+  async #transmit(packet: Buffer, channel: Channel, send: SendConfig): Promise<Receipt> {
+    const { publish, scope, clock } = this.#options;
     const transferMs = (8 * packet.length) / (send["kbit-per-second"] ?? KBIT_PER_SECOND);
-    this.#pending = { packet, to, sinceMs: first.at };
-    for (;;) {
+    const flight = { packet, channel, receipt: null as Receipt | null };
+    this.#flight = flight;
+    while (flight.receipt === null) {
       await pause(clock, Math.max(0, this.#allowedMs - clock.nowMs()), scope.signal);
-      if (this.#pending === null) return batch;
+      if (flight.receipt !== null) break;
       this.#allowedMs = clock.nowMs() + transferMs;
+      this.#dueMs = clock.nowMs() + HEARTBEAT_MS;
       this.#waiting = new AbortController();
       publish(packet);
       await pauseAtMost(clock, transferMs + this.#backoff.nextMs(), this.#waiting.signal);
-      // If the receipt has arrived, return now, so that the caller saves the position without waiting for the rate limit.
-      if (this.#pending === null) return batch;
     }
+    return flight.receipt;
   }
 }
 
-/** Halves a batch. A single message that is too large for any packet would block all later ones, so it is reported as lost. */
-function shrink({ messages }: Batch): Batch {
-  const kept = messages.slice(0, Math.ceil(messages.length / 2));
-  const { id = 0, at = 0 } = kept.at(-1) ?? {};
-  return { messages: messages.length > 1 ? kept : [lossOf(id, id, at)], last: id, hasMore: true };
+function matchesAny(filters: readonly string[], topic: string): boolean {
+  return filters.some((filter) => matchesTopic(filter, topic));
 }
 
-function lossOf(first: number, last: number, at: number): Batch["messages"][number] {
-  return { id: last, at, topic: LOST_TOPIC, text: describeLoss(first, last), lost: last - first + 1 };
-}
-
-function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {
-  const bytes = Buffer.from(payload);
-  // Send a payload that contains a NUL as binary, because SQLite would cut the text off at the NUL.
-  const isText = isUtf8(bytes) && !bytes.includes(0);
-  return isText
-    ? { id, at, topic, text: bytes.toString() }
-    : { id, at, topic, text: null, hex: bytes.toString("hex") };
+/** Returns the timeline that has the message `id`, and the id of that timeline's last message. */
+function timelineOf(timelines: readonly Timeline[], id: number): Timeline & { readonly last: number } {
+  const nth = Math.max(
+    0,
+    timelines.findLastIndex(({ after }) => after < id),
+  );
+  const timeline = timelines[nth];
+  invariant(timeline !== undefined, "a cluster has no timeline");
+  return { ...timeline, last: timelines[nth + 1]?.after ?? Infinity };
 }

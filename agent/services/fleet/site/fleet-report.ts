@@ -11,7 +11,7 @@ import type { FleetNote } from "./fleet-note.ts";
 /** Worst first. */
 const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
 /** These lists are capped because a report must fit into one message, and may be sent over a metered link. */
-const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
+const [PROBLEMS_MAX, APP_NOTES_MAX, BOXES_MAX] = [10, 20, 20];
 
 /** Describes how up to date the site's backups and the data at head office are. */
 interface DataStatus extends SenderStatus {
@@ -40,9 +40,18 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   readonly tried: string | null;
   /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the node that chooses sets this. */
   readonly holder: string | null;
+  /** See `Receipt.problem`. Only the holder of the uplink sets this. */
+  readonly officeProblem?: string;
 }
 
-export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
+export interface BoxReport {
+  readonly name: string;
+  readonly isVoter: boolean;
+  /** The release of the box's agent, or null if the box is unreachable. */
+  readonly agent: string | null;
+}
+
+export interface SiteHealth extends Pick<FleetReport, "health" | "problems" | "boxes"> {
   /** This node's id. */
   readonly nodeId: string;
   /** The leader's node id, or null if there is no leader. */
@@ -86,6 +95,7 @@ export interface FleetReport extends DataStatus {
   /** The id of the cluster key, which does not reveal the key. */
   readonly clusterKey: string;
   readonly nodes: number;
+  readonly boxes: readonly BoxReport[];
   readonly voters: number;
   readonly tolerates: number;
   readonly agent: string;
@@ -97,7 +107,7 @@ export interface FleetReport extends DataStatus {
 
 /** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { seen, notes, health, problems, trusts, software, ...rest } = found;
+  const { seen, notes, health, problems, trusts, software, boxes, ...rest } = found;
   const isValid =
     typeof rest["state"] === "string" && [rest, seen, software].every(isFlat) && areNotes(notes);
   if (!isValid) return null;
@@ -107,6 +117,7 @@ export function parseReport(found: JsonObject): FleetReport | null {
     health: HEALTHS.find((each) => each === health) ?? "degraded",
     problems: keepStrings(problems),
     trusts: keepStrings(trusts),
+    boxes: Array.isArray(boxes) && boxes.every(isFlat) ? (boxes as unknown as BoxReport[]) : [],
   };
 }
 
@@ -203,6 +214,7 @@ export function buildReport(input: {
     health: health.health,
     problems: health.problems.slice(0, PROBLEMS_MAX),
     nodes: statuses.size,
+    boxes: health.boxes.slice(0, BOXES_MAX),
     voters,
     tolerates,
     agent,
@@ -242,10 +254,12 @@ export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): S
   const { voters, failuresTolerated: tolerates } = cluster;
   const statuses = new Map([[node.id, own] as const, ...others]);
   const outage = findOutage(view.status);
+  const boxes = own === null ? [] : listBoxes(view, statuses);
   const problems = [
     ...(outage === null ? [] : [outage.problem]),
-    ...(own === null ? [] : [...listNodeProblems(view, statuses), ...view.serviceProblems()]),
+    ...(own === null ? [] : [...listNodeProblems(view, statuses, boxes), ...view.serviceProblems()]),
     ...([...statuses.values()].some((status) => status?.unsentSince) ? [UNSENT] : []),
+    ...keepStrings([...statuses.values()].map((status) => status?.officeProblem)),
   ];
   return {
     nodeId: node.id,
@@ -255,6 +269,7 @@ export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): S
     agent: version,
     health: outage?.health ?? (problems.length > 0 ? "degraded" : "ok"),
     problems,
+    boxes: boxes.map(({ id: _, ...box }) => box).sort((one, other) => one.name.localeCompare(other.name)),
     statuses,
   };
 }
@@ -268,22 +283,35 @@ function findOutage({ cluster, raft, unready }: AgentStatus) {
   return { health: "no writes", problem } as const;
 }
 
-function listNodeProblems(
-  { status, conditions, peers, names }: SiteView,
-  up: SiteHealth["statuses"],
-): string[] {
+type Box = BoxReport & { readonly id: string };
+
+function listBoxes({ status, peers, names }: SiteView, up: SiteHealth["statuses"]): readonly Box[] {
   const recorded = names();
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
-  const nameOf = (id: string): string =>
-    peers.get(id)?.presence?.name || recorded.get(id) || members.get(id)?.name || id.slice(0, 8);
-  const known = new Set([...members.keys(), ...recorded.keys()]);
-  const lost = [...known].filter((id) => !(members.get(id)?.reachable ?? up.has(id)));
-  const impaired = [...peers.values()].filter(({ nodeId }) => up.has(nodeId));
+  return [...new Set([...members.keys(), ...recorded.keys(), ...up.keys()])].map((id) => {
+    const member = members.get(id);
+    const { name, version = "unknown" } =
+      id === status.node.id ? { ...status.node, version: status.version } : (peers.get(id)?.presence ?? {});
+    return {
+      id,
+      name: name || recorded.get(id) || member?.name || id.slice(0, 8),
+      isVoter: member !== undefined && member.role !== "learner",
+      agent: (member?.reachable ?? up.has(id)) ? version : null,
+    };
+  });
+}
+
+function listNodeProblems(
+  { status, conditions, peers }: SiteView,
+  up: SiteHealth["statuses"],
+  boxes: readonly Box[],
+): string[] {
   return [
-    ...lost.map((id) => `${nameOf(id)} is unreachable`),
+    ...boxes.filter(({ agent }) => agent === null).map(({ name }) => `${name} is unreachable`),
     ...conditions.map(({ code }) => `${status.node.name} ${CONDITIONS[code]}`),
-    ...impaired.flatMap((peer) =>
-      announcedConditions(peer).map((code) => `${nameOf(peer.nodeId)} ${CONDITIONS[code]}`),
-    ),
+    ...boxes.flatMap(({ id, name }) => {
+      const peer = up.has(id) ? peers.get(id) : undefined;
+      return (peer ? announcedConditions(peer) : []).map((code) => `${name} ${CONDITIONS[code]}`);
+    }),
   ];
 }

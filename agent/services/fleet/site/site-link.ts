@@ -106,6 +106,7 @@ export class SiteLink {
         link?.fault ? [{ what, node, is: "unreachable", why: link.fault } as const] : [],
       ),
     ];
+    const officeProblem = this.#sending?.sender.problem;
     const tried = uplink?.isServed || uplink?.fault ? (enrolment.joinId ?? null) : null;
     return {
       notes,
@@ -113,6 +114,7 @@ export class SiteLink {
       tried,
       holder: this.#isChooser ? this.#holder.nodeId : null,
       ...this.#sending?.sender.status,
+      ...(officeProblem && { officeProblem }),
     };
   }
 
@@ -234,7 +236,7 @@ export class SiteLink {
       onConnected: () => {
         if (next?.broker === enrolment.broker) void this.#moveTo(next);
       },
-      onSubscribed: () => this.#sending?.sender.resend(),
+      onSubscribed: () => this.#sending?.sender.sendNow(),
       onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
       onFrame: (frame) => this.#site.onFrame(frame, this.#speaksForSite),
       onRevocations: (list) => this.#site.onRevocations(list),

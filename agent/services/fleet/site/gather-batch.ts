@@ -1,0 +1,96 @@
+import { isUtf8 } from "node:buffer";
+import {
+  describeLoss,
+  LOST_TOPIC,
+  type StreamMessage,
+  type StreamPage,
+} from "../../../core/replica/stream-service.ts";
+import { PLAIN_BYTES_MAX, type SentMessage } from "../private-message.ts";
+
+/** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */
+const PAGES_MAX = 100;
+
+/** On a `LOST_TOPIC` message, `loss` has the number of messages that it replaces, and why they are lost. */
+export type Outgoing = SentMessage & {
+  readonly loss?: { readonly count: number; readonly cause: "trimmed" | "too large" };
+};
+
+/** The messages for head office, up to the id `last`. */
+export interface Gathered {
+  readonly messages: readonly Outgoing[];
+  readonly last: number;
+  /** See `Batch.isPartial`. */
+  readonly isPartial: boolean;
+  readonly hasMore: boolean;
+}
+
+/**
+ * Reads the messages after `position` whose topics are wanted, until there are enough for a packet. `end` is an id that was the stream's
+ * newest, so a transaction ends there.
+ */
+export async function gather(
+  { position, end }: Record<"position" | "end", number>,
+  read: (after: number) => Promise<StreamPage>,
+  isWanted: (topic: string) => boolean,
+): Promise<Gathered> {
+  const messages: Outgoing[] = [];
+  let [after, last, bytes] = [position, position, 0];
+  for (let pages = 0; after < end && pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
+    const page = await read(after);
+    for (const message of page.messages.filter(({ id }) => id <= end)) {
+      if (message.id > last + 1) messages.push(lossOf(last + 1, message.id - 1, message.atMs, "trimmed"));
+      last = message.id;
+      if (!isWanted(message.topic)) continue;
+      messages.push(toSent(message));
+      bytes += message.topic.length + message.payload.length;
+    }
+    after = page.last;
+  }
+  if (last >= end) return { messages, last, isPartial: false, hasMore: false };
+  return messages.length > 0 ? cut(messages) : { messages, last, isPartial: true, hasMore: true };
+}
+
+/** Drops the messages after the id `last`, at which a transaction ends. */
+export function endAt(gathered: Gathered, last: number): Gathered {
+  if (gathered.last <= last) return gathered;
+  return {
+    messages: gathered.messages.filter(({ id }) => id <= last),
+    last,
+    isPartial: false,
+    hasMore: true,
+  };
+}
+
+/** Halves a batch. A single message that is too large for any packet would block all later ones, so it is reported as lost. */
+export function shrink({ messages }: Gathered): Gathered {
+  const [{ id = 0, at = 0 } = {}] = messages;
+  return cut(
+    messages.length > 1
+      ? messages.slice(0, Math.ceil(messages.length / 2))
+      : [lossOf(id, id, at, "too large")],
+  );
+}
+
+/**
+ * Makes a batch of `messages`, whose last transaction may be incomplete. That one is left for the next batch, unless it is the only one.
+ * The messages of a transaction all have the same time.
+ */
+function cut(messages: readonly Outgoing[]): Gathered {
+  const whole = messages.slice(0, messages.findLastIndex(({ at }) => at !== messages.at(-1)?.at) + 1);
+  const kept = whole.length > 0 ? whole : messages;
+  return { messages: kept, last: kept.at(-1)?.id ?? 0, isPartial: whole.length === 0, hasMore: true };
+}
+
+function lossOf(first: number, last: number, at: number, cause: "trimmed" | "too large"): Outgoing {
+  const loss = { count: last - first + 1, cause };
+  return { id: last, at, topic: LOST_TOPIC, text: describeLoss(first, last), loss };
+}
+
+function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {
+  const bytes = Buffer.from(payload);
+  // Send a payload that contains a NUL as binary, because databases cannot store it as text.
+  const isText = isUtf8(bytes) && !bytes.includes(0);
+  return isText
+    ? { id, at, topic, text: bytes.toString() }
+    : { id, at, topic, text: null, hex: bytes.toString("hex") };
+}
