@@ -52,7 +52,8 @@ const STUBS = {
   "worker-timers": "",
   // With DEBUG set, `mqtt` would print its packets, including passwords.
   debug: "module.exports = () => () => {};",
-  // Optional native addons, of `ws` and `systeminformation`.
+  // Optional native addons, of `pg`, `ws` and `systeminformation`.
+  "pg-native": NOT_INSTALLED,
   bufferutil: NOT_INSTALLED,
   "utf-8-validate": NOT_INSTALLED,
   "macos-smc": NOT_INSTALLED,
@@ -128,7 +129,16 @@ const BUNDLE = {
 const { metafile } = await build({ ...BUNDLE, entryPoints: { trivet: MAIN }, splitting: true });
 const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
 
-const page = await writePage();
+const pages = [
+  // The dashboard asks other nodes on this machine while its own node is dead.
+  ...(await writePage(
+    "dashboard",
+    PAGE_DIR,
+    "trivet status",
+    "'self' http://127.0.0.1:* http://localhost:*",
+  )),
+  ...(await writePage("office", join(PAGE_DIR, "office"), "trivet fleet status", "'self'")),
+];
 await writeAddons();
 await writeServerTemplates();
 await copyFile(WASM, join(OUT_DIR, basename(WASM)));
@@ -136,7 +146,7 @@ await copyFile("agent/services/failover/fence.sh", join(OUT_DIR, "fence.sh"));
 for (const name of ["trivet.mjs", "addons.mjs"]) await chmod(join(OUT_DIR, name), 0o755);
 await writeFile(
   join(OUT_DIR, "LICENSES.txt"),
-  await licenseNotices([...Object.keys({ ...metafile.inputs, ...programs.metafile.inputs }), ...page]),
+  await licenseNotices([...Object.keys({ ...metafile.inputs, ...programs.metafile.inputs }), ...pages]),
 );
 checkImports();
 await checkSize();
@@ -158,10 +168,10 @@ async function writeServerTemplates() {
   await writeFile(join(OUT_DIR, "server.json"), JSON.stringify(templates));
 }
 
-/** The dashboard, one page with all that it needs, as it goes to browsers. Returns the files that are in it. */
-async function writePage() {
+/** Writes one page with all that it needs, as it goes to browsers. `command` shows the same in a terminal. Returns the files that are in it. */
+async function writePage(name, directory, command, connectsTo) {
   const { outputFiles, metafile } = await build({
-    entryPoints: [join(PAGE_DIR, "main.tsx"), join(PAGE_DIR, "page.css")],
+    entryPoints: [join(directory, "main.tsx"), join(directory, "page.css")],
     outdir: OUT_DIR,
     bundle: true,
     minify: true,
@@ -180,8 +190,7 @@ async function writePage() {
     "default-src 'none'",
     `script-src ${hashOf(script)}`,
     `style-src ${hashOf(style)}`,
-    // Other nodes on this machine, for the time when the page's own node is dead.
-    "connect-src 'self' http://127.0.0.1:* http://localhost:*",
+    `connect-src ${connectsTo}`,
     "img-src data:",
     "base-uri 'none'",
     "form-action 'none'",
@@ -189,12 +198,13 @@ async function writePage() {
   const template = await readFile(join(PAGE_DIR, "page.html"), "utf8");
   const html = template
     .replace("POLICY", () => policy)
+    .replace("COMMAND", () => command)
     .replace("/*STYLE*/", () => style)
     .replace("/*SCRIPT*/", () => script);
   const packed = gzipSync(html, { level: 9 });
-  await writeFile(join(OUT_DIR, "dashboard.html.gz"), packed);
+  await writeFile(join(OUT_DIR, `${name}.html.gz`), packed);
   if (packed.length > PAGE_BYTES_MAX) {
-    console.error(`The dashboard has ${packed.length} bytes, but must have at most ${PAGE_BYTES_MAX}.`);
+    console.error(`The page ${name} has ${packed.length} bytes, but must have at most ${PAGE_BYTES_MAX}.`);
     process.exitCode = 1;
   }
   return Object.keys(metafile.inputs);

@@ -36,7 +36,7 @@ export const ONE_API_FLAG: FlagSpec = {
 };
 
 /** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
-export function resolveApis(args: ParsedArguments, flag = "api"): readonly ApiAddress[] {
+export function resolveApis(args: ParsedArguments): readonly ApiAddress[] {
   if (args.site !== undefined) return [siteApi(args.site)];
   const tokenFile = args.text("api-token-file") ?? process.env["TRIVET_API_TOKEN_FILE"];
   const token =
@@ -45,7 +45,7 @@ export function resolveApis(args: ParsedArguments, flag = "api"): readonly ApiAd
     throw new UsageError("invalid access token: only printable ASCII without spaces is allowed");
   const authorityFile = args.text("api-ca") ?? process.env["TRIVET_API_CA"];
   const authorities = authorityFile ? read(authorityFile, "the CA certificate") : null;
-  const named = explicitUrls(args, flag);
+  const named = explicitUrls(args);
   const urls = named.length > 0 ? named : [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
   const apis = urls.map((url) => ({ url, token, authorities }));
   if (token !== null) for (const api of apis) assertConfidential(api);
@@ -63,8 +63,8 @@ function assertConfidential(api: ApiAddress): void {
 }
 
 /** Returns the API URLs from `--api` or `TRIVET_API`. May be empty. */
-export function explicitUrls(args: ParsedArguments, flag = "api"): readonly string[] {
-  if (args.has(flag)) return args.list(flag).map((text) => parseUrl(text, `--${flag}`));
+export function explicitUrls(args: ParsedArguments): readonly string[] {
+  if (args.has("api")) return args.list("api").map((text) => parseUrl(text, "--api"));
   const fromEnv = (process.env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
   return fromEnv.filter((text) => text !== "").map((text) => parseUrl(text, "TRIVET_API"));
 }

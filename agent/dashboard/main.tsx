@@ -4,7 +4,6 @@ import { describeNote, type FleetNote } from "../services/fleet/site/fleet-note.
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
-import { Sites } from "./sites.tsx";
 import { SqlBox } from "./sql-box.tsx";
 import { type Overview, useOverview } from "./use-overview.ts";
 
@@ -59,7 +58,6 @@ function Dashboard(): preact.JSX.Element {
       </header>
       <main>
         <Attention overview={overview} />
-        <Sites />
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />
         <Fleet report={overview.fleet} />

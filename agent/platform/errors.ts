@@ -288,6 +288,8 @@ export const ERRORS = {
   "artifact-untrusted": refused(403),
   "artifact-unusable": refused(400),
   "broker-unreachable": FAILED,
+  "database-unavailable": FAILED,
+  "database-unusable": BLOCKS_START,
   "channel-untrusted": FAILED,
   "document-refused": refused(409),
   "document-untrusted": FAILED,

@@ -26,7 +26,7 @@ process.on("exit", () => {
 });
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit());
 
-// Box 0 is head office, boxes 1 to 3 are shop 0421, and box 4 is shop 0007.
+// Box 0 is the fleet's broker, boxes 1 to 3 are shop 0421, and box 4 is shop 0007.
 const api = (box) => `http://127.0.0.1:${PORT + 10 + box}`;
 const bus = (box) => `127.0.0.1:${PORT + 20 + box}`;
 const devices = (box) => `127.0.0.1:${PORT + 30 + box}`;
@@ -113,7 +113,7 @@ send: { topics: ["$rows/#", "fridge/+/alarm"], to: ${officeKey} }
 );
 const broker = `--broker=mqtt://${devices(0)}`;
 await trivet("fleet", "publish", broker);
-start("collector", TRIVET, "fleet", "collect", `--into=${api(0)}`, broker);
+start("collector", TRIVET, "fleet", "collect", `--http=127.0.0.1:${PORT + 2}`, broker);
 for (const box of [1, 2, 3, 4]) startBox(box);
 for (const box of [1, 4]) {
   await trivet(
@@ -129,13 +129,15 @@ start("fridge", join(import.meta.dirname, "fridge.mjs"), ...SHOP.map(devices));
 say(`
 Till         ${PAGES}/till
 Kitchen      ${PAGES}/kitchen
-Head office  ${api(0)}, where you can run:
-             SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site
+Head office  http://127.0.0.1:${PORT + 2}
 
-Type 1, 2 or 3 and Enter to kill or restart a box of shop 0421, or u to cut or mend the uplink. Ctrl-C ends it all.`);
+Type a letter or digit, and Enter: t for head office's totals, 1, 2 or 3 to kill or restart a box of shop 0421,
+or u to cut or mend the uplink. Ctrl-C ends it all.`);
 for await (const line of createInterface({ input: process.stdin })) {
   const box = Number(line);
-  if (line === "u") {
+  if (line === "t") {
+    say((await trivet("fleet", "sql", "SELECT site, sum(cents) AS cents FROM sale GROUP BY site")).stdout);
+  } else if (line === "u") {
     isCut = !isCut;
     wires.forEach(setFlow);
     say(isCut ? "The uplink is cut." : "The uplink is back.");

@@ -128,15 +128,19 @@ export async function* querySnapshot(
     await fetchBackup(apis, {}, path);
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
-    const connection = new SqliteConnection(wasm, path, "read-only");
-    const statement = connection.prepare(sql);
-    for (let isMore = statement !== null; statement !== null && isMore; ) {
-      const result = readSome(statement);
-      isMore = result.values.length === ROWS_AT_ONCE;
-      yield result;
-    }
+    yield* readResults(new SqliteConnection(wasm, path, "read-only"), sql);
   } finally {
     await remove();
+  }
+}
+
+/** Yields the rows of a query in one or more batches. Throws `SqliteError`. */
+export function* readResults(connection: SqliteConnection, sql: string): Generator<SqlResult, void> {
+  const statement = connection.prepare(sql);
+  for (let isMore = statement !== null; statement !== null && isMore; ) {
+    const result = readSome(statement);
+    isMore = result.values.length === ROWS_AT_ONCE;
+    yield result;
   }
 }
 

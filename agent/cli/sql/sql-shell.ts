@@ -1,6 +1,5 @@
 import { once } from "node:events";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { ApiAddress } from "../api-flags.ts";
 import { printLines } from "../command.ts";
 import { formatResult, type SqlMode, type SqlResult } from "../sql-mode.ts";
 import { querySnapshot } from "./local-sqlite.ts";
@@ -24,7 +23,7 @@ export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?:
   } catch (cause) {
     const [sql = "", ...more] = request.statements;
     if (!isTrivetError(cause, "result-too-large") || more.length > 0) throw cause;
-    if (shell.mode === "csv") return streamCsv(sql, shell.client.apis);
+    if (shell.mode === "csv") return printAll(querySnapshot(sql, shell.client.apis), "csv");
     throw new TrivetError(cause.code, `${cause.message} Use --mode csv to get the full result.`, { cause });
   }
 }
@@ -33,11 +32,14 @@ export function printResults(results: readonly SqlResult[], mode: SqlMode): void
   printLines(results.flatMap((result) => formatResult(result, mode)));
 }
 
-/** Prints a result of any size as CSV. The table format cannot be streamed, because it needs the column widths in advance. */
-async function streamCsv(sql: string, apis: readonly ApiAddress[]): Promise<void> {
+/** Prints a result of any size, in its batches. Only CSV continues seamlessly. A table needs its column widths in advance, so it starts anew. */
+export async function printAll(
+  batches: Iterable<SqlResult> | AsyncIterable<SqlResult>,
+  mode: SqlMode,
+): Promise<void> {
   let titles = 0;
-  for await (const result of querySnapshot(sql, apis)) {
-    if (!printLines(formatResult(result, "csv").slice(titles))) await once(process.stdout, "drain");
-    titles = 1;
+  for await (const result of batches) {
+    if (!printLines(formatResult(result, mode).slice(titles))) await once(process.stdout, "drain");
+    titles = mode === "csv" ? 1 : 0;
   }
 }

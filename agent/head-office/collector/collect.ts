@@ -1,22 +1,21 @@
-import { createServer } from "node:http";
 import { isDeepStrictEqual } from "node:util";
-import { resolveApis } from "../../cli/api-flags.ts";
 import { type ParsedArguments, UsageError } from "../../cli/command.ts";
-import { listenAddress } from "../../core/config/setting-kind.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
-import { listenOn } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
-import { MetricsText } from "../../platform/metrics-text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { sitePercentile } from "../../services/fleet/document/desired-state.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
-import { type Fleet, readFleet } from "../fleet/fleet-file.ts";
+import type { Database } from "../database/database.ts";
+import { OfficeStore } from "../database/office-store.ts";
+import { DEFAULT_FILE, openSqliteFile } from "../database/sqlite-file.ts";
+import { type Fleet, knownFleet, readFleet } from "../fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../fleet/secrets.ts";
 import { withBrokerAs } from "../fleet/with-broker.ts";
 import { Collector } from "./collector.ts";
-import { linesSink, SqlSink } from "./sink.ts";
+import { databaseSink, linesSink } from "./sink.ts";
+import { DEFAULT_ADDRESS, serveWeb } from "./web-server.ts";
 
 const RECONNECT_MS = 2_000;
 /** How often to check whether sites have been enrolled or rekeyed. */
@@ -25,11 +24,21 @@ const RELOAD_MS = 5_000;
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
   const [key, isOwn] = [COLLECTOR_KEY.read(args), parsePart(args.text("part") ?? "1/1")];
-  const sink = args.text("into") === "-" ? linesSink() : new SqlSink(resolveApis(args, "into"));
+  const { fleet: name } = knownFleet();
+  const into = args.text("into") ?? (process.env["TRIVET_FLEET_INTO"] || DEFAULT_FILE);
+  const database = into === "-" ? null : await openDatabase(into);
+  const store = database && new OfficeStore(database, name, clock);
+  const sink = store === null ? linesSink() : databaseSink(store);
   const write = (line: string): void => void process.stderr.write(`${line}\n`);
   const logger = createLineLogger({ level: () => "info", journal: false, wallMs: clock.wallMs, write });
   let collector: Collector | null = null;
-  await serveMetrics(args.text("metrics"), (text) => collector?.metrics(text));
+  // Stop at once if this is the wrong database. One that is only down is waited for.
+  await sink.writeBatches([]).catch((error: unknown) => {
+    if (!isTrivetError(error, "database-unavailable")) throw error;
+  });
+  const address = args.text("http") ?? (store === null ? "off" : DEFAULT_ADDRESS);
+  const page =
+    address === "off" ? null : await serveWeb(address, args, { store, collector: () => collector });
 
   const session = (): Promise<void> =>
     withBrokerAs("collector", args, async (broker, { fleet }) => {
@@ -41,7 +50,12 @@ export async function collect(args: ParsedArguments): Promise<void> {
         collector = new Collector({ broker, sites, key, sink, scope, clock, logger });
         const changed = whenChanged(scope, broker.fleet);
         await collector.start();
-        logger.log("info", "Collecting.", { sites: sites.length, to: formatKeyLine(key) });
+        logger.log("info", "Collecting.", {
+          sites: sites.length,
+          to: formatKeyLine(key),
+          ...(database && { into: database.name }),
+          ...(page && { page }),
+        });
         await Promise.race([broker.closed, changed]);
       } finally {
         // Serve no metrics while disconnected, since they would be stale.
@@ -73,15 +87,12 @@ function parsePart(text: string): (percentile: number) => boolean {
   return (percentile) => Math.floor((percentile * count) / 100) === nth - 1;
 }
 
-async function serveMetrics(address: string | undefined, fill: (text: MetricsText) => void): Promise<void> {
-  if (address === undefined) return;
-  const listen = listenAddress.parse(address);
-  if (listen === undefined) throw new UsageError(`--metrics: ${listenAddress.allowed}`);
-  const server = createServer((_, response) => {
-    const text = new MetricsText();
-    fill(text);
-    response.statusCode = `${text}` === "" ? 503 : 200;
-    response.setHeader("content-type", "text/plain; version=0.0.4").end(`${text}`);
-  });
-  await listenOn(server.unref(), listen, "--metrics");
+async function openDatabase(into: string): Promise<Database> {
+  if (!into.includes("://")) return openSqliteFile(into);
+  if (!/^postgres(?:ql)?:/.test(into) || !URL.canParse(into))
+    throw new UsageError(
+      "--into must be postgres://USER@HOST/DATABASE, the path of an SQLite file, or -. In a password, write %23 for # and %2F for /",
+    );
+  const { openPostgres } = await import("../database/postgres.ts");
+  return openPostgres(new URL(into));
 }

@@ -1,32 +1,39 @@
 import type { KeyObject } from "node:crypto";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { LOST_TOPIC } from "../../core/replica/stream-service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
-import { errorTraits } from "../../platform/errors.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { decryptMessage, signReceipt } from "../../services/fleet/private-message.ts";
+import {
+  type Batch,
+  type Channel,
+  openBatch,
+  type Receipt,
+  sealReceipt,
+} from "../../services/fleet/private-message.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import { REFRESH_MS } from "../database/read-views.ts";
 import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
 import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
 import { Resender } from "../fleet/resender.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
-import type { Sink, SiteMessages } from "./sink.ts";
+import type { Sink } from "./sink.ts";
 
 /** The maximum total size of the packets queued for the database. Further packets are dropped, and their sites resend them. */
 const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
-/** The maximum number of sites in one write. Decrypting their packets blocks the broker connection, so this keeps the stall short. */
-const SITES_AT_ONCE = 500;
-/** A write stops accepting batches above this size. A batch is at most 1 MiB, so the write stays within Trivet's 2 MiB request limit. */
-const REQUEST_BYTES = 512 * 1024;
-const CANNOT_WRITE = "Cannot write to the database. Will retry.";
+/** The limits of one transaction: its sites, and the size of their messages or reports. */
+const [SITES_AT_ONCE, BYTES_AT_ONCE] = [250, 1024 * 1024];
+const CANNOT_WRITE = "Cannot write to the database. The sites keep their messages, and will send them again.";
 const RETRY_MS = 1_000;
-/** All rows of the `site` table are rewritten at this interval, so that the dashboard can detect a collector that has stopped. */
-const REFRESH_MS = 600_000;
+/** How often an idle collector checks its database. */
+const CHECK_MS = 5_000;
+/** The collector calls this many sites for a batch at a time, once every `RETRY_MS`. */
+const CALLS_AT_ONCE = 250;
 
 export interface CollectorOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly broker: FleetBroker;
@@ -47,8 +54,10 @@ interface Site {
   rawKey?: Uint8Array;
 }
 
-interface Batch extends SiteMessages {
+interface Received {
+  readonly site: Site;
   readonly packet: Buffer;
+  readonly batch: Batch;
 }
 
 /**
@@ -64,6 +73,13 @@ export class Collector {
   /** The sites whose rows are out of date. */
   readonly #changed = new Set<Site>();
   readonly #statuses = new Map<Site, SiteStatus>();
+  /** The sites that are still to be called for a batch. */
+  readonly #uncalled = new Set<string>();
+  /** The transaction in progress. The next batches are decrypted meanwhile. */
+  #writing: Promise<void> = Promise.resolve();
+  #hasWrittenSites = false;
+  /** The reason why the database is unavailable, or null. */
+  fault: string | null = null;
   readonly #storing: Task;
   readonly #resender: Resender;
   readonly #warnings: RateLimiter;
@@ -77,7 +93,8 @@ export class Collector {
     );
     this.#resender = new Resender(options.broker);
     this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
-    this.#storing = scope.every(REFRESH_MS, () => this.#storeMessages());
+    this.#storing = scope.every(CHECK_MS, () => this.#storeMessages());
+    scope.defer(() => this.#storing.idle().then(() => this.#writing));
   }
 
   /** Resolves once the collector has subscribed. Rejects with `broker-unreachable`. */
@@ -89,15 +106,22 @@ export class Collector {
     });
     await broker.follow(topics, (topic, payload) => this.#onMessage(topic, payload));
     // Start writing the `site` rows only after subscribing, because every site seems offline until the retained messages arrive.
-    const refresh = (): void => this.#sites.forEach((site) => void this.#changed.add(site));
     const onPublished = (name: string): void => {
       const site = this.#sites.get(name);
-      if (site === undefined) refresh();
+      if (site === undefined) this.#refresh();
       else this.#changed.add(site);
     };
     await this.#resender.follow({ ...this.#options, onPublished });
-    scope.every(REFRESH_MS, refresh, "now");
+    scope.every(REFRESH_MS, () => this.#refresh(), "now");
     scope.every(RETRY_MS, () => this.#storeSites(), "now");
+    this.#callAll();
+    scope.every(RETRY_MS, () => this.#callSome(), "now");
+  }
+
+  /** Asks a site to send a batch now, even an empty one. The receipt then tells the site what head office needs. */
+  call(site: string): void {
+    const { broker } = this.#options;
+    broker.post(fleetTopics({ ...broker.fleet, site }).receipt, Buffer.of());
   }
 
   metrics(text: MetricsText): void {
@@ -115,6 +139,13 @@ export class Collector {
       "Always 1. The labels are as in trivet fleet status.",
       sites.map(({ site, health, state }) => [{ site, health, state }, 1]),
     );
+    text.gauge(
+      "trivet_site_version_info",
+      "Always 1. The labels are the versions of the site's agent and of its fleet document.",
+      sites.flatMap(({ site, report }) =>
+        report ? [[{ site, agent: `${report.agent}`, document: `${report.seen.fleet}` }, 1] as const] : [],
+      ),
+    );
     each("failures_tolerated", "How many more voters may fail.", "tolerates");
     each("backup_timestamp_seconds", "Unix time of the newest scheduled backup.", "backupAt");
     each(
@@ -123,6 +154,11 @@ export class Collector {
       "unsentSince",
     );
     each("lost_messages", "Messages that never reached head office.", "lost");
+    text.gauge(
+      "trivet_collector_database_up",
+      "1 if the collector can use its database, else 0.",
+      Number(this.fault === null),
+    );
     text.counter(
       "trivet_collector_messages_total",
       "Messages that were confirmed, including repeated ones.",
@@ -154,49 +190,109 @@ export class Collector {
     this.#storing.wake();
   }
 
-  /** Stores the oldest batches, as many as fit into one request. Resolves with the delay until the next run. */
+  #refresh(): void {
+    for (const site of this.#sites.values()) this.#changed.add(site);
+  }
+
+  #callAll(): void {
+    for (const site of this.#sites.keys()) this.#uncalled.add(site);
+  }
+
+  #callSome(): void {
+    for (const site of [...this.#uncalled].slice(0, CALLS_AT_ONCE)) {
+      this.#uncalled.delete(site);
+      this.call(site);
+    }
+  }
+
+  /** Stores the oldest batches, as many as fit into one transaction. Resolves with the delay until the next run. */
   async #storeMessages(): Promise<number> {
-    const batches: Batch[] = [];
+    const taken = new Map<Site, Received>();
     let bytes = 0;
     for (const [site, packet] of this.#queue) {
-      if (bytes > REQUEST_BYTES || batches.length >= SITES_AT_ONCE) break;
+      if (bytes > BYTES_AT_ONCE || taken.size >= SITES_AT_ONCE || taken.has(site)) break;
       this.#queue.delete(site);
       this.#queuedBytes -= packet.length;
-      const messages = this.#decrypt(site, packet);
-      if (messages === null) continue;
-      batches.push({ site: site.name, packet, messages });
-      bytes += Buffer.byteLength(JSON.stringify(messages));
+      const batch = this.#open(site, packet);
+      if (batch !== null) taken.set(site, { site, packet, batch });
+      for (const { topic, text, hex } of batch?.messages ?? [])
+        bytes += topic.length + (text ?? hex ?? "").length;
+      // Let the transaction in progress take its next step.
+      await nextTurn();
     }
-    if (batches.length > 0) await this.#store(batches);
-    return this.#queue.size > 0 ? 0 : REFRESH_MS;
+    await this.#writing;
+    this.#writing = this.#store([...taken.values()]);
+    return this.#queue.size > 0 ? 0 : CHECK_MS;
   }
 
-  /** Stores the batches and sends each site a receipt. A batch that fails is dropped, and its site resends it. */
-  async #store(batches: readonly Batch[]): Promise<void> {
-    const { broker, key, sink, logger } = this.#options;
+  /** Stores the batches and sends each site a receipt. A batch that fails is dropped, and its site resends it. Never rejects. */
+  async #store(all: readonly Received[]): Promise<void> {
+    const { broker, sink, logger } = this.#options;
     try {
-      await sink.writeMessages(batches);
+      const { receipts, hasGoneBack } = await sink.writeBatches(
+        all.map(({ site, batch }) => ({ site: site.name, batch })),
+      );
+      if (hasGoneBack) {
+        logger.log("warn", "The database has lost messages, as after a restore. Asking all sites for them.");
+        this.#refresh();
+        this.#callAll();
+      }
+      if (all.length > 0) this.#onWritten();
+      for (const [nth, { site, packet, batch }] of all.entries()) {
+        const receipt = receipts[nth];
+        if (receipt === undefined) continue;
+        broker.post(
+          fleetTopics({ ...broker.fleet, site: site.name }).receipt,
+          sealReceipt(this.#channelTo(site), packet, receipt),
+        );
+        this.#report(site.name, batch, receipt);
+      }
     } catch (reason) {
-      // One bad batch can make the database refuse the whole write. Retry each batch separately, so that the other sites are not blocked.
-      const isRefused = isTrivetError(reason) && errorTraits(reason.code).outcome === "refused";
-      if (isRefused && batches.length > 1) for (const batch of batches) await this.#store([batch]);
-      else this.#warn(messageOf(reason), CANNOT_WRITE, { site: batches[0]?.site, reason });
-      return;
-    }
-    for (const { site, packet, messages } of batches) {
-      broker.post(fleetTopics({ ...broker.fleet, site }).receipt, signReceipt(packet, key));
-      this.#counts.messages += messages.length;
-      const loss = messages.find(({ topic }) => topic === LOST_TOPIC);
-      if (loss) logger.log("warn", "A site has lost messages.", { site, ids: loss.text?.slice(0, 100) });
+      // One bad batch can make the database refuse the whole transaction. Find it, so that the other sites are not blocked.
+      const isRefused = isTrivetError(reason, "sql-error") || reason instanceof RangeError;
+      if (isRefused && all.length > 1) {
+        await this.#store(all.slice(0, all.length / 2));
+        await this.#store(all.slice(all.length / 2));
+      } else this.#onFailed(reason, isRefused ? all[0]?.site.name : undefined);
     }
   }
 
-  #decrypt(site: Site, packet: Buffer): SiteMessages["messages"] | null {
-    const { broker, key } = this.#options;
-    site.rawKey ??= publicKeyOf(this.#keyOf(site));
-    const channel = { kind: "data", fleet: broker.fleet.fleet, site: site.name } as const;
-    const messages = decryptMessage(channel, packet, { from: [site.rawKey], to: key });
-    if (messages !== null) return messages;
+  #report(site: string, { messages }: Batch, { positions, problem }: Receipt): void {
+    const loss = messages.find(({ topic }) => topic === LOST_TOPIC);
+    if (positions !== null)
+      this.#warn(`gap ${site}`, "Messages are missing. The site will send them again.", { site });
+    else {
+      this.#counts.messages += messages.length;
+      if (loss)
+        this.#warn(`loss ${site}`, "A site has lost messages.", { site, ids: loss.text?.slice(0, 100) });
+    }
+    if (problem !== null) this.#warn(problem, "A table is incomplete.", { site, problem });
+  }
+
+  /** A database that is full or read-only passes a check, so only a write shows that it works again. */
+  #onWritten(): void {
+    if (this.fault === null) return;
+    this.fault = null;
+    // A nearly full disk takes a small write now and then, and must not make all sites resend their batches every second.
+    if (!this.#warnings.allows("back")) return;
+    this.#options.logger.log("info", "The database works again.");
+    this.#callAll();
+  }
+
+  /** `site` is set if the database has refused only that site's batch. */
+  #onFailed(reason: unknown, site?: string): void {
+    if (site === undefined) {
+      this.fault = messageOf(reason);
+      // Keep trying to write a report, to find out when the database is back.
+      const [first] = this.#sites.values();
+      if (first) this.#changed.add(first);
+    }
+    this.#warn(`${site} ${messageOf(reason)}`, CANNOT_WRITE, { ...(site && { site }), reason });
+  }
+
+  #open(site: Site, packet: Buffer): Batch | null {
+    const batch = openBatch(this.#channelTo(site), packet);
+    if (batch !== null) return batch;
     this.#counts.rejected += 1;
     this.#warn(
       site.name,
@@ -206,6 +302,12 @@ export class Collector {
     return null;
   }
 
+  #channelTo(site: Site): Channel {
+    const { broker, key } = this.#options;
+    site.rawKey ??= publicKeyOf(this.#keyOf(site));
+    return { fleet: broker.fleet.fleet, site: site.name, own: key, other: site.rawKey };
+  }
+
   async #storeSites(): Promise<number> {
     const { broker, sink } = this.#options;
     if (this.#changed.size === 0) return RETRY_MS;
@@ -213,7 +315,7 @@ export class Collector {
     const taken = new Map<Site, SiteStatus>();
     let bytes = 0;
     for (const site of this.#changed) {
-      if (taken.size >= SITES_AT_ONCE || bytes > REQUEST_BYTES) break;
+      if (taken.size >= SITES_AT_ONCE || bytes > BYTES_AT_ONCE) break;
       this.#changed.delete(site);
       // If the new report fails verification, keep the last valid report.
       if (site.signedReport !== null)
@@ -232,11 +334,16 @@ export class Collector {
       bytes += JSON.stringify(status).length;
     }
     try {
-      await sink.writeSites([...taken.values()]);
+      await sink.writeSites(
+        [...taken.values()],
+        this.#hasWrittenSites ? null : Object.keys(broker.fleet.sites),
+      );
+      this.#hasWrittenSites = true;
+      this.#onWritten();
       return this.#changed.size > 0 ? 0 : RETRY_MS;
     } catch (reason) {
       for (const site of taken.keys()) this.#changed.add(site);
-      this.#warn(messageOf(reason), CANNOT_WRITE, { reason });
+      this.#onFailed(reason);
       return RETRY_MS;
     }
   }

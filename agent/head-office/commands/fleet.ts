@@ -14,6 +14,10 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { printable } from "../../platform/text-table.ts";
 import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
+import { QUERY_FLAGS, query } from "../collector/query.ts";
+import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
+import { DEFAULT_ADDRESS, TOKEN_FILE } from "../collector/web-server.ts";
+import { DEFAULT_FILE } from "../database/sqlite-file.ts";
 import { BUILD_FLAGS } from "../fleet/build-artifact.ts";
 import { createDeviceToken, TOKEN_FLAGS } from "../fleet/device-token.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
@@ -185,27 +189,49 @@ export const fleetCommand: CommandGroup = {
     },
     {
       name: "collect",
-      summary: "receive the sites' messages and reports at head office, until it is stopped",
+      summary: "receive the sites' data and reports at head office, and serve its page, until it is stopped",
       flags: [
-        COLLECTOR_KEY,
         {
-          ...API_FLAG,
           name: "into",
-          isRequired: true,
-          doc: "the Trivet or rqlite to write to; repeat for failover. With -, prints JSON lines",
+          placeholder: "DATABASE",
+          doc: `postgres://USER@HOST/DATABASE, an SQLite file, or - for JSON lines (TRIVET_FLEET_INTO; default ${DEFAULT_FILE})`,
         },
-        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
         {
-          name: "metrics",
+          name: "http",
           placeholder: "HOST:PORT",
-          doc: "serve Prometheus metrics about all sites at this address",
+          doc: `where to serve the page and the metrics, or off (default ${DEFAULT_ADDRESS}, or off for JSON lines)`,
         },
+        TOKEN_FILE,
+        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
+        COLLECTOR_KEY,
         ...LOGIN_FLAGS,
       ],
       examples: {
-        "trivet fleet collect --into http://127.0.0.1:4001": "fills the tables `message` and `site`",
+        "trivet fleet collect": `keeps the tables of all sites in ${DEFAULT_FILE}`,
+        "trivet fleet collect --into postgres://trivet@db.example/shop": "keeps them in PostgreSQL",
       },
       run: collect,
+    },
+    {
+      name: "sql",
+      summary: "query the collector's SQLite file",
+      operands: "STATEMENT",
+      flags: QUERY_FLAGS,
+      examples: {
+        'trivet fleet sql "SELECT site, sum(cents) FROM sale GROUP BY site"':
+          "works while the collector runs",
+      },
+      run: query,
+    },
+    {
+      name: "verify",
+      summary: "compare a site's table with head office's copy, and have the site send what differs",
+      operands: "SITE TABLE",
+      flags: VERIFY_FLAGS,
+      examples: {
+        "trivet fleet verify 0421 sale": "never deletes a row; exits with 3 if the two still differ",
+      },
+      run: verify,
     },
     {
       name: "get",

@@ -142,6 +142,7 @@ function firstDocument(fleet: string, collectorKey: string): string {
 ${formatYaml({ fleet })}
 # Changes to the tables that you list in \`capture\` go to head office, where \`trivet fleet collect\` receives them.
 # settings: { capture: [sale] }
+# If the sites delete old rows that head office should keep, add this to \`send\`: keep-purged: [sale]
 send: { topics: ["$rows/#"], to: ${collectorKey} }
 `;
 }

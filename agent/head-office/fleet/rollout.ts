@@ -4,6 +4,7 @@ import { SETTINGS } from "../../core/config/settings.ts";
 import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
 import {
   type DesiredConfig,
   type FleetDocument,
@@ -129,6 +130,29 @@ export function assertFinished({ rollout }: FleetDocument): void {
     "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml",
   ];
   throw new TrivetError("conflict", lines.join("\n"));
+}
+
+export interface RunningStep {
+  readonly file: string;
+  /** The step's sites in words, such as "0007 and 10 % of the sites". */
+  readonly step: string;
+  readonly sites: readonly string[];
+}
+
+/** Describes the step of an unfinished rollout that the published `document` is. Returns null if it is none. */
+export function runningStepOf(
+  { fleet, rollout, rules = [] }: FleetDocument,
+  all: readonly string[],
+): RunningStep | null {
+  if (rollout === undefined) return null;
+  const added = rules.slice(0, rollout.ownRules[0]);
+  const parts = added.map(({ for: { site, share } }) =>
+    share === undefined ? [site].flat().join(", ") : `${share} % of the sites`,
+  );
+  const sites = all.filter((site) =>
+    added.some((rule) => ruleMatches(rule, { fleet, site, node: null }, {})),
+  );
+  return { file: rollout.file, step: parts.join(" and "), sites };
 }
 
 /** Returns the document without the changes of an unfinished rollout. Publishing the result has the effect of that rollout's undo. */

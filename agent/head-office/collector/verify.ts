@@ -1,0 +1,97 @@
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { durationFlag } from "../../cli/duration-flag.ts";
+import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
+import { systemClock as clock } from "../../platform/clock.ts";
+import { printable } from "../../platform/text-table.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { count } from "../database/table-writer.ts";
+import type { SiteView, TableView, Verified } from "../database/views.ts";
+import { COMMAND_HEADER, DEFAULT_ADDRESS, readToken, TOKEN_FILE } from "./web-server.ts";
+
+const POLL_MS = 500;
+const REQUEST_TIMEOUT_MS = 180_000;
+const TIMEOUT = durationFlag({ name: "timeout", doc: "how long to wait for the site", default: "10m" });
+
+export const VERIFY_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "collector",
+    placeholder: "URL",
+    doc: `the page of a running collector (default http://${DEFAULT_ADDRESS})`,
+  },
+  TOKEN_FILE,
+  TIMEOUT,
+  JSON_FLAG,
+];
+
+/** Runs `trivet fleet verify`. The collector and the site do the work. Resolves with exit code 3 if the two ends still differ. */
+export async function verify(args: ParsedArguments): Promise<number> {
+  const [site = "", table = ""] = args.operands;
+  const query = new URLSearchParams({ site, table });
+  const endMs = clock.nowMs() + TIMEOUT.readMs(args);
+  await callCollector(args, "POST", `api/verify?${query}`);
+  const { verified, problem } = await retry(
+    { clock },
+    POLL_MS,
+    async (): Promise<TableView | typeof AGAIN> => {
+      const view: SiteView = JSON.parse(await callCollector(args, "GET", `api/site?${query}`));
+      const found = view.tables.find((each) => each.table === asciiLowerCase(table));
+      if (found?.state === "up to date" && (found.verified ?? found.problem) !== null) return found;
+      if (clock.nowMs() < endMs) return AGAIN;
+      throw new TrivetError(
+        "command-failed",
+        `Site ${site} has not finished. It may be offline or far behind, or may no longer send ${table}. The request stays, and head office's page will show the result.`,
+      );
+    },
+  );
+  const lines = [
+    ...(verified ? describe(site, table, verified) : []),
+    ...(problem ? [`Problem: ${printable(problem)}.`] : []),
+  ];
+  printResult(args, { ...verified, problem }, lines.join("\n"));
+  return verified?.extra === 0 && problem === null ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
+
+function describe(
+  site: string,
+  table: string,
+  { siteRows, officeRows, repaired, extra }: Verified,
+): readonly string[] {
+  return [
+    `Site ${site} has ${count(siteRows, "row")} in ${table}, and head office has ${officeRows}.`,
+    ...(repaired + extra === 0 ? ["All rows are equal."] : []),
+    ...(repaired > 0 ? [`Repaired ${count(repaired, "row")} that head office lacked or had wrong.`] : []),
+    ...(extra > 0
+      ? [`Head office has ${count(extra, "row")} that the site does not have. Nothing was deleted.`]
+      : []),
+  ];
+}
+
+async function callCollector(args: ParsedArguments, method: string, path: string): Promise<string> {
+  const base = args.text("collector") ?? `http://${DEFAULT_ADDRESS}`;
+  if (!/^https?:\/\//.test(base) || !URL.canParse(base))
+    throw new UsageError(`--collector must be a URL such as http://${DEFAULT_ADDRESS}`);
+  const token = readToken(args);
+  const login =
+    token === null ? {} : { authorization: `Basic ${Buffer.from(`:${token}`).toString("base64")}` };
+  const headers = { [COMMAND_HEADER]: "verify", ...login };
+  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+  const response = await fetch(`${base.replace(/\/$/, "")}/${path}`, { method, headers, signal }).catch(
+    (error: Error) => {
+      const message = `Cannot reach the collector at ${base}: ${messageOf(error.cause ?? error)}. Start trivet fleet collect, or name its page with --collector URL.`;
+      throw new TrivetError("command-failed", message);
+    },
+  );
+  const text = await response.text();
+  if (response.ok) return text;
+  if (response.status === 401)
+    throw new UsageError("The collector needs its token. Pass it with --token-file FILE");
+  throw new TrivetError("command-failed", printable(text.trim().slice(0, 1_000)));
+}

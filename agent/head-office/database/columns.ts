@@ -1,0 +1,86 @@
+import { hash } from "node:crypto";
+import { bytesToPlain, type PlainValue } from "../../core/store/data/row-change.ts";
+import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
+import { type Cell, type ColumnType, storable } from "./database.ts";
+
+/** How the names, types and values of a site's table appear at head office. */
+
+/** The columns that the collector adds to each table. See `StoredRow`. */
+export const OWN_COLUMNS = {
+  site: "text",
+  gone_at: "time",
+  purged_at: "time",
+  _odd: "text",
+  _key: "text",
+  _born: "integer",
+  _exact: "integer",
+  _changed: "integer",
+} as const satisfies Record<string, ColumnType>;
+
+/** A site's column with such a name gets one more underscore. The last six are PostgreSQL's system columns. */
+const TAKEN = new RegExp(`^(?:${Object.keys(OWN_COLUMNS).join("|")}|tableoid|xmin|cmin|xmax|cmax|ctid)_*$`);
+/** PostgreSQL cuts a longer name. */
+const NAME_BYTES_MAX = 63;
+const HASH_LENGTH = 8;
+
+export function columnNameOf(name: string): string {
+  const lower = tableNameOf(name);
+  return TAKEN.test(lower) ? tableNameOf(`${lower}_`) : lower;
+}
+
+/** Names are in lower case, because SQLite ignores their case, and so that they need no quotes in PostgreSQL. */
+export function tableNameOf(name: string): string {
+  const lower = asciiLowerCase(storable(name)) || "_";
+  if (Buffer.byteLength(lower) <= NAME_BYTES_MAX) return lower;
+  const { read } = new TextEncoder().encodeInto(lower, new Uint8Array(NAME_BYTES_MAX - HASH_LENGTH - 1));
+  return `${lower.slice(0, read)}_${hash("sha256", lower).slice(0, HASH_LENGTH)}`;
+}
+
+/** The first four rules are SQLite's own. It has no types for dates, JSON or UUIDs, so such a column is text, like one without a type. */
+const TYPE_RULES: readonly (readonly [RegExp, ColumnType])[] = [
+  [/INT/i, "integer"],
+  [/CHAR|CLOB|TEXT/i, "text"],
+  [/BLOB/i, "blob"],
+  [/REAL|FLOA|DOUB/i, "real"],
+  [/BOOL/i, "integer"],
+  [/NUM|DEC|MONEY/i, "numeric"],
+];
+
+export function columnTypeOf(declared: string): ColumnType {
+  return TYPE_RULES.find(([pattern]) => pattern.test(declared))?.[1] ?? "text";
+}
+
+/** Returns the cell that holds `value` exactly, or undefined if a column of this type cannot. SQLite lets any column have any value. */
+export function toCell(value: PlainValue, type: ColumnType): Cell | undefined {
+  if (value === null) return null;
+  if (typeof value !== "string")
+    return type === "blob" && "hex" in value ? Buffer.from(value.hex, "hex") : undefined;
+  if (type === "blob") return Buffer.from(value);
+  const fits =
+    type === "text" ||
+    (type !== "real" && isInt64(value)) ||
+    (type === "real" && isReal(value)) ||
+    (type === "numeric" && isReal(value) && Number.isFinite(Number(value)));
+  return fits ? value : undefined;
+}
+
+/** Returns the nearest that a column can show of a value that it cannot hold. */
+export function approximate(value: PlainValue, type: ColumnType): Cell {
+  const isBytes = typeof value === "object" && value !== null && "hex" in value;
+  return type === "text" && isBytes ? storable(Buffer.from(value.hex, "hex").toString()) : null;
+}
+
+/** The reverse of `toCell`. Each database has its own way to print a real. */
+export function fromCell(cell: Cell, type: ColumnType): PlainValue {
+  if (typeof cell !== "string") return cell && bytesToPlain(cell);
+  return type === "real" || (type === "numeric" && !isInt64(cell)) ? String(Number(cell)) : cell;
+}
+
+function isInt64(text: string): boolean {
+  if (!/^(?:0|-?[1-9]\d{0,18})$/.test(text)) return false;
+  return text.length < 19 || BigInt.asIntN(64, BigInt(text)) === BigInt(text);
+}
+
+function isReal(text: string): boolean {
+  return text !== "NaN" && String(Number(text)) === text;
+}

@@ -1,0 +1,404 @@
+import { isDeepStrictEqual } from "node:util";
+import {
+  bucketOf,
+  Checksums,
+  type Column,
+  keyOf,
+  type PlainValue,
+  type Row,
+  type RowChange,
+  type RowValue,
+  toPlain,
+} from "../../core/store/data/row-change.ts";
+import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { parseJsonObject } from "../../platform/codec.ts";
+import { approximate, columnNameOf, columnTypeOf, fromCell, OWN_COLUMNS, toCell } from "./columns.ts";
+import type { Cell, Cells, ColumnType, Transaction } from "./database.ts";
+
+/** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
+const COLUMNS_MAX = 1_000;
+const PAGE_ROWS = 2_000;
+/** The condition for the rows that the site has now. */
+const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
+
+/** Where a change comes from. */
+export interface Source {
+  readonly site: string;
+  /** The position of the message. See `SiteStream.positionOf`. */
+  readonly position: number;
+  /** True if rows that the site deletes stay, as purged. */
+  readonly keepsPurged: boolean;
+  /** True if the table had all of the site's rows before this message. Otherwise an insert may replace a row that is still to come. */
+  readonly isComplete: boolean;
+  /** True from a restore until the end of its snapshot. */
+  readonly isRestoring: boolean;
+  /** Called if a snapshot message has added or corrected a row. */
+  readonly onRepaired: () => void;
+  /** Called if a value is missing from its column, so that a sum would be wrong. */
+  readonly onMisfit: (column: string) => void;
+}
+
+/** A range of positions, including both ends. */
+export type Span = readonly [first: number, last: number];
+
+/** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
+interface StoredRow {
+  readonly site: string;
+  /** See `keyOf`. */
+  key: string;
+  /** The position of the first message about the row. */
+  born: number;
+  /** True if that message was the row's insert. A row that came in a snapshot may be much older. */
+  isExact: boolean;
+  /** The position of the last message about the row. */
+  changed: number;
+  /** The time at which a restore took the row from the site, or null. */
+  goneAt: Cell;
+  /** The time at which the site deleted the row, or null. */
+  purgedAt: Cell;
+  isDeleted: boolean;
+  /** The values that are not NULL, by the name of their column at head office. */
+  values: ReadonlyMap<string, PlainValue>;
+  /** The key and `born` under which the database has the row, or null for a new row. */
+  readonly storedAs: readonly [key: string, born: number] | null;
+}
+
+/** A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. */
+export class FleetTable {
+  readonly #transaction: Transaction;
+  readonly #plainName: string;
+  /** The name as SQL. */
+  readonly #name: string;
+  readonly #now: string;
+  /** The sites' columns. One whose type a person has changed to something unknown is null, and is treated as if it were missing. */
+  readonly #columns: Map<string, ColumnType | null>;
+  #queue: (readonly [Source, RowChange])[] = [];
+  readonly #columnNames = new Map<string, string>();
+
+  private constructor(
+    transaction: Transaction,
+    name: string,
+    columns: ReadonlyMap<string, ColumnType | null>,
+    now: string,
+  ) {
+    this.#transaction = transaction;
+    this.#plainName = name;
+    this.#name = quoteName(name);
+    this.#columns = new Map([...columns].filter(([column]) => !Object.hasOwn(OWN_COLUMNS, column)));
+    this.#now = now;
+  }
+
+  /** Resolves with "taken" if something else has this name. A site must not be able to write to the company's other tables. */
+  static async open(
+    transaction: Transaction,
+    name: string,
+    now: string,
+  ): Promise<FleetTable | "missing" | "taken"> {
+    if (/^(?:trivet|pg|sqlite)_/.test(name)) return "taken";
+    const columns = await transaction.columnsOf(name);
+    if (columns === null) return "missing";
+    const isOurs = Object.keys(OWN_COLUMNS).every((column) => columns.has(column));
+    return isOurs ? new FleetTable(transaction, name, columns, now) : "taken";
+  }
+
+  /** Creates a table with the site's `columns`, unless another collector has just done that. */
+  static async create(transaction: Transaction, name: string, columns: readonly Column[]): Promise<void> {
+    const { site, ...rest } = OWN_COLUMNS;
+    const types = new Map<string, ColumnType>([
+      ["site", site],
+      ...columns.map((column) => [columnNameOf(column.name), columnTypeOf(column.type)] as const),
+      ...Object.entries(rest),
+    ]);
+    const definitions = [...types].map(
+      ([column, type]) => `${quoteName(column)} ${transaction.dialect.types[type]}`,
+    );
+    await transaction.lockSchema();
+    await transaction.query(
+      `CREATE TABLE IF NOT EXISTS ${quoteName(name)} (${definitions}, PRIMARY KEY (site, _key, _born))`,
+    );
+  }
+
+  /** Adds the `columns` that the table lacks, but at most `countMax`. Resolves with the number that it has added. */
+  async addColumns(columns: readonly Column[], countMax: number): Promise<number> {
+    const { query, dialect, lockSchema, columnsOf } = this.#transaction;
+    const isMissing = (column: Column): boolean => !this.#columns.has(columnNameOf(column.name));
+    if (countMax <= 0 || !columns.some(isMissing)) return 0;
+    await this.flush();
+    await lockSchema();
+    // Another collector may have added some in the meantime.
+    for (const [column, type] of (await columnsOf(this.#plainName)) ?? [])
+      if (!Object.hasOwn(OWN_COLUMNS, column)) this.#columns.set(column, type);
+    let count = 0;
+    for (const column of columns) {
+      if (!isMissing(column) || count >= countMax || this.#columns.size >= COLUMNS_MAX) continue;
+      const [added, type] = [columnNameOf(column.name), columnTypeOf(column.type)];
+      await query(`ALTER TABLE ${this.#name} ADD COLUMN ${quoteName(added)} ${dialect.types[type]}`);
+      this.#columns.set(added, type);
+      count += 1;
+    }
+    return count;
+  }
+
+  /** Queues a change until the next `flush`. */
+  add(source: Source, change: RowChange): void {
+    this.#queue.push([source, change]);
+  }
+
+  /** Applies the queued changes, with one statement each to read, delete and write their rows. */
+  async flush(): Promise<void> {
+    const changes = this.#queue.map(([source, change]) => {
+      const key = keyOf(change.key, change.key);
+      return { source, change, key, newKey: change.op === "update" ? keyOf(change.row, change.key) : key };
+    });
+    this.#queue = [];
+    const keys = changes.flatMap(({ source, key, newKey }) =>
+      [key, newKey].map((each) => [source.site, each] as const),
+    );
+    const rows = new RowSet(await this.#load(keys), this.#now);
+    for (const { source, change, key, newKey } of changes) {
+      if (change.op === "delete") rows.delete(source, key);
+      else rows.put(source, change.op, [key, newKey], this.#toValues(source, change.row));
+    }
+    await this.#write([...rows.changed]);
+  }
+
+  /** Sets a column in all current rows of a site. Resolves with false if the column cannot hold the value. */
+  async fill(site: string, column: string, value: RowValue): Promise<boolean> {
+    const name = columnNameOf(column);
+    const type = this.#columns.get(name);
+    const cell = type ? toCell(toPlain(value), type) : undefined;
+    if (!type || cell === undefined) return false;
+    await this.flush();
+    await this.#transaction.queryEach(
+      (v) =>
+        `UPDATE ${this.#name} SET ${quoteName(name)} = v.c0 FROM ${v} WHERE site = ${quoteText(site)} AND ${IS_CURRENT}`,
+      [type],
+      [[cell]],
+    );
+    return true;
+  }
+
+  /**
+   * Marks a site's rows as gone unless they were born within `history`, and takes back what happened to the others outside of it. If
+   * `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
+   */
+  async followHistory(site: string, history: readonly Span[], isUnknown: boolean): Promise<void> {
+    await this.flush();
+    const within = (column: string): string =>
+      `(${history.map(([first, last]) => `${column} BETWEEN ${first} AND ${last}`).join(" OR ")})`;
+    const update = (change: string, condition: string) =>
+      this.#transaction.query(
+        `UPDATE ${this.#name} SET ${change} WHERE site = ${quoteText(site)} AND ${condition}`,
+      );
+    await update(`gone_at = '${this.#now}'`, `gone_at IS NULL AND NOT ${within("_born")}`);
+    await update("gone_at = NULL", `gone_at IS NOT NULL AND ${within("_born")}`);
+    await update(
+      "purged_at = NULL",
+      `purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")}`,
+    );
+    if (isUnknown) await update("_exact = 0", "gone_at IS NOT NULL AND _exact = 1");
+  }
+
+  /** Removes the site's current rows that a snapshot did not have. The snapshot began at the position `since`. */
+  async sweep({ site, position, keepsPurged }: Source, since: number): Promise<void> {
+    await this.flush();
+    const remove = keepsPurged
+      ? `UPDATE ${this.#name} SET purged_at = '${this.#now}', _changed = ${position}`
+      : `DELETE FROM ${this.#name}`;
+    await this.#transaction.query(
+      `${remove} WHERE site = ${quoteText(site)} AND ${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`,
+    );
+  }
+
+  /**
+   * Reads a site's current rows as they are stored now, and computes their checksums over `columns`. `untouched` counts the rows in `buckets`
+   * about which no message has arrived since the position `since`.
+   */
+  async check(
+    { site, position }: Source,
+    { columns, buckets, since }: { columns: readonly string[]; buckets: readonly number[]; since: number },
+  ): Promise<{ readonly rows: number; readonly sums: readonly number[]; readonly untouched: number }> {
+    await this.flush();
+    const [checksums, names] = [new Checksums(), columns.map(columnNameOf)];
+    let [rows, untouched, after] = [0, 0, "'', 0"];
+    for (let isMore = true; isMore; ) {
+      const page = await this.#transaction.query(
+        `SELECT ${this.#selection} FROM ${this.#name} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${after})
+          AND ${IS_CURRENT} ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
+      );
+      for (const { key, born, changed, values } of page.map((cells) => this.#toRow(cells))) {
+        checksums.add(
+          key,
+          names.map((name) => values.get(name) ?? null),
+        );
+        if ((changed <= since || changed > position) && buckets.includes(bucketOf(key))) untouched += 1;
+        after = `${quoteText(key)}, ${born}`;
+      }
+      [rows, isMore] = [rows + page.length, page.length === PAGE_ROWS];
+    }
+    return { rows, sums: checksums.sums, untouched };
+  }
+
+  /** The columns that the collector reads and writes, with its own first. */
+  get #layout(): readonly (readonly [name: string, type: ColumnType])[] {
+    const usable = [...this.#columns].flatMap(([name, type]) =>
+      type === null ? [] : [[name, type] as const],
+    );
+    return [...Object.entries(OWN_COLUMNS), ...usable];
+  }
+
+  get #selection(): string {
+    return this.#layout.map(([name]) => `t.${quoteName(name)}`).join();
+  }
+
+  #toValues({ onMisfit }: Source, row: Row): StoredRow["values"] {
+    const values = new Map<string, PlainValue>();
+    for (const [column, value] of Object.entries(row)) {
+      if (value === null) continue;
+      const name = this.#columnNames.get(column) ?? columnNameOf(column);
+      this.#columnNames.set(column, name);
+      const [plain, type] = [toPlain(value), this.#columns.get(name)];
+      const isNumber = typeof value === "number" || typeof value === "bigint";
+      if (!type || (isNumber && toCell(plain, type) === undefined)) onMisfit(name);
+      values.set(name, plain);
+    }
+    return values;
+  }
+
+  /** Reads the rows with these keys that a message may refer to. */
+  async #load(keys: readonly (readonly [site: string, key: string])[]): Promise<readonly StoredRow[]> {
+    const found = await this.#transaction.queryEach(
+      (v) => `SELECT ${this.#selection} FROM ${v} JOIN ${this.#name} AS t ON t.site = v.c0 AND t._key = v.c1
+        WHERE (t.gone_at IS NULL AND t.purged_at IS NULL) OR (t.gone_at IS NOT NULL AND t._exact = 0)`,
+      ["text", "text"],
+      [...new Map(keys.map((pair) => [pair.join(" "), pair])).values()],
+    );
+    return found.map((cells) => this.#toRow(cells));
+  }
+
+  #toRow([site, goneAt = null, purgedAt = null, odd, key, born, exact, changed, ...cells]: Cells): StoredRow {
+    const columns = this.#layout.slice(Object.keys(OWN_COLUMNS).length);
+    const typed = columns.map(([name, type], nth) => [name, fromCell(cells[nth] ?? null, type)] as const);
+    const others = Object.entries(parseJsonObject(`${odd ?? "{}"}`) ?? {}) as [string, PlainValue][];
+    return {
+      ...{
+        site: `${site}`,
+        key: `${key}`,
+        born: Number(born),
+        isExact: exact === "1",
+        changed: Number(changed),
+      },
+      ...{ goneAt, purgedAt, isDeleted: false, storedAs: [`${key}`, Number(born)] },
+      values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
+    };
+  }
+
+  async #write(rows: readonly StoredRow[]): Promise<void> {
+    const { queryEach } = this.#transaction;
+    const layout = this.#layout;
+    const columns = layout.slice(Object.keys(OWN_COLUMNS).length);
+    const toCells = ({ site, goneAt, purgedAt, key, born, isExact, changed, values }: StoredRow): Cells => {
+      const odd = new Map(values);
+      const cells = columns.map(([name, type]) => {
+        const value = values.get(name) ?? null;
+        const cell = toCell(value, type);
+        if (cell === undefined) return approximate(value, type);
+        odd.delete(name);
+        return cell;
+      });
+      const oddText = odd.size > 0 ? JSON.stringify(Object.fromEntries(odd)) : null;
+      return [site, goneAt, purgedAt, oddText, key, `${born}`, isExact ? "1" : "0", `${changed}`, ...cells];
+    };
+    await queryEach(
+      (v) => `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
+      ["text", "text", "integer"],
+      rows.flatMap(({ site, key, born, isDeleted, storedAs }) =>
+        storedAs !== null && (isDeleted || storedAs[0] !== key || storedAs[1] !== born)
+          ? [[site, storedAs[0], `${storedAs[1]}`]]
+          : [],
+      ),
+    );
+    const names = layout.map(([name]) => quoteName(name));
+    // Without `WHERE true`, SQLite would parse `ON` as part of a join.
+    await queryEach(
+      (v) => `INSERT INTO ${this.#name} (${names}) SELECT * FROM ${v} WHERE true
+        ON CONFLICT (site, _key, _born) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
+      layout.map(([, type]) => type),
+      rows.filter(({ isDeleted }) => !isDeleted).map(toCells),
+    );
+  }
+}
+
+/** Applies messages to the rows that they may refer to, in memory. */
+class RowSet {
+  readonly changed = new Set<StoredRow>();
+  /** By site and key, oldest first. */
+  readonly #rows = new Map<string, StoredRow[]>();
+  readonly #now: string;
+
+  constructor(rows: readonly StoredRow[], now: string) {
+    this.#now = now;
+    for (const row of rows.toSorted((one, other) => one.born - other.born))
+      this.#with(row.site, row.key).push(row);
+  }
+
+  delete(source: Source, key: string): void {
+    for (const row of this.#current(source, key)) this.#remove(source, row);
+  }
+
+  put(
+    source: Source,
+    op: Exclude<RowChange["op"], "delete">,
+    [key, newKey]: readonly [string, string],
+    values: StoredRow["values"],
+  ): void {
+    const { site, position } = source;
+    const found =
+      this.#current(source, key).at(-1) ?? (op === "insert" ? undefined : this.#revive(source, key, values));
+    if (op === "snapshot" && !isDeepStrictEqual(found?.values, values)) source.onRepaired();
+    const row: StoredRow = found ?? {
+      ...{ site, key: "", born: position, isExact: op === "insert" && source.isComplete, changed: position },
+      ...{ goneAt: null, purgedAt: null, isDeleted: false, values, storedAs: null },
+    };
+    // A site has only one row with a key. Here a second one is the loser of a REPLACE, or one whose deletion a restore has taken back.
+    for (const other of [key, newKey].flatMap((each) => this.#current(source, each)))
+      if (other !== row) this.#remove(source, other);
+    if (row.key !== newKey) this.#with(site, newKey).push(row);
+    this.changed.add(Object.assign(row, { key: newKey, changed: position, values }));
+  }
+
+  /**
+   * Finds a row that was marked as gone, but is in the restored backup after all. That can only be a row whose insert head office has not
+   * seen. If there are several, one with the same values is the most likely, and then the oldest.
+   */
+  #revive(
+    { site, position, isRestoring }: Source,
+    key: string,
+    values: StoredRow["values"],
+  ): StoredRow | undefined {
+    const rows = isRestoring
+      ? this.#with(site, key).filter((row) => row.goneAt !== null && !row.isExact)
+      : [];
+    const row = rows.find((each) => isDeepStrictEqual(each.values, values)) ?? rows[0];
+    return row && Object.assign(row, { born: position, goneAt: null, purgedAt: null });
+  }
+
+  #remove({ position, keepsPurged }: Source, row: StoredRow): void {
+    this.changed.add(
+      Object.assign(row, keepsPurged ? { purgedAt: this.#now, changed: position } : { isDeleted: true }),
+    );
+  }
+
+  #current({ site }: Source, key: string): readonly StoredRow[] {
+    const isCurrent = (row: StoredRow) =>
+      row.key === key && row.goneAt === null && row.purgedAt === null && !row.isDeleted;
+    return this.#with(site, key).filter(isCurrent);
+  }
+
+  #with(site: string, key: string): StoredRow[] {
+    const name = `${site} ${key}`;
+    const rows = this.#rows.get(name) ?? [];
+    this.#rows.set(name, rows);
+    return rows;
+  }
+}

@@ -1,0 +1,137 @@
+import pg from "pg";
+import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  type Cells,
+  type ColumnType,
+  type Database,
+  type Dialect,
+  type Transaction,
+  VALUE_TYPES,
+} from "./database.ts";
+
+const CONNECT_TIMEOUT_MS = 10_000;
+/** The longest statements change all rows of one site's table. */
+const STATEMENT_TIMEOUT_MS = 120_000;
+/** While an ALTER TABLE waits for a long report to end, it blocks everyone else. So it gives up early, and is tried again. */
+const LOCK_TIMEOUT_MS = 5_000;
+/** One connection each for the batches, the reports and the page. */
+const CONNECTIONS_MAX = 3;
+/** The key of an advisory lock. It is "trivet" in ASCII. */
+const SCHEMA_LOCK = 0x747269766574;
+
+/** The settings are local to the transaction, so that they also work through a connection pooler. */
+const BEGIN = `BEGIN ISOLATION LEVEL READ COMMITTED;
+  SET LOCAL standard_conforming_strings = on; SET LOCAL bytea_output = hex; SET LOCAL extra_float_digits = 1;
+  SET LOCAL datestyle = ISO; SET LOCAL timezone = UTC; SET LOCAL jit = off;
+  SET LOCAL statement_timeout = ${STATEMENT_TIMEOUT_MS}; SET LOCAL lock_timeout = ${LOCK_TIMEOUT_MS};
+  SET LOCAL idle_in_transaction_session_timeout = ${STATEMENT_TIMEOUT_MS};
+  SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'`;
+
+/** The SQLSTATEs that say nothing about a statement's data: connection, read-only, login, missing database, resources, shutdown and I/O. */
+const UNAVAILABLE = /^(?:08|25|28|3D|53|57P|58)/;
+
+/** PostgreSQL has no cast that tolerates bad input. It refuses some valid JSON too, such as 1e999999. */
+const TO_JSON = `CREATE OR REPLACE FUNCTION trivet_to_json(text) RETURNS jsonb LANGUAGE plpgsql IMMUTABLE STRICT
+  AS 'BEGIN RETURN $1::jsonb; EXCEPTION WHEN data_exception OR program_limit_exceeded THEN RETURN NULL; END'`;
+
+const DIALECT: Dialect = {
+  types: {
+    integer: "bigint",
+    real: "double precision",
+    numeric: "numeric",
+    text: "text",
+    blob: "bytea",
+    json: "jsonb",
+    time: "timestamp with time zone",
+  },
+  serialKey: "bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
+  forUpdate: "FOR UPDATE",
+  partitionedByReceipt: "PARTITION BY RANGE (received_at)",
+  toJson: (text) => `trivet_to_json(${text})`,
+  toBytes: (text) => `convert_to(${text}, 'UTF8')`,
+  prepareMonth(time) {
+    const [from = "", to = ""] = [0, 1].map((later) =>
+      new Date(Date.UTC(time.getUTCFullYear(), time.getUTCMonth() + later)).toISOString(),
+    );
+    const name = `trivet_message_${from.slice(0, 7).replace("-", "_")}`;
+    return [
+      TO_JSON,
+      `CREATE TABLE IF NOT EXISTS ${name} PARTITION OF trivet_message FOR VALUES FROM ('${from}') TO ('${to}')`,
+    ];
+  },
+};
+const TYPES = new Map<string, ColumnType>(VALUE_TYPES.map((type) => [DIALECT.types[type], type]));
+
+/** Leaves all values as text, so that no digit of a number is lost. */
+const PARSERS = {
+  getTypeParser: (oid: number) =>
+    oid === pg.types.builtins.BYTEA ? (text: string) => Buffer.from(text.slice(2), "hex") : String,
+} as pg.CustomTypesConfig;
+
+/** Returns a database that connects when it is first used, and again after each failure. `pg` also reads `PGPASSWORD` and `~/.pgpass`. */
+export function openPostgres(url: URL): Database {
+  const pool = new pg.Pool({
+    connectionString: url.href,
+    fallback_application_name: "trivet collector",
+    max: CONNECTIONS_MAX,
+    connectionTimeoutMillis: CONNECT_TIMEOUT_MS,
+    // This catches a server that has frozen, or vanished without closing the connection.
+    query_timeout: STATEMENT_TIMEOUT_MS + CONNECT_TIMEOUT_MS,
+    keepAlive: true,
+    allowExitOnIdle: true,
+    types: PARSERS,
+  });
+  // The next statement on a broken connection reports its error.
+  pool.on("error", () => undefined).on("connect", (client) => client.on("error", () => undefined));
+  return {
+    name: `${url.protocol}//${url.host}${url.pathname}`,
+    async transaction(act) {
+      const client = await pool.connect().catch(rethrow);
+      try {
+        await client.query(BEGIN).catch(rethrow);
+        const result = await act(transactionOn(client));
+        await client.query("COMMIT").catch(rethrow);
+        client.release();
+        return result;
+      } catch (error) {
+        // Closing the connection rolls back. After a failover, the next one also finds the new primary.
+        client.release(true);
+        throw error;
+      }
+    },
+  };
+}
+
+function transactionOn(client: pg.PoolClient): Transaction {
+  const query = async (text: string, values: unknown[] = []): Promise<readonly Cells[]> =>
+    (await client.query({ text, values, rowMode: "array" }).catch(rethrow)).rows;
+  return {
+    dialect: DIALECT,
+    query,
+    async queryEach(sql, types, rows) {
+      if (rows.length === 0) return [];
+      const arrays = types.map((type, nth) => `$${nth + 1}::${DIALECT.types[type]}[]`);
+      const columns = types.map((_, nth) => rows.map((row) => row[nth] ?? null));
+      return query(sql(`unnest(${arrays}) AS v (${types.map((_, nth) => `c${nth}`)})`), columns);
+    },
+    async columnsOf(table) {
+      const rows = await query(
+        `SELECT attname, format_type(atttypid, NULL) FROM pg_class AS c
+          LEFT JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+          WHERE c.oid = to_regclass(${quoteText(quoteName(table))}) ORDER BY attnum`,
+      );
+      return rows.length > 0
+        ? new Map(rows.map(([name, type]) => [`${name}`, TYPES.get(`${type}`) ?? null]))
+        : null;
+    },
+    lockSchema: async () => void (await query(`SELECT pg_advisory_xact_lock(${SCHEMA_LOCK})`)),
+  };
+}
+
+function rethrow(cause: unknown): never {
+  const isRefused = cause instanceof pg.DatabaseError && !UNAVAILABLE.test(cause.code ?? "");
+  // If a host has several addresses, Node reports one error for each.
+  const reason = messageOf(cause instanceof AggregateError ? cause.errors[0] : cause);
+  throw new TrivetError(isRefused ? "sql-error" : "database-unavailable", `PostgreSQL: ${reason}`, { cause });
+}

@@ -1,0 +1,72 @@
+import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Dialect, Transaction } from "./database.ts";
+
+/** The collector's own tables, as docs/head-office.md describes them. Once released, a migration never changes. Add a new one instead. */
+const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
+  ({ types: { integer, real, blob, json, time }, serialKey, partitionedByReceipt }) => [
+    // The partitions follow head office's clock, because a site could create any number of them with its own.
+    `CREATE TABLE trivet_message (site text NOT NULL, timeline text NOT NULL, id ${integer} NOT NULL, at ${time} NOT NULL,
+      received_at ${time} NOT NULL, topic text NOT NULL, payload ${json}, bytes ${blob}) ${partitionedByReceipt}`,
+    "CREATE INDEX trivet_message_by_site ON trivet_message (site, received_at)",
+    // See `SiteStream`.
+    `CREATE TABLE trivet_stream (site text PRIMARY KEY, batches ${integer} NOT NULL DEFAULT 0, received_at ${time},
+      backlog ${integer} NOT NULL DEFAULT 0, created_tables ${integer} NOT NULL DEFAULT 0, created_columns ${integer} NOT NULL DEFAULT 0,
+      timelines text NOT NULL DEFAULT '[]', tables text NOT NULL DEFAULT '[]')`,
+    // The messages of a transaction whose end has not arrived yet, one row for each batch.
+    `CREATE TABLE trivet_held (site text, timeline text, last ${integer}, messages text NOT NULL, PRIMARY KEY (site, timeline, last))`,
+    // `rank` is lowest for the worst site.
+    `CREATE TABLE trivet_site (site text PRIMARY KEY, health text NOT NULL, state text NOT NULL, rank ${real} NOT NULL, problems ${json} NOT NULL,
+      checked_at ${time} NOT NULL, document text, agent text, software text, report ${json})`,
+    `CREATE TABLE trivet_event (id ${serialKey}, site text NOT NULL, at ${time} NOT NULL, event text NOT NULL)`,
+    "CREATE INDEX trivet_event_by_site ON trivet_event (site, id)",
+  ],
+];
+
+/** Creates or migrates the schema, and prepares it for the messages that arrive at `now`. Rejects with `database-unusable`. */
+export async function migrate(transaction: Transaction, fleet: string, now: Date): Promise<void> {
+  const { dialect, query } = transaction;
+  await transaction.lockSchema();
+  await query("CREATE TABLE IF NOT EXISTS trivet_schema (fleet text NOT NULL, version integer NOT NULL)");
+  const [[owner = fleet, found = 0] = []] = await query("SELECT fleet, version FROM trivet_schema");
+  const version = Number(found);
+  if (owner !== fleet)
+    throw new TrivetError(
+      "database-unusable",
+      `The database belongs to the fleet ${owner}. Give each fleet its own database, or its own schema.`,
+    );
+  if (version > MIGRATIONS.length)
+    throw new TrivetError(
+      "database-unusable",
+      "A newer release of Trivet has migrated the database. Update this collector.",
+    );
+  for (const sql of MIGRATIONS.slice(version).flatMap((migration) => migration(dialect))) await query(sql);
+  if (version < MIGRATIONS.length) {
+    await query("DELETE FROM trivet_schema");
+    await query(`INSERT INTO trivet_schema VALUES (${quoteText(fleet)}, ${MIGRATIONS.length})`);
+  }
+  for (const sql of dialect.prepareMonth(now)) await query(sql);
+}
+
+/** Each site keeps this many events. */
+const EVENTS_MAX = 100;
+
+export type SiteEvent = readonly [site: string, event: string];
+
+/** Adds to the history of sites. */
+export async function addEvents(
+  { query, queryEach }: Transaction,
+  events: readonly SiteEvent[],
+  now: string,
+): Promise<void> {
+  if (events.length === 0) return;
+  await queryEach(
+    (v) => `INSERT INTO trivet_event (site, event, at) SELECT * FROM ${v}`,
+    ["text", "text", "time"],
+    events.map((event) => [...event, now]),
+  );
+  const sites = [...new Set(events.map(([site]) => site))].map(quoteText);
+  await query(`DELETE FROM trivet_event WHERE id IN (SELECT id FROM
+    (SELECT id, row_number() OVER (PARTITION BY site ORDER BY id DESC) AS nth FROM trivet_event WHERE site IN (${sites})) AS e
+    WHERE nth > ${EVENTS_MAX})`);
+}

@@ -1,0 +1,78 @@
+import { describeSoftware } from "../../cli/format-status.ts";
+import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
+import { type Cell, type Cells, storable, storableJson, type Transaction } from "./database.ts";
+import { addEvents, type SiteEvent } from "./schema.ts";
+
+const TEXT_LENGTH_MAX = 500;
+
+/** Writes the sites' rows of `trivet_site`, and adds what has changed to their history. */
+export async function writeReports(
+  transaction: Transaction,
+  sites: readonly SiteStatus[],
+  now: string,
+): Promise<void> {
+  const found =
+    await transaction.query(`SELECT site, health, state, document, agent, software, report FROM trivet_site
+    WHERE site IN (${sites.map(({ site }) => quoteText(site))})`);
+  const before = new Map(found.map(([site, ...rest]) => [site, rest]));
+  const events: SiteEvent[] = [];
+  const toCells = (status: SiteStatus): Cells => {
+    const { site, problems, report } = status;
+    const old = before.get(site) ?? [];
+    // If the broker has lost a site's report, the row keeps the previous one.
+    const isForgotten = report === null && Boolean(old[5]);
+    const health = isForgotten ? "no uplink" : status.health;
+    const details = report
+      ? [report.seen.fleet, report.agent, describeSoftware(report.software) || null]
+          .map(toText)
+          .concat(toJson(report))
+      : [2, 3, 4, 5].map((nth) => old[nth] ?? null);
+    const shown = [health, toText(status.state), ...details];
+    const changes = LABELS.flatMap((label, nth) =>
+      shown[nth] && shown[nth] !== old[nth] ? `${label} ${shown[nth]}` : [],
+    );
+    const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0])})` : "";
+    if (changes.length > 0 && health !== "never seen")
+      events.push([site, `Now: ${changes.join(", ")}${reason}.`]);
+    return [site, `${rankOf({ ...status, health })}`, toJson(problems), now, ...shown];
+  };
+  const names = [
+    "rank",
+    "problems",
+    "checked_at",
+    "health",
+    "state",
+    "document",
+    "agent",
+    "software",
+    "report",
+  ];
+  await transaction.queryEach(
+    (v) => `INSERT INTO trivet_site (site, ${names}) SELECT * FROM ${v} WHERE true
+      ON CONFLICT (site) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
+    ["text", "real", "json", "time", "text", "text", "text", "text", "text", "json"],
+    sites.toSorted((one, other) => one.site.localeCompare(other.site)).map(toCells),
+  );
+  await addEvents(transaction, events, now);
+}
+
+const LABELS = ["health", "documents", "version", "agent", "software"];
+
+/** Removes the reports of the sites that are no longer among `sites`. Their data stays. */
+export async function forgetOtherSites(
+  { query, queryEach }: Transaction,
+  sites: readonly string[],
+): Promise<void> {
+  const known = new Set<unknown>(sites);
+  const closed = (await query("SELECT site FROM trivet_site")).filter(([site]) => !known.has(site));
+  await queryEach((v) => `DELETE FROM trivet_site WHERE site IN (SELECT * FROM ${v})`, ["text"], closed);
+}
+
+function toText(value: unknown): Cell {
+  return value === null || value === undefined ? null : storable(String(value).slice(0, TEXT_LENGTH_MAX));
+}
+
+function toJson(value: unknown): string {
+  return storableJson(JSON.stringify(value));
+}

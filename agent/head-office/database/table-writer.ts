@@ -1,0 +1,192 @@
+import type { Column, RowChange, TableChange } from "../../core/store/data/row-change.ts";
+import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
+import type { Batch, SentMessage } from "../../services/fleet/private-message.ts";
+import { tableNameOf } from "./columns.ts";
+import { storable, type Transaction } from "./database.ts";
+import { FleetTable, type Source } from "./fleet-table.ts";
+import { parseChange } from "./parse-change.ts";
+import type { SiteEvent } from "./schema.ts";
+import type { SiteStream, TableState } from "./site-stream.ts";
+
+/** One site may create this many tables and columns. It may use any number of those that exist. */
+const CREATED_MAX = { tables: 100, columns: 2_000 };
+const NAME_LENGTH_MAX = 200;
+const HELP = 'see "When a table is refused" in docs/head-office.md';
+
+/** One site's table while a message about it is applied. */
+interface Target {
+  readonly stream: SiteStream;
+  readonly state: TableState;
+  readonly table: FleetTable;
+  readonly source: Source;
+  /** Converts the id of a message on the same timeline to its position. */
+  readonly positionOf: (id: number) => number;
+}
+
+/** Applies the sites' messages about captured tables to head office's tables, for the time of one transaction. */
+export class TableWriter {
+  readonly events: SiteEvent[] = [];
+  readonly #transaction: Transaction;
+  readonly #now: string;
+  readonly #tables = new Map<string, Awaited<ReturnType<typeof FleetTable.open>>>();
+
+  constructor(transaction: Transaction, now: string) {
+    this.#transaction = transaction;
+    this.#now = now;
+  }
+
+  /** `messages` are of the timeline of `batch`. Some changes are only queued, so call `flush` at the end. */
+  async apply(stream: SiteStream, batch: Batch, messages: readonly SentMessage[]): Promise<void> {
+    const kept = new Set(batch.keepPurged.map(asciiLowerCase));
+    const positionOf = (id: number): number => stream.positionOf({ timeline: batch.timeline, id });
+    for (const message of messages) {
+      const parsed = parseChange(message);
+      if (parsed === null) continue;
+      const { change } = parsed;
+      const state = stream.stateOf(asciiLowerCase(storable(parsed.table.slice(0, NAME_LENGTH_MAX))));
+      const table = await this.#open(stream, state, change.op === "reset" ? change.columns : null);
+      if (table === null) continue;
+      if (state.timeline !== batch.timeline) {
+        await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null);
+        const isRestoring = batch.ancestors?.length !== 0;
+        Object.assign(state, { timeline: batch.timeline, isStale: true, isRestoring, snapshot: null });
+      }
+      const source = sourceOf(stream.site, state, positionOf(message.id), kept.has(state.table));
+      await this.#apply({ stream, state, table, source, positionOf }, message.id, change);
+    }
+  }
+
+  async flush(): Promise<void> {
+    for (const table of this.#tables.values()) if (table instanceof FleetTable) await table.flush();
+  }
+
+  /** Returns null if head office has no such table, and cannot create it. `columns` are those of a reset. */
+  async #open(
+    stream: SiteStream,
+    state: TableState,
+    columns: readonly Column[] | null,
+  ): Promise<FleetTable | null> {
+    const name = tableNameOf(state.table);
+    const open = () => FleetTable.open(this.#transaction, name, this.#now);
+    let table = this.#tables.get(name) ?? (await open());
+    const { created } = stream;
+    const mayCreate =
+      created.tables < CREATED_MAX.tables && created.columns + (columns?.length ?? 0) <= CREATED_MAX.columns;
+    if (table === "missing" && columns?.length && mayCreate) {
+      await FleetTable.create(this.#transaction, name, columns);
+      created.tables += 1;
+      created.columns += columns.length;
+      table = await open();
+    }
+    this.#tables.set(name, table);
+    if (table instanceof FleetTable) return table;
+    state.snapshot = null;
+    if (columns === null) {
+      // Only a reset can create the table. If it has been refused, another one would be refused too.
+      state.isStale = state.problem === null;
+      return null;
+    }
+    const reason = table === "taken" ? "its name is taken" : "this site has created too many";
+    state.problem =
+      columns.length > 0 ? `head office refuses the table ${name}, because ${reason}: ${HELP}` : null;
+    Object.assign(state, { isStale: false, check: null });
+    return null;
+  }
+
+  async #apply(target: Target, id: number, change: RowChange | TableChange): Promise<void> {
+    const { stream, state, table, source } = target;
+    const addColumns = async (columns: readonly Column[]): Promise<void> => {
+      stream.created.columns += await table.addColumns(columns, CREATED_MAX.columns - stream.created.columns);
+    };
+    switch (change.op) {
+      case "reset": {
+        // Queued rows may still report a problem that the snapshot is about to solve.
+        await table.flush();
+        await addColumns(change.columns);
+        // The rows of a table that the site has dropped stay as they are, because the next step of a migration may bring it back.
+        const keyLength = change.key.length || state.keyLength;
+        const hasNewKey = state.snapshot?.hasNewKey === true || ![0, keyLength].includes(state.keyLength);
+        const snapshot = change.columns.length > 0 ? { since: id, rows: 0, hasNewKey } : null;
+        Object.assign(state, { isStale: false, problem: null, keyLength, snapshot });
+        return;
+      }
+      case "add column":
+        await addColumns([change.column]);
+        if (change.value !== null && !(await table.fill(stream.site, change.column.name, change.value)))
+          state.isStale = true;
+        return;
+      case "complete":
+        return this.#endSnapshot(target, change);
+      case "checksums":
+        return this.#compare(target, change);
+      default:
+        if (change.op === "snapshot" && state.snapshot !== null) state.snapshot.rows += 1;
+        return table.add(source, change);
+    }
+  }
+
+  async #endSnapshot(
+    { stream, state, table, source, positionOf }: Target,
+    { since, rows }: Extract<TableChange, { op: "complete" }>,
+  ): Promise<void> {
+    const { snapshot } = state;
+    // If any part of the snapshot was lost, a row that has not arrived may still exist.
+    if (snapshot?.since !== since || snapshot.rows !== rows) {
+      state.isStale = true;
+      return;
+    }
+    // Under a new key, each old row has arrived again. Keeping it as purged would count it twice.
+    await table.sweep(
+      { ...source, keepsPurged: source.keepsPurged && !snapshot.hasNewKey },
+      positionOf(since),
+    );
+    Object.assign(state, { snapshot: null, isRestoring: false });
+    if (rows > 0)
+      this.events.push([
+        stream.site,
+        `A snapshot of ${state.table} has arrived, with ${count(rows, "row")}.`,
+      ]);
+  }
+
+  /**
+   * The first checksums show which buckets differ. Rows that change during the site's scan can make a bucket differ too, so the result
+   * comes from the second scan, in which the site sends the rows of those buckets.
+   */
+  async #compare(
+    { stream, state, table, source, positionOf }: Target,
+    { since, rows: siteRows, columns, sums }: Extract<TableChange, { op: "checksums" }>,
+  ): Promise<void> {
+    const { check } = state;
+    if (check === null || state.isStale) return;
+    const own = await table.check(source, { columns, buckets: check.buckets, since: positionOf(since) });
+    const differing = sums.flatMap((sum, bucket) => (sum === own.sums[bucket] ? [] : bucket));
+    if (check.buckets.length === 0 && differing.length > 0) {
+      check.buckets = differing;
+      return;
+    }
+    const { repaired } = check;
+    state.check = null;
+    state.verified = { siteRows, officeRows: own.rows, repaired, extra: own.untouched };
+    this.events.push([
+      stream.site,
+      `Verified ${state.table}: ${count(repaired, "row")} repaired, ${own.untouched} only at head office.`,
+    ]);
+  }
+}
+
+function sourceOf(site: string, state: TableState, position: number, keepsPurged: boolean): Source {
+  const { check, isStale, isRestoring, snapshot } = state;
+  return {
+    ...{ site, position, keepsPurged, isRestoring, isComplete: !isStale && snapshot === null },
+    onRepaired() {
+      if (check !== null) check.repaired += 1;
+    },
+    onMisfit(column) {
+      state.problem ??= `head office's column ${tableNameOf(state.table)}.${column} cannot hold some of this site's values: ${HELP}`;
+    },
+  };
+}
+
+export function count(number: number, noun: string): string {
+  return `${number} ${noun}${number === 1 ? "" : "s"}`;
+}

@@ -1,0 +1,69 @@
+/** The JSON that the collector serves to head office's page. Times are in milliseconds since 1970. */
+
+export type Counts = readonly (readonly [value: string, sites: number])[];
+
+export interface FleetView {
+  readonly fleet: string;
+  /** The sites by health and by the state of their documents, worst first. */
+  readonly health: Counts;
+  readonly states: Counts;
+  /** The number of sites that are not healthy, or have not applied their documents. */
+  readonly troubled: number;
+  /** The reason why this collector cannot do its work, or null. */
+  readonly fault: string | null;
+  /** The unfinished rollout, if any. `step` says which sites it has come to, and `states` counts those sites as above. */
+  readonly rollout: { readonly file: string; readonly step: string; readonly states: Counts } | null;
+  /** The most common versions, each list with the most sites first. */
+  readonly versions: Readonly<Record<"document" | "agent" | "software", Counts>>;
+  /** The worst sites that match the search. */
+  readonly sites: readonly SiteLine[];
+  readonly hasMore: boolean;
+}
+
+export interface SiteLine {
+  readonly site: string;
+  readonly health: string;
+  readonly state: string;
+  readonly document: string | null;
+  readonly agent: string | null;
+  readonly problems: readonly string[];
+}
+
+export interface SiteView extends SiteLine {
+  /** Parts of the site's last report. A site can sign anything, so the page must not rely on their types. */
+  readonly report: {
+    readonly at?: number;
+    readonly boxes?: readonly {
+      readonly name: string;
+      readonly isVoter: boolean;
+      readonly agent: string | null;
+    }[];
+    readonly software?: Readonly<Record<string, string>>;
+    readonly backupAt?: number;
+    readonly unsentSince?: number;
+    readonly lost?: number;
+  } | null;
+  /** The time of the site's last batch, and the number of messages that were waiting behind it. */
+  readonly receivedMs: number | null;
+  readonly backlog: number;
+  readonly tables: readonly TableView[];
+  /** Newest first. */
+  readonly events: readonly { readonly atMs: number; readonly event: string }[];
+}
+
+export interface TableView {
+  readonly table: string;
+  readonly state: "up to date" | "waiting for a snapshot" | "receiving a snapshot" | "verifying";
+  readonly problem: string | null;
+  readonly verified: Verified | null;
+}
+
+/** The result of `trivet fleet verify`. */
+export interface Verified {
+  readonly siteRows: number;
+  readonly officeRows: number;
+  /** The rows that were missing or wrong at head office, and have been corrected. */
+  readonly repaired: number;
+  /** The rows that head office has as current, but the site does not have. They are left alone. */
+  readonly extra: number;
+}
