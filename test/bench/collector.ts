@@ -1,35 +1,38 @@
-import { spawn } from "node:child_process";
 import { generateKeyPairSync, randomUUID } from "node:crypto";
-import { writeFile } from "node:fs/promises";
+import { chmod, mkdtemp, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { chromium } from "playwright-core";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { encryptMessage } from "../../agent/services/fleet/private-message.ts";
+import { signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
+import { sealBatch } from "../../agent/services/fleet/private-message.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
-import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
-import { BUNDLE } from "../harness/bundle.ts";
+import { CollectorProcess } from "../cluster/office/company.ts";
 import { freePorts } from "../harness/free-ports.ts";
+import { logPath } from "../harness/logs.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
-import { findProgram } from "../harness/programs.ts";
-import { TestCluster } from "../harness/test-cluster.ts";
+import { Postgres } from "../harness/postgres.ts";
+import { pathOf } from "../harness/programs.ts";
 import { until } from "../harness/until.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 
 /**
- * Measures `trivet fleet collect`, with one Mosquitto and one agent as the database. Each site has its own key, and sends one batch. The
- * batches are encrypted in advance and sent over one connection, so that the sites take no CPU. `fleet.ts` measures the connections.
+ * Measures `trivet fleet collect` with Mosquitto and PostgreSQL, and takes screenshots of its page. Each site has its own key. The batches
+ * are encrypted in advance and sent over one connection, so that the sites take no CPU. `fleet.ts` measures the connections.
  */
 const SITES = Number(process.env["TRIVET_FLEET_SITES"] ?? 10_000);
-const [MESSAGES_EACH, UNCONFIRMED_MAX, WAIT_MS] = [10, 900, 600_000];
+/** After a first batch that announces its table, each site sends one batch of each size. */
+const SALES = [10, 50];
+const [UNCONFIRMED_MAX, WAIT_MS] = [900, 600_000];
 const pem = { type: "spki", format: "pem" } as const;
 
-const [port = 0] = await freePorts(1);
+const cwd = await mkdtemp(join(tmpdir(), "trivet-collector-"));
+await chmod(cwd, 0o755);
+const [port = 0, ...pagePorts] = await freePorts(3);
 const mosquitto = await Mosquitto.start({ port, users: null });
-const office = await TestCluster.start(1);
-const database = await office.untilLed();
-const cwd = office.directory;
+const postgres = await Postgres.start(join(cwd, "postgres"));
 const [operator, collector] = [generateKeyPairSync("ed25519"), generateKeyPairSync("ed25519")];
 const sites = Array.from({ length: SITES }, (_, nth) => ({
   fleet: "shop",
@@ -39,139 +42,208 @@ const sites = Array.from({ length: SITES }, (_, nth) => ({
 const entries = Object.fromEntries(
   sites.map(({ site, publicKey }) => [site, { key: publicKey.export(pem) }]),
 );
-await writeFile(
-  join(cwd, "fleet.json"),
-  JSON.stringify({
-    fleet: "shop",
-    broker: mosquitto.url,
-    authorities: null,
-    operators: [operator.publicKey.export(pem)],
-    sites: entries,
-  }),
-);
+const fleet = {
+  fleet: "shop",
+  broker: mosquitto.url,
+  authorities: null,
+  operators: [operator.publicKey.export(pem)],
+  sites: entries,
+};
+await writeFile(join(cwd, "fleet.json"), JSON.stringify(fleet));
 await writeFile(join(cwd, "office.key"), collector.privateKey.export({ type: "pkcs8", format: "pem" }));
 
 const client = await connectAsync(mosquitto.url);
-const packets: (readonly [topic: string, packet: Buffer])[] = [];
+const document = {
+  fleet: "shop",
+  version: 42,
+  rollout: { file: "till-2.4.0.rollout", ownRules: [1, 1] as const },
+  rules: [{ for: { share: 10 }, set: {} }],
+};
+client.publish(
+  fleetTopics({ fleet: "shop", site: "" }).fleet,
+  Buffer.from(signDocument(document, [operator.privateKey])),
+  { retain: true },
+);
+
+/** A fleet in the middle of a rollout, with the usual share of trouble. */
+function reportOf(site: string, nth: number): object {
+  const trouble =
+    nth % 2_500 === 1_234
+      ? {
+          health: "no quorum",
+          problems: ["1 of 3 voters are reachable", "till-2 is unreachable", "till-3 is unreachable"],
+        }
+      : nth % 100 === 99
+        ? { health: "degraded", problems: ["till-2 is unreachable"] }
+        : { health: "ok", problems: [] };
+  const boxes = [1, 2, 3].map((box) => ({
+    ...{ name: `till-${box}`, isVoter: true },
+    agent: trouble.problems.includes(`till-${box} is unreachable`) ? null : "0.1.0",
+  }));
+  return {
+    ...{
+      site,
+      at: 1,
+      state: nth % 40 === 20 ? "applying" : "applied",
+      seen: { fleet: isOffline(nth) ? 41 : 42, site: null },
+    },
+    ...{
+      software: { till: nth % 10 === 0 ? "2.4.0" : "2.3.1" },
+      notes: [],
+      trusts: [],
+      nodes: 3,
+      agent: "0.1.0",
+      boxes,
+      ...trouble,
+    },
+  };
+}
+
+function isOffline(nth: number): boolean {
+  return nth % 300 === 7;
+}
+
+const columns = Object.entries({ id: "TEXT", what: "TEXT", cents: "INTEGER" }).map(([name, type]) => ({
+  name,
+  type,
+}));
+const sell = () => {
+  const key = { id: randomUUID() };
+  return { op: "insert", key, row: { ...key, what: "green tea", cents: 250 } };
+};
+const rounds: (readonly [topic: string, packet: Buffer])[][] = [[], ...SALES.map(() => [])];
 for (const [nth, site] of sites.entries()) {
   const { data, status, online } = fleetTopics(site);
-  const health =
-    nth % 100 === 99
-      ? { health: "degraded", problems: ["till-2 is unreachable"] }
-      : { health: "ok", problems: [] };
-  const report = {
-    site: site.site,
-    at: 1,
-    state: "applied",
-    seen: {},
-    software: {},
-    notes: [],
-    trusts: [],
-    nodes: 3,
-    agent: "0.1.0",
-    ...health,
-  };
-  client.publish(status, signJson("report", report, [site.privateKey]), { retain: true });
-  client.publish(online, "online", { retain: true });
-  const messages = Array.from({ length: MESSAGES_EACH }, (_, id) => {
-    const key = { id: randomUUID() };
-    return {
-      id,
+  client.publish(status, signJson("report", reportOf(site.site, nth), [site.privateKey]), { retain: true });
+  client.publish(online, isOffline(nth) ? "offline" : "online", { retain: true });
+  const first = [
+    { op: "reset", columns, key: ["id"] },
+    { op: "complete", since: 1, rows: 0 },
+  ];
+  let last = 0;
+  for (const [round, payloads] of [first, ...SALES.map((length) => Array.from({ length }, sell))].entries()) {
+    const header = {
+      timeline: "a",
+      ancestors: [],
+      previous: { timeline: "a", id: last },
+      isPartial: false,
+      backlog: 0,
+      keepPurged: [],
+    };
+    const messages = payloads.map((payload) => ({
+      id: ++last,
       at: Date.now(),
       topic: "$rows/sale",
-      text: JSON.stringify({ op: "insert", key, row: { ...key, what: "green tea", cents: 250 } }),
-    };
-  });
-  const packet = await encryptMessage({ ...site, kind: "data" }, messages, {
-    from: site.privateKey,
-    to: publicKeyOf(collector.publicKey),
-  });
-  packets.push([data, packet ?? Buffer.of()]);
+      text: JSON.stringify(payload),
+    }));
+    const channel = { ...site, own: site.privateKey, other: publicKeyOf(collector.publicKey) };
+    rounds[round]?.push([data, (await sealBatch(channel, { ...header, last, messages })) ?? Buffer.of()]);
+  }
 }
 await client.subscribeAsync(fleetTopics({ fleet: "shop", site: "+" }).receipt);
 
 const say = (what: string, figure: string): void => console.log(`| ${what} | ${figure} |`);
 const count = async (sql: string): Promise<number> =>
-  Number((await database.rows(sql).catch(() => []))[0]?.[0]);
+  Number((await postgres.rows(sql).catch(() => []))[0]?.[0]);
 async function secondsOf(act: () => Promise<unknown>): Promise<number> {
   const startMs = performance.now();
   await act();
   return (performance.now() - startMs) / 1_000;
 }
 
-async function measure(parts: number): Promise<void> {
-  await database.execute(["DROP TABLE IF EXISTS message", "DROP TABLE IF EXISTS site"]);
-  const children = Array.from({ length: parts }, (_, nth) => {
-    const [program = "", ...args] = [
-      ...KILL_WITH_PARENT,
-      process.execPath,
-      BUNDLE,
-      "fleet",
-      "collect",
-      "--key",
-      "office.key",
-    ];
-    return spawn(program, [...args, "--into", database.url, "--part", `${nth + 1}/${parts}`], {
-      cwd,
-      stdio: "ignore",
-    });
-  });
-  const pids = children.map(({ pid = 0 }) => pid);
-  const cpuMs = (): number => pids.reduce((sum, pid) => sum + cpuMsOf(pid), 0);
-  const startS = await secondsOf(() =>
-    until(
-      "all reports",
-      WAIT_MS,
-      async () => (await count("SELECT count(report) FROM site")) === SITES || null,
-    ),
-  );
-  say(`${parts} collectors: start, until the table has all reports`, `${startS.toFixed(1)} s`);
+/** Sends the packets, and resolves once all have a receipt. */
+function send(packets: readonly (readonly [topic: string, packet: Buffer])[]): Promise<unknown> {
   let [sent, confirmed] = [0, 0];
   const sendNext = (): void => {
     const next = packets[sent++];
     if (next) client.publish(...next);
   };
-  client.removeAllListeners("message").on("message", () => {
+  client.removeAllListeners("message").on("message", (_, receipt) => {
+    // An empty message is a call for a batch.
+    if (receipt.length === 0) return;
     confirmed += 1;
     sendNext();
   });
-  const beforeMs = cpuMs();
-  const seconds = await secondsOf(() => {
-    for (let nth = 0; nth < UNCONFIRMED_MAX; nth++) sendNext();
-    return until("all receipts", WAIT_MS, async () => confirmed === SITES || null);
-  });
-  const stored = await count("SELECT count(*) FROM message");
-  say(
-    `${parts} collectors: ${stored} messages stored`,
-    `${Math.round(SITES / seconds)} batches and ${Math.round(stored / seconds)} messages a second`,
-  );
-  say(`${parts} collectors: CPU for a batch`, `${((cpuMs() - beforeMs) / SITES).toFixed(2)} ms`);
-  say(
-    `${parts} collectors: memory of each`,
-    pids.map((pid) => `${Math.round(memoryOf(pid).rss)} MiB`).join(", "),
-  );
-  for (const child of children) child.kill("SIGKILL");
+  for (let nth = 0; nth < UNCONFIRMED_MAX; nth++) sendNext();
+  return until("all receipts", WAIT_MS, async () => confirmed === SITES || null);
 }
 
-console.log(`\n${SITES} sites, ${MESSAGES_EACH} sales in a batch\n\n| | |\n|---|---|`);
-try {
-  for (const parts of [1, 2]) await measure(parts);
-  const executablePath = findProgram("chromium");
-  const browser = executablePath === null ? null : await chromium.launch({ executablePath });
-  const page = await browser?.newPage();
-  if (page) {
-    const loadS = await secondsOf(() =>
-      page.goto(database.url).then(() => page.getByRole("cell", { name: "00099" }).waitFor()),
+async function measure(parts: number): Promise<readonly CollectorProcess[]> {
+  await postgres.rows("DROP OWNED BY trivet");
+  const children = pagePorts
+    .slice(0, parts)
+    .map(
+      (each, nth) =>
+        new CollectorProcess(cwd, each, [
+          "--key",
+          "office.key",
+          "--into",
+          postgres.url,
+          "--part",
+          `${nth + 1}/${parts}`,
+        ]),
     );
-    const searchS = await secondsOf(() =>
-      page
-        .getByRole("searchbox")
-        .fill("00501")
-        .then(() => page.getByRole("cell", { name: "00501" }).waitFor()),
+  for (const child of children) child.start();
+  const title = parts === 1 ? "one collector" : "two collectors";
+  const cpuMs = (): number => children.reduce((sum, { pid }) => sum + cpuMsOf(pid), 0);
+  const startS = await secondsOf(() =>
+    until(
+      "all reports",
+      WAIT_MS,
+      async () => (await count("SELECT count(report) FROM trivet_site")) === SITES || null,
+    ),
+  );
+  say(`${title}: from the start until the database has all reports`, `${startS.toFixed(1)} s`);
+  await send(rounds[0] ?? []);
+  for (const [nth, sales] of SALES.entries()) {
+    const [beforeMs, before] = [cpuMs(), await count("SELECT count(*) FROM sale")];
+    const seconds = await secondsOf(() => send(rounds[nth + 1] ?? []));
+    const stored = (await count("SELECT count(*) FROM sale")) - before;
+    const memory = children.map(({ pid }) => Math.round(memoryOf(pid).rss)).join(" and ");
+    say(
+      `${title}: ${stored} sales, ${sales} in a batch`,
+      `${Math.round(stored / seconds)} messages a second, ${((cpuMs() - beforeMs) / SITES).toFixed(2)} ms of CPU a batch, ${memory} MiB`,
     );
-    say("the dashboard shows the worst sites; finds one", `${loadS.toFixed(2)} s; ${searchS.toFixed(2)} s`);
   }
-  await browser?.close();
+  return children;
+}
+
+async function measurePage(url: string): Promise<void> {
+  const browser = await chromium.launch({ executablePath: pathOf("chromium") });
+  const page = await browser.newPage();
+  const link = (name: string) => page.getByRole("link", { name });
+  const loadS = await secondsOf(() => page.goto(url).then(() => link("00007").waitFor()));
+  const searchS = await secondsOf(() =>
+    page
+      .getByRole("searchbox")
+      .fill("00501")
+      .then(() => link("00501").waitFor()),
+  );
+  say("the page shows the worst sites; finds one", `${loadS.toFixed(2)} s; ${searchS.toFixed(2)} s`);
+  for (const colorScheme of ["light", "dark"] as const)
+    for (const width of [1_280, 390]) {
+      const shown = await browser.newPage({ colorScheme, viewport: { width, height: 1_100 } });
+      for (const [name, hash, region] of [
+        ["fleet", "", "Sites"],
+        ["site", "#00099", "History"],
+      ] as const) {
+        await shown.goto(`${url}/${hash}`);
+        await shown.getByRole("region", { name: region }).waitFor();
+        await shown.screenshot({ path: logPath(`${name}-${colorScheme}-${width}.png`) });
+      }
+    }
+  await browser.close();
+  console.log(`\nThe screenshots are in ${logPath("")}.`);
+}
+
+console.log(`\n${SITES} sites\n\n| | |\n|---|---|`);
+try {
+  for (const parts of [1, 2]) {
+    const children = await measure(parts);
+    if (parts === 2) await measurePage(children[0]?.url ?? "");
+    for (const child of children) await child.kill();
+  }
 } finally {
-  await Promise.all([client.endAsync(), office.end(), mosquitto.end()]);
+  await Promise.all([client.endAsync(), postgres.kill("SIGQUIT"), mosquitto.end()]);
+  await rm(cwd, { recursive: true, force: true, maxRetries: 10 });
 }

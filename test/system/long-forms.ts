@@ -31,6 +31,8 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/life": { KILLS: 50, KILLS_OF_ALL: 20 },
   "cluster/network/join": { KILLS: 10 },
   "cluster/network/mqtt-proxy": { ROUNDS: 5 },
+  "cluster/office/model": { SEEDS: 5, STEPS: 150 },
+  "cluster/office/odd-sites": { RUNS: 5_000 },
   "cluster/old-cpu": { EMULATED: 1 },
   "cluster/startup": { CUT_STRIDE: 1 },
   "system/etcd/kubernetes": { API_SERVERS: 3, OBJECTS: 1_000, COMPACTION_S: 30 },

@@ -1,13 +1,19 @@
 import { type ChildProcess, spawn } from "node:child_process";
-import { generateKeyPairSync, randomBytes } from "node:crypto";
+import { generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { readFile, writeFile } from "node:fs/promises";
+import { openSync, readFileSync } from "node:fs";
+import { readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { connectAsync } from "mqtt";
-import { chromium } from "playwright-core";
 import { t } from "tap";
-import { encryptMessage, signReceipt } from "../../../agent/services/fleet/private-message.ts";
+import {
+  type SentMessage,
+  STORED,
+  sealBatch,
+  sealReceipt,
+} from "../../../agent/services/fleet/private-message.ts";
 import { parseKeyLine } from "../../../agent/services/fleet/signature.ts";
 import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
@@ -15,9 +21,9 @@ import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { operate } from "../../harness/key-cluster.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
-import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { Postgres } from "../../harness/postgres.ts";
+import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -83,17 +89,17 @@ t.test("a site and its head office", async (t) => {
       async () =>
         /captures \$rows\/sale/.test((await runTrivet(["status", "--api", agent.url])).stdout) || null,
     );
-  const office = await TestCluster.start(1);
-  t.teardown(() => office.end());
-  const database = await office.untilLed();
-  let site = await startSite(3);
+  const directory = join(tmpdir(), `trivet-postgres-${port}`);
+  const database = await Postgres.start(directory);
+  t.teardown(() => database.kill("SIGQUIT").then(() => rm(directory, { recursive: true, maxRetries: 10 })));
+  const site = await startSite(3);
   await (await site.untilLed()).execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY, what)"]);
   await untilCapturing(await site.untilLed());
 
   let collector: ChildProcess | null = null;
   let collected = "";
   const startCollector = (into = database.url): void => {
-    const flags = ["--into", into, "--metrics", `127.0.0.1:${metricsPort}`, ...as("collector")];
+    const flags = ["--into", into, "--http", `127.0.0.1:${metricsPort}`, ...as("collector")];
     const [program = "", ...args] = [
       ...KILL_WITH_PARENT,
       process.execPath,
@@ -102,11 +108,30 @@ t.test("a site and its head office", async (t) => {
       "collect",
       ...flags,
     ];
-    collector = spawn(program, args, { cwd: desk });
-    for (const output of [collector.stdout, collector.stderr])
-      output?.on("data", (chunk) => {
-        collected += chunk;
-      });
+    collector = spawn(program, args, {
+      cwd: desk,
+      stdio: ["ignore", openSync(join(desk, "lines"), "a"), "pipe"],
+    });
+    collector.stderr?.on("data", (chunk) => {
+      collected += chunk;
+    });
+  };
+  const lines = (): string => readFileSync(join(desk, "lines"), "utf8");
+  const other = parseKeyLine(to) ?? Buffer.of();
+  const seal = async (site: string, own: KeyObject, message: SentMessage): Promise<Buffer> => {
+    const header = {
+      timeline: "f",
+      ancestors: [],
+      previous: null,
+      last: 1,
+      isPartial: false,
+      backlog: 0,
+      keepPurged: [],
+    };
+    return (
+      (await sealBatch({ fleet: "shop", site, own, other }, { ...header, messages: [message] })) ??
+      Buffer.of()
+    );
   };
   const killCollector = async (): Promise<void> => {
     if (collector?.kill("SIGKILL")) await once(collector, "exit");
@@ -125,10 +150,12 @@ t.test("a site and its head office", async (t) => {
       });
   };
   const rows = async (sql: string) => (await database.rows(sql).catch(() => [])).flat();
-  const sales = () =>
-    rows(
-      "SELECT payload ->> '$.row.id' FROM message WHERE topic = '$rows/sale' AND payload ->> 'op' = 'insert' ORDER BY seq",
-    );
+  const sales = async () =>
+    (
+      await rows(
+        "SELECT payload -> 'row' ->> 'id' FROM trivet_message WHERE payload ->> 'op' = 'insert' ORDER BY received_at, id",
+      )
+    ).map(Number);
   const untilLastSale = () =>
     until(
       `sale ${sold} at head office: ${collected}`,
@@ -155,7 +182,11 @@ t.test("a site and its head office", async (t) => {
       const { bytes } = await until("a batch", WAIT_MS, async () => packets.at(-1) ?? null);
       t.notMatch(bytes.toString("latin1"), /sale/);
       const seen = packets.length;
-      for (const receipt of [signReceipt(bytes, forger), Buffer.alloc(64), bytes.subarray(0, 64)])
+      for (const receipt of [
+        sealReceipt({ fleet: "shop", site: "0421", own: forger, other }, bytes, STORED),
+        Buffer.alloc(64),
+        bytes.subarray(0, 64),
+      ])
         await spy.publishAsync(TOPICS.receipt, receipt);
       startCollector();
       await until(
@@ -163,12 +194,10 @@ t.test("a site and its head office", async (t) => {
         WAIT_MS,
         async () => collected.includes(`Collecting. sites=2 to=`) || null,
       );
-      const message = { id: 1, at: 1, topic: "forged", text: "{}" };
-      const forged = await encryptMessage({ kind: "data", fleet: "shop", site: "0421" }, [message], {
-        from: forger,
-        to: parseKeyLine(to) ?? bytes,
-      });
-      await spy.publishAsync(TOPICS.data, forged ?? "");
+      await spy.publishAsync(
+        TOPICS.data,
+        await seal("0421", forger, { id: 1, at: 1, topic: "forged", text: "{}" }),
+      );
       await untilLastSale();
       t.ok(
         packets.slice(seen).some((each) => each.bytes.equals(bytes)),
@@ -178,82 +207,67 @@ t.test("a site and its head office", async (t) => {
       await until(
         "the device's message",
         WAIT_MS,
-        async () => (await rows("SELECT 1 FROM message WHERE topic = 'fridge/1'"))[0] ?? null,
+        async () => (await rows("SELECT 1 FROM trivet_message WHERE topic = 'fridge/1'"))[0] ?? null,
       );
       t.strictSame(await sales(), allSales());
       t.strictSame(
-        await rows("SELECT topic, hex(payload) FROM message WHERE topic NOT IN ('$rows/sale', '$audit')"),
-        ["fridge/1", "00FF"],
+        await rows(
+          "SELECT topic, encode(bytes, 'hex') FROM trivet_message WHERE topic NOT IN ('$rows/sale', '$audit')",
+        ),
+        ["fridge/1", "00ff"],
       );
       t.match(collected, /Rejected a packet.* site=0421/);
     },
   );
 
   await t.test("a batch that the database refuses holds up no other site", async (t) => {
-    await database.execute([
-      "CREATE TRIGGER picky BEFORE INSERT ON message WHEN new.topic = 'bad' BEGIN SELECT raise(ABORT, 'no'); END",
-    ]);
+    await database.rows("ALTER TABLE trivet_message ADD CHECK (topic <> 'bad')");
     for (const [site, topic] of [
       ["0007", "bad"],
       ["0421", "good"],
     ] as const) {
       const { identity } = parseEnrolment(await readFile(join(desk, `secrets/${site}.site`), "utf8"));
-      const place = { kind: "data", fleet: "shop", site } as const;
-      const packet = await encryptMessage(place, [{ id: 1, at: 1, topic, text: "" }], {
-        from: identity,
-        to: parseKeyLine(to) ?? Buffer.of(),
-      });
-      await spy.publishAsync(fleetTopics(place).data, packet ?? "");
+      await spy.publishAsync(
+        fleetTopics({ fleet: "shop", site }).data,
+        await seal(site, identity, { id: 1, at: 1, topic, text: "" }),
+      );
     }
     await until(
       "the good batch",
       WAIT_MS,
-      async () => (await rows("SELECT 1 FROM message WHERE topic = 'good'"))[0] ?? null,
+      async () => (await rows("SELECT 1 FROM trivet_message WHERE topic = 'good'"))[0] ?? null,
     );
     const warning = /Cannot write to the database.* site=0007/;
     await until(`the warning: ${collected}`, DEADLINE_MS, async () => warning.test(collected) || null);
-    t.strictSame(await rows("SELECT 1 FROM message WHERE topic = 'bad'"), []);
+    t.strictSame(await rows("SELECT 1 FROM trivet_message WHERE topic = 'bad'"), []);
   });
 
-  await t.test("all sites at a glance", async (t) => {
+  await t.test("the collector keeps the reports, and serves them as metrics", async (t) => {
     await until(
       "a healthy site with a backup",
       WAIT_MS,
-      async () => (await rows("SELECT 1 FROM site WHERE health = 'ok' AND report ->> 'backupAt'"))[0] ?? null,
+      async () =>
+        (await rows("SELECT 1 FROM trivet_site WHERE health = 'ok' AND report ? 'backupAt'"))[0] ?? null,
     );
     const metrics = await (await fetch(`http://127.0.0.1:${metricsPort}/metrics`)).text();
     t.match(metrics, /^trivet_site_info{site="0007",health="never seen",state="unknown"} 1$/m);
     t.match(metrics, /^trivet_site_failures_tolerated{site="0421"} 1$/m);
-    const browser = await chromium.launch({ executablePath: pathOf("chromium") });
-    t.teardown(() => browser.close());
-    const page = await browser.newPage();
-    await page.goto(database.url);
-    const sites = page.getByRole("region", { name: "Sites" });
-    await sites.getByText("1 never seen, 1 ok").waitFor();
-    t.strictSame(await sites.locator("td:first-child").allTextContents(), ["0007", "0421"]);
-    await page.getByRole("searchbox").fill("042");
-    await sites.getByText("0007").waitFor({ state: "detached" });
-    t.match(await sites.locator("tbody").textContent(), /^0421okapplied3.* min ago/);
-    await database.execute(["UPDATE site SET checked = checked - 3600"]);
-    await sites.getByText("2 no collector").waitFor();
   });
 
   await t.test("head office gets the audit trail, although `send` does not name it", async (t) => {
     const found = await rows(
-      "SELECT payload ->> 'event', payload ->> 'document', length(payload ->> 'signer') FROM message WHERE topic = '$audit' ORDER BY seq LIMIT 1",
+      "SELECT payload ->> 'event', payload ->> 'document', length(payload ->> 'signer') FROM trivet_message WHERE topic = '$audit' ORDER BY id LIMIT 1",
     );
-    t.strictSame(found, ["document applied", "fleet", 32]);
+    t.strictSame(found, ["document applied", "fleet", "32"]);
   });
 
   await t.test(
-    "head office has every sale once, while site, broker, collector and database are killed in turn",
+    "head office has every sale once, while the leader, the collector and all boxes are killed in turn",
     async (t) => {
       const leader = await site.untilLed();
       const victims = [
         [() => leader.kill(), () => leader.start()],
-        [() => mosquitto.kill(), () => mosquitto.start()],
         [killCollector, startCollector],
-        [() => database.kill(), () => database.start()],
         [
           () => Promise.all(site.agents.map((agent) => agent.kill())),
           () => site.agents.map((agent) => agent.start()),
@@ -268,26 +282,10 @@ t.test("a site and its head office", async (t) => {
         await start();
         await sell(1);
         await untilLastSale();
-        await until("the spy is connected", WAIT_MS, async () => spy.connected || null);
       }
       t.strictSame(await sales(), allSales());
-      // The broker has lost the document.
-      await publish(document);
     },
   );
-
-  await t.test("a site that is rebuilt from a backup uses ids again, and still loses nothing", async (t) => {
-    await operate(await site.untilLed(), "backup", join(desk, "site.db"));
-    await site.end();
-    site = await startSite(1);
-    const box = await site.untilLed();
-    await operate(box, "restore", join(desk, "site.db"), "--yes", "--no-backup");
-    await untilCapturing(box);
-    await sell(10);
-    await untilLastSale();
-    t.strictSame(await sales(), allSales());
-    t.ok((await rows("SELECT count(*) - count(DISTINCT id) FROM message"))[0] !== 0, "ids were used again");
-  });
 
   await t.test("what does not fit is counted, and catching up keeps to the rate", async (t) => {
     await killCollector();
@@ -303,7 +301,9 @@ t.test("a site and its head office", async (t) => {
     const seen = packets.length;
     startCollector();
     await untilLastSale();
-    const [lost] = await rows("SELECT sum(payload ->> 'count') FROM message WHERE topic = '$lost'");
+    const [lost] = await rows(
+      "SELECT sum((payload -> 'count')::int) FROM trivet_message WHERE topic = '$lost'",
+    );
     const arrived = (await sales()).slice(before);
     t.ok(
       Number(lost) > 50 && arrived.length + Number(lost) === 200,
@@ -312,7 +312,13 @@ t.test("a site and its head office", async (t) => {
     await until(
       "the report counts them",
       WAIT_MS,
-      async () => (await rows("SELECT report ->> 'lost' FROM site WHERE site = '0421'"))[0] === lost || null,
+      async () =>
+        (await rows("SELECT report ->> 'lost' FROM trivet_site WHERE site = '0421'"))[0] === lost || null,
+    );
+    await until(
+      "a snapshot has all rows",
+      WAIT_MS,
+      async () => Number(await rows("SELECT count(*) FROM sale")) === sold || null,
     );
     // The first packet may have been sent long before the collector was back.
     const sent = packets.slice(seen + 1);
@@ -334,9 +340,11 @@ t.test("a site and its head office", async (t) => {
       "the line",
       WAIT_MS,
       async () =>
-        /^{"site":"0421","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(collected) || null,
+        /^{"site":"0421","timeline":"\w+","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(
+          lines(),
+        ) || null,
     );
-    t.match(collected, /"topic":"\$lost","text":".*count\\":1}/);
+    t.match(lines(), /"topic":"\$lost","text":".*count\\":1}/);
     const { stdout } = await fleet(
       ["seal", "0421", "--json"],
       `http://key:secret@127.0.0.1:${metricsPort}/bucket`,
@@ -346,12 +354,14 @@ t.test("a site and its head office", async (t) => {
       site: "0421",
       settings: { "backup-to": JSON.parse(stdout), "backup-recipient": recipient },
     });
-    // The collector's metrics respond with 200, as a captive portal would.
-    const box = await site.untilLed();
+    // The collector's web server is no S3 server.
     await until(
       "the upload is tried",
       WAIT_MS,
-      async () => box.lines.find((line) => /Cannot upload a backup.*HTTP 200/.test(line)) ?? null,
+      async () =>
+        site.agents
+          .flatMap(({ lines }) => lines)
+          .find((line) => /Cannot upload a backup.*HTTP 404/.test(line)) ?? null,
     );
   });
 
@@ -376,7 +386,7 @@ t.test("a site and its head office", async (t) => {
     await until(
       "both messages",
       DEADLINE_MS,
-      async () => /"text":"warm".*"text":"hot"/s.test(collected) || null,
+      async () => /"text":"warm".*"text":"hot"/s.test(lines()) || null,
     );
   });
 });

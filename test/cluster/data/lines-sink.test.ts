@@ -5,11 +5,10 @@ import { promisify } from "node:util";
 import { t } from "tap";
 
 const SINK = new URL("../../../agent/head-office/collector/sink.js", import.meta.url).href;
-/** Writes about 2 MB, which is more than a pipe holds. */
 const PROGRAM = `
   const { linesSink } = await import("${SINK}");
   const messages = Array.from({ length: 20_000 }, (_, id) => ({ id, at: 0, topic: "t", text: "x".repeat(50) }));
-  await linesSink().writeMessages([{ site: "0421", messages }]);
+  await linesSink().writeBatches([{ site: "0421", batch: { timeline: "f", messages } }]);
   console.error("confirmed");`;
 const COLLECT = '"$0" --input-type=module -e "$1"';
 
@@ -21,6 +20,9 @@ t.test("the collector confirms only the JSON lines that it has written", async (
   t.match(await shell(`${COLLECT} >> lines`), { stderr: "confirmed" });
   const lines = (await readFile(join(cwd, "lines"), "utf8")).split("\n");
   t.match(JSON.parse(lines.at(-20_001) ?? ""), { id: 0 }, "the next run begins on a new line");
-  const { stderr } = await shell(`(${COLLECT}; echo "status $?" >&2) | head -c 1`);
-  t.match(stderr, /^trivet: Cannot print the messages: .*EPIPE.*\nstatus 1\n$/, "the reader has ended");
+  t.match(
+    await shell(`${COLLECT} | cat`),
+    { stdout: /^$/, stderr: /must write to a file/ },
+    "a pipe is refused",
+  );
 });

@@ -1,6 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
+import { openSync, readFileSync } from "node:fs";
 import { appendFile, cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -9,6 +10,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { type Outcome, runTrivet, startTrivet } from "../../harness/run-trivet.ts";
@@ -94,19 +96,23 @@ export class Office extends Desk {
     await office.run("fleet enrol", ...sites);
     // Started by root, Mosquitto would change to a user who cannot read the directory.
     await appendFile(office.path("server/mosquitto.conf"), "user root\n");
+    await office.restartBroker();
+    return office;
+  }
+
+  /** Starts Mosquitto. If it is running, kills it first. */
+  async restartBroker(): Promise<void> {
+    if (this.#mosquitto?.kill("SIGKILL")) await once(this.#mosquitto, "exit");
+    const known = this.#lines.length;
     const [program = "", ...args] = [...KILL_WITH_PARENT, pathOf("mosquitto"), "-c", "mosquitto.conf"];
-    const mosquitto = spawn(program, args, {
-      cwd: office.path("server"),
-      stdio: ["ignore", "ignore", "pipe"],
-    });
-    office.#mosquitto = mosquitto;
-    createInterface({ input: mosquitto.stderr }).on("line", (line) => office.#lines.push(line));
+    const mosquitto = spawn(program, args, { cwd: this.path("server"), stdio: ["ignore", "ignore", "pipe"] });
+    this.#mosquitto = mosquitto;
+    createInterface({ input: mosquitto.stderr }).on("line", (line) => this.#lines.push(line));
     await until(
       "Mosquitto listens",
       DEADLINE_MS,
-      async () => office.#lines.some((line) => / running$/.test(line)) || null,
+      async () => this.#lines.slice(known).some((line) => / running$/.test(line)) || null,
     );
-    return office;
   }
 
   /** Does what `trivet-broker-reload.service` does after a password has changed. */
@@ -174,9 +180,23 @@ export class Office extends Desk {
   ): Promise<() => readonly { readonly topic: string; readonly body: Record<string, unknown> }[]> {
     await appendFile(this.path("fleet.yaml"), "settings: { capture: [sale] }\n");
     await this.run("fleet publish");
-    const output = this.start(t, "fleet collect --into -");
+    const path = this.path("lines.jsonl");
+    const [program = "", ...args] = [
+      ...KILL_WITH_PARENT,
+      process.execPath,
+      BUNDLE,
+      "fleet",
+      "collect",
+      "--into",
+      "-",
+    ];
+    const child = spawn(program, args, {
+      cwd: this.directory,
+      stdio: ["ignore", openSync(path, "a"), "ignore"],
+    });
+    t.teardown(() => child.kill() && once(child, "exit"));
     return () =>
-      (output().match(/^\{.*\}\n/gm) ?? []).map((line) => {
+      (readFileSync(path, "utf8").match(/^\{.*\}\n/gm) ?? []).map((line) => {
         const { topic, text } = JSON.parse(line);
         return { topic, body: JSON.parse(text) };
       });

@@ -35,12 +35,13 @@ t.test("examples/shop keeps selling while a box is dead and the uplink is cut", 
     await open(`http://127.0.0.1:${PORT}/till`),
     await open(`http://127.0.0.1:${PORT}/kitchen`),
   ];
-  const officeUrl = `http://127.0.0.1:${PORT + 10}`;
   const totals = async (): Promise<string> => {
-    const sql =
-      "SELECT site, sum(payload ->> '$.row.cents') FROM message WHERE topic = '$rows/sale' GROUP BY site";
-    const body = await (await fetch(`${officeUrl}/db/query?${new URLSearchParams({ q: sql })}`)).text();
-    return `${JSON.parse(body).results[0].values}`;
+    const from = output.length;
+    shop.stdin.write("t\n");
+    const table = await until("the totals", DEADLINE_MS, async () =>
+      /^site.*\n\n/ms.exec(output.slice(from)),
+    );
+    return `${table[0].match(/\d+/g)}`;
   };
   const untilTotal = (cents: number) =>
     until(`${cents} cents`, DEADLINE_MS, async () => (await totals()) === `0007,590,0421,${cents}` || null);
@@ -55,7 +56,7 @@ t.test("examples/shop keeps selling while a box is dead and the uplink is cut", 
 
   await sell("Tea", 1);
   await untilTotal(250);
-  await (await open(officeUrl)).getByText("2 ok").waitFor();
+  await (await open(`http://127.0.0.1:${PORT + 2}`)).getByText("All 2 sites are healthy").waitFor();
   shop.stdin.write("u\n1\n");
   await untilSaid("Box 1 is dead.");
   await sell("Cake", 2);

@@ -140,17 +140,14 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
     const receipts = await eventually(
       "all sales arrive",
       async () => {
-        const text = await readFile(office.pathOf(`${FLEET}/sales.jsonl`), "utf8");
+        const text = await type("fleet sql");
         const found = new Set(text.match(/receipt-\d+/g));
         if (found.size >= sales) t.comment(text);
         return found.size >= sales && [...found];
       },
       WAIT_MS,
     );
-    t.strictSame(
-      receipts,
-      Array.from({ length: sales }, (_, nth) => `receipt-${nth + 1}`),
-    );
+    t.strictSame(receipts.sort(), Array.from({ length: sales }, (_, nth) => `receipt-${nth + 1}`).sort());
     t.strictSame([...typed].sort(), COMMANDS.toSorted(), "this test has run every command");
     t.ok(COMMANDS.length <= 10, `there are ${COMMANDS.length}`);
   });

@@ -1,0 +1,50 @@
+import { t } from "tap";
+import { operate } from "../../harness/key-cluster.ts";
+import { pathOf } from "../../harness/programs.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { run, Shop } from "./company.ts";
+import { tellStories } from "./stories.ts";
+
+t.test("head office in one SQLite file", async (t) => {
+  const [company, shop] = await tellStories(t, "SQLite");
+  const { office, collector, file } = company;
+  const total = "SELECT sum(cents) AS cents FROM sale WHERE site = '0421'";
+  const query = (sql: string) => office.try(`fleet sql --mode csv --file ${file}`, sql);
+
+  if (!t.passing()) return;
+
+  await t.test("the sales that a recovery gives up stay at head office", async (t) => {
+    const prepare = (nth: number) => office.prepareBox("0100", `till-${nth}`, "--bootstrap-expect", "3");
+    const [first, second, third] = [await prepare(1), await prepare(2), await prepare(3)];
+    for (const box of [first, second, third]) box.start();
+    const [old, recovered] = [new Shop(first), new Shop(third)];
+    await old.execute("CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)");
+    await old.sell(100, 10);
+    await company.untilCurrent("0100", recovered);
+    await third.kill();
+    await old.sell(50, 100);
+    const states = "SELECT sum(cents), count(gone_at) FROM sale WHERE site = '0100'";
+    await company.untilRows("0100", states, "6000 0");
+    await Promise.all([first.kill(), second.kill()]);
+    third.start();
+    await until("the recovery", DEADLINE_MS, () => operate(third, "recover", "--yes").catch(() => null));
+    await recovered.sell(20, 1);
+    await company.untilCurrent("0100", recovered);
+    t.strictSame(await company.rows(states), ["6020 50"]);
+  });
+
+  await t.test("a person can read the file at any time, and cannot harm it", async (t) => {
+    t.match(await query(total), { code: 0, stdout: /^cents\r?\n27000\r?\n$/ });
+    t.match(await query("DELETE FROM sale"), { code: 1, stderr: /readonly/ });
+    await t.rejects(run(pathOf("sqlite3"), [file, "DELETE FROM sale"]));
+    t.match(await office.try(`fleet collect --http off --into ${file}`), {
+      code: 2,
+      stderr: /Another collector/,
+    });
+    await shop.sell(1, 5);
+    await company.untilRows("0421", total, "27005");
+    await collector.kill();
+    t.match(await query(total), { code: 0, stdout: /27005/ });
+    t.match(await query("PRAGMA integrity_check"), { stdout: /^ok/m });
+  });
+});
