@@ -41,7 +41,7 @@ t.test("examples/shop keeps selling while a box is dead and the uplink is cut", 
     const table = await until("the totals", DEADLINE_MS, async () =>
       /^site.*\n\n/ms.exec(output.slice(from)),
     );
-    return `${table[0].match(/\d+/g)}`;
+    return `${table[0].replace(/^\d+ rows?$/m, "").match(/\d+/g)}`;
   };
   const untilTotal = (cents: number) =>
     until(`${cents} cents`, DEADLINE_MS, async () => (await totals()) === `0007,590,0421,${cents}` || null);
