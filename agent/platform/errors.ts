@@ -174,6 +174,7 @@ export const ERRORS = {
   undone: BAD_STATEMENT,
   "unexpected-changes": BAD_STATEMENT,
   vacuum: BAD_STATEMENT,
+  "value-refused": refused(422),
   "value-too-large": BAD_STATEMENT,
   "wrong-parameters": BAD_STATEMENT,
 

@@ -49,6 +49,8 @@ interface Site {
   /** The newest message on the site's `status` topic. It is verified when the site's row is written. */
   signedReport: Buffer | null;
   report: FleetReport | null;
+  /** The reason why the database has refused the site's last batch, or null. */
+  refusal: string | null;
   /** Parsed on first use, because parsing thousands of keys would delay the start. */
   key?: KeyObject;
   rawKey?: Uint8Array;
@@ -89,7 +91,7 @@ export class Collector {
     const { sites, scope, clock } = options;
     this.#options = options;
     this.#sites = new Map(
-      sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null }]),
+      sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null, refusal: null }]),
     );
     this.#resender = new Resender(options.broker);
     this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
@@ -241,6 +243,7 @@ export class Collector {
       for (const [nth, { site, packet, batch }] of all.entries()) {
         const receipt = receipts[nth];
         if (receipt === undefined) continue;
+        this.#setRefusal(site, null);
         broker.post(
           fleetTopics({ ...broker.fleet, site: site.name }).receipt,
           sealReceipt(this.#channelTo(site), packet, receipt),
@@ -249,18 +252,20 @@ export class Collector {
       }
     } catch (reason) {
       // One bad batch can make the database refuse the whole transaction. Find it, so that the other sites are not blocked.
-      const isRefused = isTrivetError(reason, "sql-error") || reason instanceof RangeError;
+      const isRefused = isTrivetError(reason, "sql-error", "value-refused") || reason instanceof RangeError;
       if (isRefused && all.length > 1) {
         await this.#store(all.slice(0, all.length / 2));
         await this.#store(all.slice(all.length / 2));
-      } else this.#onFailed(reason, isRefused ? all[0]?.site.name : undefined);
+      } else this.#onFailed(reason, isRefused ? all[0]?.site : undefined);
     }
   }
 
-  #report(site: string, { messages }: Batch, { positions, problem }: Receipt): void {
+  #report(site: string, { messages }: Batch, { outcome, problem }: Receipt): void {
     const loss = messages.find(({ topic }) => topic === LOST_TOPIC);
-    if (positions !== null)
+    if (outcome === "gap")
       this.#warn(`gap ${site}`, "Messages are missing. The site will send them again.", { site });
+    else if (outcome === "diverged")
+      this.#warn(`gap ${site}`, "A site's data has gone back. It will begin a new timeline.", { site });
     else {
       this.#counts.messages += messages.length;
       if (loss)
@@ -280,14 +285,22 @@ export class Collector {
   }
 
   /** `site` is set if the database has refused only that site's batch. */
-  #onFailed(reason: unknown, site?: string): void {
+  #onFailed(reason: unknown, site?: Site): void {
     if (site === undefined) {
       this.fault = messageOf(reason);
       // Keep trying to write a report, to find out when the database is back.
       const [first] = this.#sites.values();
       if (first) this.#changed.add(first);
-    }
-    this.#warn(`${site} ${messageOf(reason)}`, CANNOT_WRITE, { ...(site && { site }), reason });
+    } else this.#setRefusal(site, `head office cannot store this site's data yet: ${messageOf(reason)}`);
+    this.#warn(`${site?.name} ${messageOf(reason)}`, CANNOT_WRITE, {
+      ...(site && { site: site.name }),
+      reason,
+    });
+  }
+
+  #setRefusal(site: Site, refusal: string | null): void {
+    if (site.refusal !== refusal) this.#changed.add(site);
+    site.refusal = refusal;
   }
 
   #open(site: Site, packet: Buffer): Batch | null {
@@ -321,7 +334,8 @@ export class Collector {
       if (site.signedReport !== null)
         site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
       site.signedReport = null;
-      const { name, isOnline, report } = site;
+      const { name, isOnline, refusal } = site;
+      const report = site.report && refusal ? withProblem(site.report, refusal) : site.report;
       const status = summarizeSite(
         name,
         { isOnline, hasAnswered: isOnline, report },
@@ -357,4 +371,9 @@ export class Collector {
   #warn(subject: string, message: string, fields: Readonly<Record<string, unknown>>): void {
     if (this.#warnings.allows(subject)) this.#options.logger.log("warn", message, fields);
   }
+}
+
+function withProblem(report: FleetReport, problem: string): FleetReport {
+  const health = report.health === "ok" ? "degraded" : report.health;
+  return { ...report, health, problems: [problem, ...report.problems] };
 }

@@ -114,7 +114,7 @@ async function route(
     await sendJson(() => viewFleet(store, collector(), searchParams.get("search") ?? ""));
   else if (name === "GET /api/site")
     await sendJson(async () => {
-      const view = await store.transaction((transaction, now) => readSiteView(transaction, site, now));
+      const view = await store.read((transaction, now) => readSiteView(transaction, site, now));
       if (view === null) throw new TrivetError("not-found", `Head office knows no site ${site}.`);
       return view;
     });
@@ -137,9 +137,7 @@ async function viewFleet(
   const fleet = knownFleet();
   const published = readPublished(fleet, "");
   const rollout = published && runningStepOf(published.content, Object.keys(fleet.sites));
-  const view = await store.transaction((transaction, now) =>
-    readFleetView(transaction, { now, search, rollout }),
-  );
+  const view = await store.read((transaction, now) => readFleetView(transaction, { now, search, rollout }));
   return { fleet: fleet.fleet, fault: collector === null ? NO_BROKER : collector.fault, ...view };
 }
 

@@ -64,10 +64,20 @@ export function toCell(value: PlainValue, type: ColumnType): Cell | undefined {
   return fits ? value : undefined;
 }
 
+/** A site may keep numbers as text, such as '12.50' or '007'. */
+const NUMBER = /^ *[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|Infinity) *$/;
+
 /** Returns the nearest that a column can show of a value that it cannot hold. */
 export function approximate(value: PlainValue, type: ColumnType): Cell {
+  if (typeof value === "string" && NUMBER.test(value)) return toCell(String(Number(value)), type) ?? null;
   const isBytes = typeof value === "object" && value !== null && "hex" in value;
   return type === "text" && isBytes ? storable(Buffer.from(value.hex, "hex").toString()) : null;
+}
+
+/** True if `value` is a number that would be missing from the sum of its column. */
+export function isMisfit(value: PlainValue, type: ColumnType): boolean {
+  if (typeof value !== "string" || toCell(value, type) !== undefined) return false;
+  return NUMBER.test(value) && approximate(value, type) === null;
 }
 
 /** The reverse of `toCell`. Each database has its own way to print a real. */

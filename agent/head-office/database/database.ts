@@ -25,7 +25,10 @@ export interface Dialect {
   prepareMonth(time: Date): readonly string[];
 }
 
-/** Its methods reject with `database-unavailable`, or with `sql-error` if the database refuses this statement but may take others. */
+/**
+ * Its methods reject with `database-unavailable`, or with `sql-error` if the database refuses this statement but may take others. The
+ * error is `value-refused` if the cause is in the rows, so that a later attempt would fail too.
+ */
 export interface Transaction {
   readonly dialect: Dialect;
   query(sql: string): Promise<readonly Cells[]>;
@@ -37,6 +40,7 @@ export interface Transaction {
   ): Promise<readonly Cells[]>;
   /** Resolves with a table's writable columns in order, or with null if the name is free. A type that is not in `VALUE_TYPES` is null. */
   columnsOf(table: string): Promise<ReadonlyMap<string, ColumnType | null> | null>;
+  addColumn(table: string, column: string, type: ColumnType): Promise<void>;
   /** Waits until no other collector is changing the schema, and keeps them out until this transaction ends. */
   lockSchema(): Promise<void>;
 }

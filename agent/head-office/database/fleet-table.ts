@@ -12,7 +12,15 @@ import {
 } from "../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
-import { approximate, columnNameOf, columnTypeOf, fromCell, OWN_COLUMNS, toCell } from "./columns.ts";
+import {
+  approximate,
+  columnNameOf,
+  columnTypeOf,
+  fromCell,
+  isMisfit,
+  OWN_COLUMNS,
+  toCell,
+} from "./columns.ts";
 import type { Cell, Cells, ColumnType, Transaction } from "./database.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
@@ -118,9 +126,13 @@ export class FleetTable {
     );
   }
 
+  get columnCount(): number {
+    return this.#columns.size;
+  }
+
   /** Adds the `columns` that the table lacks, but at most `countMax`. Resolves with the number that it has added. */
   async addColumns(columns: readonly Column[], countMax: number): Promise<number> {
-    const { query, dialect, lockSchema, columnsOf } = this.#transaction;
+    const { addColumn, lockSchema, columnsOf } = this.#transaction;
     const isMissing = (column: Column): boolean => !this.#columns.has(columnNameOf(column.name));
     if (countMax <= 0 || !columns.some(isMissing)) return 0;
     await this.flush();
@@ -132,7 +144,7 @@ export class FleetTable {
     for (const column of columns) {
       if (!isMissing(column) || count >= countMax || this.#columns.size >= COLUMNS_MAX) continue;
       const [added, type] = [columnNameOf(column.name), columnTypeOf(column.type)];
-      await query(`ALTER TABLE ${this.#name} ADD COLUMN ${quoteName(added)} ${dialect.types[type]}`);
+      await addColumn(this.#plainName, added, type);
       this.#columns.set(added, type);
       count += 1;
     }
@@ -156,7 +168,8 @@ export class FleetTable {
     );
     const rows = new RowSet(await this.#load(keys), this.#now);
     for (const { source, change, key, newKey } of changes) {
-      if (change.op === "delete") rows.delete(source, key);
+      if (change.op === "delete")
+        rows.delete(change.replaced ? { ...source, keepsPurged: false } : source, key);
       else rows.put(source, change.op, [key, newKey], this.#toValues(source, change.row));
     }
     await this.#write([...rows.changed]);
@@ -171,7 +184,7 @@ export class FleetTable {
     await this.flush();
     await this.#transaction.queryEach(
       (v) =>
-        `UPDATE ${this.#name} SET ${quoteName(name)} = v.c0 FROM ${v} WHERE site = ${quoteText(site)} AND ${IS_CURRENT}`,
+        `UPDATE ${this.#name} SET ${quoteName(name)} = (SELECT c0 FROM ${v}) WHERE site = ${quoteText(site)} AND ${IS_CURRENT}`,
       [type],
       [[cell]],
     );
@@ -211,6 +224,29 @@ export class FleetTable {
   }
 
   /**
+   * Call this after the snapshot of a restore that has undone a change of the key. The rows that had arrived again under the other key are
+   * gone since `restoredAt`. Those that the backup has under its own `key` would count twice, and are removed.
+   */
+  async removeRekeyed({ site }: Source, key: readonly string[], restoredAt: string): Promise<void> {
+    if (!key.every((column) => this.#columns.get(column))) return;
+    const [names, rows] = [
+      key.map(quoteName),
+      `FROM ${this.#name} WHERE site = ${quoteText(site)} AND _exact = 0`,
+    ];
+    await this.#transaction.query(
+      `DELETE ${rows} AND gone_at >= '${restoredAt}' AND (${names}) IN (SELECT ${names} ${rows} AND ${IS_CURRENT})`,
+    );
+  }
+
+  /** Moves the odd values of purged and gone rows into their columns, whose types a person may have changed. No snapshot has these rows. */
+  async refit(source: Source): Promise<void> {
+    for await (const rows of this.#pages(source.site, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`)) {
+      for (const { values } of rows) this.#reportMisfits(source, values);
+      await this.#write(rows);
+    }
+  }
+
+  /**
    * Reads a site's current rows as they are stored now, and computes their checksums over `columns`. `untouched` counts the rows in `buckets`
    * about which no message has arrived since the position `since`.
    */
@@ -220,23 +256,32 @@ export class FleetTable {
   ): Promise<{ readonly rows: number; readonly sums: readonly number[]; readonly untouched: number }> {
     await this.flush();
     const [checksums, names] = [new Checksums(), columns.map(columnNameOf)];
-    let [rows, untouched, after] = [0, 0, "'', 0"];
-    for (let isMore = true; isMore; ) {
-      const page = await this.#transaction.query(
-        `SELECT ${this.#selection} FROM ${this.#name} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${after})
-          AND ${IS_CURRENT} ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
-      );
-      for (const { key, born, changed, values } of page.map((cells) => this.#toRow(cells))) {
+    let [rows, untouched] = [0, 0];
+    for await (const page of this.#pages(site, IS_CURRENT)) {
+      for (const { key, changed, values } of page) {
         checksums.add(
           key,
           names.map((name) => values.get(name) ?? null),
         );
         if ((changed <= since || changed > position) && buckets.includes(bucketOf(key))) untouched += 1;
-        after = `${quoteText(key)}, ${born}`;
       }
-      [rows, isMore] = [rows + page.length, page.length === PAGE_ROWS];
+      rows += page.length;
     }
     return { rows, sums: checksums.sums, untouched };
+  }
+
+  async *#pages(site: string, condition: string): AsyncGenerator<readonly StoredRow[]> {
+    for (let after = "'', 0"; ; ) {
+      const found = await this.#transaction.query(
+        `SELECT ${this.#selection} FROM ${this.#name} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${after})
+          AND ${condition} ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
+      );
+      const page = found.map((cells) => this.#toRow(cells));
+      yield page;
+      const last = page[PAGE_ROWS - 1];
+      if (last === undefined) return;
+      after = `${quoteText(last.key)}, ${last.born}`;
+    }
   }
 
   /** The columns that the collector reads and writes, with its own first. */
@@ -251,18 +296,23 @@ export class FleetTable {
     return this.#layout.map(([name]) => `t.${quoteName(name)}`).join();
   }
 
-  #toValues({ onMisfit }: Source, row: Row): StoredRow["values"] {
+  #toValues(source: Source, row: Row): StoredRow["values"] {
     const values = new Map<string, PlainValue>();
     for (const [column, value] of Object.entries(row)) {
       if (value === null) continue;
       const name = this.#columnNames.get(column) ?? columnNameOf(column);
       this.#columnNames.set(column, name);
-      const [plain, type] = [toPlain(value), this.#columns.get(name)];
-      const isNumber = typeof value === "number" || typeof value === "bigint";
-      if (!type || (isNumber && toCell(plain, type) === undefined)) onMisfit(name);
-      values.set(name, plain);
+      values.set(name, toPlain(value));
     }
+    this.#reportMisfits(source, values);
     return values;
+  }
+
+  #reportMisfits({ onMisfit }: Source, values: StoredRow["values"]): void {
+    for (const [name, value] of values) {
+      const type = this.#columns.get(name);
+      if (!type || isMisfit(value, type)) onMisfit(name);
+    }
   }
 
   /** Reads the rows with these keys that a message may refer to. */
@@ -319,9 +369,9 @@ export class FleetTable {
       ),
     );
     const names = layout.map(([name]) => quoteName(name));
-    // Without `WHERE true`, SQLite would parse `ON` as part of a join.
+    // Without `WHERE true`, SQLite would parse `ON` as part of a join. The alias lets a table be called `excluded`.
     await queryEach(
-      (v) => `INSERT INTO ${this.#name} (${names}) SELECT * FROM ${v} WHERE true
+      (v) => `INSERT INTO ${this.#name} AS t (${names}) SELECT * FROM ${v} WHERE true
         ON CONFLICT (site, _key, _born) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
       layout.map(([, type]) => type),
       rows.filter(({ isDeleted }) => !isDeleted).map(toCells),

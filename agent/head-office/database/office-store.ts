@@ -3,12 +3,12 @@ import { asciiLowerCase, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Batch, Receipt, SentMessage } from "../../services/fleet/private-message.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { type Batch, type Receipt, type SentMessage, STORED } from "../../services/fleet/private-message.ts";
 import { type Cells, type Database, storable, storableJson, type Transaction } from "./database.ts";
 import { addEvents, migrate } from "./schema.ts";
-import { SiteStream } from "./site-stream.ts";
-import { count, TableWriter } from "./table-writer.ts";
+import { SiteStream, type TimelineState } from "./site-stream.ts";
+import { count, type Refusals, TableWriter } from "./table-writer.ts";
 
 /** The end of the year 9999. A site's clock may show anything. */
 const TIME_MAX = 253_402_300_799_999;
@@ -57,8 +57,28 @@ export class OfficeStore {
     }
   }
 
-  /** Stores the batches in one transaction. Each must be of another site. Messages that are already stored are skipped. */
+  /** Like `transaction`, but does not touch the schema, so it also works while the database is read-only. */
+  read<T>(act: (transaction: Transaction, now: string) => Promise<T>): Promise<T> {
+    return this.#database.transaction((each) => act(each, new Date(this.#clock.wallMs()).toISOString()));
+  }
+
+  /**
+   * Stores the batches in one transaction. Each must be of another site. Messages that are already stored are skipped. If the database
+   * refuses a row of a single batch, that batch is stored without its changes to this table, so that it does not block the site for ever.
+   */
   async store(batches: readonly SiteBatch[]): Promise<Stored> {
+    for (const refusals: Refusals = new Map(); ; ) {
+      const known = refusals.size;
+      try {
+        return await this.#store(batches, refusals);
+      } catch (error) {
+        if (batches.length > 1 || !isTrivetError(error, "value-refused") || refusals.size === known)
+          throw error;
+      }
+    }
+  }
+
+  async #store(batches: readonly SiteBatch[], refusals: Refusals): Promise<Stored> {
     const { streams, ...stored } = await this.transaction(async (transaction, now) => {
       const hasGoneBack = await this.#hasGoneBack(transaction);
       if (batches.length === 0) return { receipts: [], hasGoneBack, streams: [] };
@@ -66,16 +86,16 @@ export class OfficeStore {
         transaction,
         batches.map(({ site }) => site),
       );
-      const intake = new Intake(transaction, now);
-      const accepted: (readonly [SiteStream, boolean])[] = [];
+      const intake = new Intake(transaction, now, refusals);
+      const answers: (() => Receipt)[] = [];
       for (const { site, batch } of batches) {
         const stream = locked.get(site);
         invariant(stream !== undefined, "a site's row has vanished");
-        accepted.push([stream, await intake.add(stream, batch)]);
+        answers.push(await intake.add(stream, batch));
       }
       await intake.finish();
       await SiteStream.save(transaction, [...locked.values()]);
-      const receipts = accepted.map(([stream, isStored]) => stream.receipt(isStored));
+      const receipts = answers.map((answer) => answer());
       return { receipts, hasGoneBack, streams: [...locked.values()] };
     });
     if (streams.length > 0 || stored.hasGoneBack) this.#witness = streams[0] ?? null;
@@ -116,20 +136,20 @@ class Intake {
   readonly #tables: TableWriter;
   readonly #messages: Cells[] = [];
 
-  constructor(transaction: Transaction, now: string) {
+  constructor(transaction: Transaction, now: string, refusals: Refusals) {
     this.#transaction = transaction;
     this.#now = now;
-    this.#tables = new TableWriter(transaction, now);
+    this.#tables = new TableWriter(transaction, now, refusals);
   }
 
-  /** Resolves with false, and stores nothing, if messages before the batch are missing. */
-  async add(stream: SiteStream, batch: Batch): Promise<boolean> {
+  /** Resolves with a function that returns the batch's receipt. Call that after `finish`, which may still find a problem. */
+  async add(stream: SiteStream, batch: Batch): Promise<() => Receipt> {
     const { site } = stream;
     const note = (event: string): void => void this.#tables.events.push([site, event]);
     Object.assign(stream, { batches: stream.batches + 1, backlog: batch.backlog, receivedAt: this.#now });
     if (!stream.has(batch.previous)) {
       note("Head office lacks messages that it had confirmed. The site was asked to send them again.");
-      return false;
+      return () => stream.receipt("gap");
     }
     const entered = stream.enter(batch.timeline);
     if (entered === null) throw new TrivetError("sql-error", `Site ${site} has begun too many timelines.`);
@@ -140,12 +160,16 @@ class Intake {
           ? "The site has started again without its data."
           : "The site was restored or recovered.",
       );
-    if (batch.last < state.id) return true;
+    const id = await this.#findDivergence(site, state, batch);
+    if (id !== null)
+      return () => ({ ...STORED, outcome: "diverged", positions: [{ timeline: batch.timeline, id }] });
+    if (batch.last < state.id) return () => stream.receipt("stored");
     const messages = batch.messages.filter(({ id }) => id > state.id);
     state.id = batch.last;
     for (const message of messages) {
       this.#messages.push([site, batch.timeline, ...toCells(message), this.#now]);
       if (message.topic === LOST_TOPIC) note(describeLoss(message));
+      else state.newest = [message.id, message.at];
     }
     if (batch.isPartial) await this.#hold(site, batch, messages);
     else {
@@ -153,7 +177,7 @@ class Intake {
       await this.#tables.apply(stream, batch, messages);
     }
     state.isHeld = batch.isPartial;
-    return true;
+    return () => stream.receipt("stored");
   }
 
   async finish(): Promise<void> {
@@ -168,6 +192,31 @@ class Intake {
       this.#messages,
     );
     await addEvents(this.#transaction, this.#tables.events, this.#now);
+  }
+
+  /**
+   * A batch may repeat messages, but if one has another time than the stored message with its id, the site's disk has gone back. Resolves
+   * with the id up to which both agree, or with null if they do not differ.
+   */
+  async #findDivergence(
+    site: string,
+    { id: last, newest }: TimelineState,
+    batch: Batch,
+  ): Promise<number | null> {
+    const repeated = batch.messages.filter(({ id, topic }) => id <= last && topic !== LOST_TOPIC);
+    const [first] = repeated;
+    if (!first || repeated.some(({ id, at }) => id === newest?.[0] && at === newest[1])) return null;
+    const rows = await this.#transaction.query(
+      `SELECT id, at FROM trivet_message WHERE site = ${quoteText(site)} AND timeline = ${quoteText(batch.timeline)}
+        AND id BETWEEN ${first.id} AND ${repeated.at(-1)?.id} AND topic <> ${quoteText(LOST_TOPIC)}`,
+    );
+    const stored = new Map(rows.map(([id, at]) => [Number(id), Date.parse(`${at}`)]));
+    let agreed = first.id - 1;
+    for (const { id, at } of repeated.filter((message) => stored.has(message.id))) {
+      if (stored.get(id) !== Math.min(at, TIME_MAX)) return agreed;
+      agreed = id;
+    }
+    return null;
   }
 
   /** Keeps part of a site's transaction out of the tables until the rest has arrived. */
@@ -202,5 +251,5 @@ function toCells({ id, at, topic, text, hex = "" }: SentMessage): Cells {
 function describeLoss({ text }: SentMessage): string {
   const lost = parseJsonObject(text ?? "")?.["count"];
   const what = count(typeof lost === "number" ? lost : 0, "message");
-  return `Lost ${what}. Rows that the site still has come again in a snapshot. Rows that it has inserted and deleted since are lost.`;
+  return `Lost ${what}. Rows that the site still has come again in a snapshot. Rows that it has inserted and deleted since are lost, and so is a deleted row whose key it has used again.`;
 }

@@ -9,12 +9,14 @@ import {
 import { ROWS_TOPIC } from "../../core/store/data/stream.ts";
 import { COLUMNS_MAX } from "../../core/store/stream/capture-sql.ts";
 import {
+  bool,
   type Codec,
   checked,
   isJsonObject,
   list,
   literal,
   object,
+  optional,
   text,
   uint,
   where,
@@ -41,7 +43,7 @@ const CHANGES = new Map<unknown, Pick<Codec<Change>, "read">>([
   ["insert", WITH_ROW],
   ["update", WITH_ROW],
   ["snapshot", WITH_ROW],
-  ["delete", object({ op: literal(["delete"]), key: row })],
+  ["delete", object({ op: literal(["delete"]), key: row, replaced: optional(bool) })],
   ["reset", object({ op: literal(["reset"]), columns: columnsOf(column), key: columnsOf(text) })],
   ["complete", object({ op: literal(["complete"]), since, rows: uint })],
   ["add column", object({ op: literal(["add column"]), column, value })],

@@ -1,5 +1,6 @@
 import pg from "pg";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { systemClock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   type Cells,
@@ -13,8 +14,9 @@ import {
 const CONNECT_TIMEOUT_MS = 10_000;
 /** The longest statements change all rows of one site's table. */
 const STATEMENT_TIMEOUT_MS = 120_000;
-/** While an ALTER TABLE waits for a long report to end, it blocks everyone else. So it gives up early, and is tried again. */
 const LOCK_TIMEOUT_MS = 5_000;
+/** While an ALTER TABLE waits for a long report or a dump to end, it blocks everyone else. So it gives up early, and then pauses. */
+const ALTER = { lockTimeoutMs: 1_000, pauseMs: 15_000 };
 /** One connection each for the batches, the reports and the page. */
 const CONNECTIONS_MAX = 3;
 /** The key of an advisory lock. It is "trivet" in ASCII. */
@@ -30,6 +32,9 @@ const BEGIN = `BEGIN ISOLATION LEVEL READ COMMITTED;
 
 /** The SQLSTATEs that say nothing about a statement's data: connection, read-only, login, missing database, resources, shutdown and I/O. */
 const UNAVAILABLE = /^(?:08|25|28|3D|53|57P|58)/;
+/** The SQLSTATEs for bad data, a violated constraint and an exceeded limit, such as the size of a row. */
+const REFUSED_VALUE = /^(?:22|23|54)/;
+const LOCK_NOT_AVAILABLE = "55P03";
 
 /** PostgreSQL has no cast that tolerates bad input. It refuses some valid JSON too, such as 1e999999. */
 const TO_JSON = `CREATE OR REPLACE FUNCTION trivet_to_json(text) RETURNS jsonb LANGUAGE plpgsql IMMUTABLE STRICT
@@ -57,7 +62,9 @@ const DIALECT: Dialect = {
     const name = `trivet_message_${from.slice(0, 7).replace("-", "_")}`;
     return [
       TO_JSON,
-      `CREATE TABLE IF NOT EXISTS ${name} PARTITION OF trivet_message FOR VALUES FROM ('${from}') TO ('${to}')`,
+      // Unlike PARTITION OF, ATTACH PARTITION does not wait for readers.
+      `DO $$ BEGIN IF to_regclass('${name}') IS NULL THEN CREATE TABLE ${name} (LIKE trivet_message);
+        ALTER TABLE trivet_message ATTACH PARTITION ${name} FOR VALUES FROM ('${from}') TO ('${to}'); END IF; END $$`,
     ];
   },
 };
@@ -84,13 +91,14 @@ export function openPostgres(url: URL): Database {
   });
   // The next statement on a broken connection reports its error.
   pool.on("error", () => undefined).on("connect", (client) => client.on("error", () => undefined));
+  const busyUntilMs = new Map<string, number>();
   return {
     name: `${url.protocol}//${url.host}${url.pathname}`,
     async transaction(act) {
       const client = await pool.connect().catch(rethrow);
       try {
         await client.query(BEGIN).catch(rethrow);
-        const result = await act(transactionOn(client));
+        const result = await act(transactionOn(client, busyUntilMs));
         await client.query("COMMIT").catch(rethrow);
         client.release();
         return result;
@@ -103,7 +111,8 @@ export function openPostgres(url: URL): Database {
   };
 }
 
-function transactionOn(client: pg.PoolClient): Transaction {
+/** `busyUntilMs` has the tables that could not be locked, and the time of the next attempt for each. */
+function transactionOn(client: pg.PoolClient, busyUntilMs: Map<string, number>): Transaction {
   const query = async (text: string, values: unknown[] = []): Promise<readonly Cells[]> =>
     (await client.query({ text, values, rowMode: "array" }).catch(rethrow)).rows;
   return {
@@ -125,13 +134,33 @@ function transactionOn(client: pg.PoolClient): Transaction {
         ? new Map(rows.map(([name, type]) => [`${name}`, TYPES.get(`${type}`) ?? null]))
         : null;
     },
+    async addColumn(table, column, type) {
+      const busy = new TrivetError(
+        "sql-error",
+        `PostgreSQL: a new column of ${table} waits for a long query or a dump to end`,
+      );
+      if (systemClock.nowMs() < (busyUntilMs.get(table) ?? 0)) throw busy;
+      const sql = `SET LOCAL lock_timeout = ${ALTER.lockTimeoutMs};
+        ALTER TABLE ${quoteName(table)} ADD COLUMN ${quoteName(column)} ${DIALECT.types[type]}; SET LOCAL lock_timeout = ${LOCK_TIMEOUT_MS}`;
+      await client.query(sql).catch((error: unknown) => {
+        if (!(error instanceof pg.DatabaseError && error.code === LOCK_NOT_AVAILABLE)) rethrow(error);
+        busyUntilMs.set(table, systemClock.nowMs() + ALTER.pauseMs);
+        throw busy;
+      });
+    },
     lockSchema: async () => void (await query(`SELECT pg_advisory_xact_lock(${SCHEMA_LOCK})`)),
   };
 }
 
 function rethrow(cause: unknown): never {
-  const isRefused = cause instanceof pg.DatabaseError && !UNAVAILABLE.test(cause.code ?? "");
+  const state = cause instanceof pg.DatabaseError ? (cause.code ?? "") : null;
+  const isUnavailable = state === null || UNAVAILABLE.test(state);
+  const code = isUnavailable
+    ? "database-unavailable"
+    : REFUSED_VALUE.test(state)
+      ? "value-refused"
+      : "sql-error";
   // If a host has several addresses, Node reports one error for each.
   const reason = messageOf(cause instanceof AggregateError ? cause.errors[0] : cause);
-  throw new TrivetError(isRefused ? "sql-error" : "database-unavailable", `PostgreSQL: ${reason}`, { cause });
+  throw new TrivetError(code, `PostgreSQL: ${reason}`, { cause });
 }

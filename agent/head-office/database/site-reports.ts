@@ -35,7 +35,7 @@ export async function writeReports(
     const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0])})` : "";
     if (changes.length > 0 && health !== "never seen")
       events.push([site, `Now: ${changes.join(", ")}${reason}.`]);
-    return [site, `${rankOf({ ...status, health })}`, toJson(problems), now, ...shown];
+    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toText)), now, ...shown];
   };
   const names = [
     "rank",

@@ -8,7 +8,9 @@ import type { Verified } from "./views.ts";
 /** A site that was restored every week for twenty years stays below this. A position must remain a safe integer. */
 const TIMELINES_MAX = 1_024;
 /** A site remembers fewer of its timelines than this, so older ones are of no use in a receipt. */
-const RECEIPT_TIMELINES_MAX = 64;
+const GAP_TIMELINES_MAX = 64;
+/** Every other receipt names this many timelines, so that the site can tell what is lost if head office restores a backup. */
+const STORED_TIMELINES_MAX = 4;
 /** A site captures at most half as many tables at a time. A table whose state is forgotten only needs a snapshot. */
 const TABLES_MAX = 200;
 /** A receipt must fit into a packet. */
@@ -22,22 +24,28 @@ export interface TableState {
   timeline: string | null;
   /** True if the rows need a snapshot that has not begun yet. */
   isStale: boolean;
-  /** See `Source.isRestoring`. */
-  isRestoring: boolean;
-  /** The number of columns in the key, or 0 if that is unknown. */
-  keyLength: number;
-  /** The running snapshot: the id of its reset, and the number of rows so far. `hasNewKey` means that no old row will match a new one. */
-  snapshot: { readonly since: number; rows: number; readonly hasNewKey: boolean } | null;
+  /** The time of a restore, until the end of its snapshot. Otherwise null. */
+  restoredAt: string | null;
+  /** The columns of the key, as they are named at head office. Empty if they are unknown. */
+  key: readonly string[];
+  /** True from a change of the key until the end of its snapshot. The old rows may then not match the new ones. */
+  hasNewKey: boolean;
+  /** The running snapshot: the id of its reset, and the number of rows so far. */
+  snapshot: { readonly since: number; rows: number } | null;
+  /** The number of snapshots in a row that were incomplete. */
+  failures: number;
   /** The running `trivet fleet verify`. `buckets` is empty until the checksums have been compared, and then has those that differ. */
   check: { buckets: readonly number[]; repaired: number } | null;
   verified: Verified | null;
   problem: string | null;
 }
 
-interface TimelineState {
+export interface TimelineState {
   readonly timeline: string;
   /** The id up to which head office has the timeline's messages. */
   id: number;
+  /** The id and the time of the last message that was stored, or null. */
+  newest: readonly [id: number, at: number] | null;
   /** True if `trivet_held` has messages of this timeline. */
   isHeld: boolean;
 }
@@ -128,7 +136,7 @@ export class SiteStream {
     const known = this.#timelines.find((each) => each.timeline === timeline);
     if (known) return { state: known, isNew: false };
     if (this.#timelines.length >= TIMELINES_MAX) return null;
-    const state = { timeline, id: 0, isHeld: false };
+    const state = { timeline, id: 0, newest: null, isHeld: false };
     this.#timelines.push(state);
     return { state, isNew: this.#timelines.length > 1 };
   }
@@ -153,19 +161,20 @@ export class SiteStream {
     const known = this.#tables.find((each) => each.table === table);
     if (known) return known;
     const state: TableState = {
-      ...{ table, timeline: null, isStale: true, isRestoring: false, keyLength: 0 },
-      ...{ snapshot: null, check: null, verified: null, problem: null },
+      ...{ table, timeline: null, isStale: true, restoredAt: null, key: [], hasNewKey: false },
+      ...{ snapshot: null, failures: 0, check: null, verified: null, problem: null },
     };
     this.#tables = [...this.#tables, state].slice(-TABLES_MAX);
     return state;
   }
 
-  receipt(isStored: boolean): Receipt {
+  receipt(outcome: "stored" | "gap"): Receipt {
     const scans = this.#tables.flatMap(({ table, isStale, check }) =>
       isStale || check ? { table, buckets: isStale ? null : (check?.buckets ?? null) } : [],
     );
     return {
-      positions: isStored ? null : this.#timelines.slice(-RECEIPT_TIMELINES_MAX),
+      outcome,
+      positions: this.#timelines.slice(outcome === "gap" ? -GAP_TIMELINES_MAX : -STORED_TIMELINES_MAX),
       scans: scans.slice(-SCANS_MAX),
       problem: this.#tables.find(({ problem }) => problem !== null)?.problem ?? null,
     };

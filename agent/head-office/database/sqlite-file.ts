@@ -6,7 +6,7 @@ import { SqliteError } from "../../core/store/data/statement-error.ts";
 import type { SqlValue } from "../../core/store/data/types.ts";
 import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm, type SqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
-import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
@@ -188,6 +188,11 @@ function transactionOn(connection: SqliteConnection, path: string): Transaction 
         ? new Map(rows.map(([name, type]) => [`${name}`, VALUE_TYPES.find((each) => each === type) ?? null]))
         : null;
     },
+    async addColumn(table, column, type) {
+      await run(`ALTER TABLE ${quoteName(table)} ADD COLUMN ${quoteName(column)} ${DIALECT.types[type]}`, [
+        [],
+      ]);
+    },
     lockSchema: async () => undefined,
   };
 }
@@ -204,12 +209,16 @@ function toCell(value: SqlValue): Cell {
   return value === null ? null : value instanceof Uint8Array ? Buffer.from(value) : String(value);
 }
 
+/** SQLITE_TOOBIG, SQLITE_CONSTRAINT and SQLITE_MISMATCH. */
+const REFUSED_VALUE = [18, 19, 20];
+
 function translating<T>(path: string, act: () => T): T {
   try {
     return act();
   } catch (cause) {
     if (!(cause instanceof SqliteError)) throw cause;
-    const code = cause.isEnvironmental ? "database-unavailable" : "sql-error";
+    const refusal = REFUSED_VALUE.includes(cause.primaryCode) ? "value-refused" : "sql-error";
+    const code = cause.isEnvironmental ? "database-unavailable" : refusal;
     const hint = cause.message === "disk I/O error" ? ". The disk may be full" : "";
     throw new TrivetError(code, `${path}: ${cause.message}${hint}`, { cause });
   }

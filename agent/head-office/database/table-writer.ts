@@ -1,7 +1,10 @@
+import { isDeepStrictEqual } from "node:util";
 import type { Column, RowChange, TableChange } from "../../core/store/data/row-change.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
+import { KEY_COLUMNS_MAX } from "../../core/store/stream/capture-sql.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Batch, SentMessage } from "../../services/fleet/private-message.ts";
-import { tableNameOf } from "./columns.ts";
+import { columnNameOf, tableNameOf } from "./columns.ts";
 import { storable, type Transaction } from "./database.ts";
 import { FleetTable, type Source } from "./fleet-table.ts";
 import { parseChange } from "./parse-change.ts";
@@ -10,8 +13,16 @@ import type { SiteStream, TableState } from "./site-stream.ts";
 
 /** One site may create this many tables and columns. It may use any number of those that exist. */
 const CREATED_MAX = { tables: 100, columns: 2_000 };
+/** Once a table has this many columns, only a site that has created few may add more. So one site cannot fill a table that all use. */
+const CROWDED = { columns: 500, createdMax: 100 };
+/** After this many incomplete snapshots in a row, head office stops asking. A row may be too large to send. */
+const FAILURES_MAX = 3;
 const NAME_LENGTH_MAX = 200;
+const REASON_LENGTH_MAX = 120;
 const HELP = 'see "When a table is refused" in docs/head-office.md';
+
+/** The tables in which the database has refused a row, each with its reason. */
+export type Refusals = Map<string, string>;
 
 /** One site's table while a message about it is applied. */
 interface Target {
@@ -29,9 +40,12 @@ export class TableWriter {
   readonly #transaction: Transaction;
   readonly #now: string;
   readonly #tables = new Map<string, Awaited<ReturnType<typeof FleetTable.open>>>();
+  readonly #refusals: Refusals;
 
-  constructor(transaction: Transaction, now: string) {
+  /** The writer skips the tables in `refusals`, and adds to them before it rejects with `value-refused`. */
+  constructor(transaction: Transaction, now: string, refusals: Refusals) {
     this.#transaction = transaction;
+    this.#refusals = refusals;
     this.#now = now;
   }
 
@@ -44,20 +58,37 @@ export class TableWriter {
       if (parsed === null) continue;
       const { change } = parsed;
       const state = stream.stateOf(asciiLowerCase(storable(parsed.table.slice(0, NAME_LENGTH_MAX))));
-      const table = await this.#open(stream, state, change.op === "reset" ? change.columns : null);
-      if (table === null) continue;
-      if (state.timeline !== batch.timeline) {
-        await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null);
-        const isRestoring = batch.ancestors?.length !== 0;
-        Object.assign(state, { timeline: batch.timeline, isStale: true, isRestoring, snapshot: null });
+      const name = tableNameOf(state.table);
+      const refusal = this.#refusals.get(name);
+      if (refusal !== undefined) {
+        giveUp(state, `head office's database has refused a row of ${name} (${refusal})`);
+        continue;
       }
-      const source = sourceOf(stream.site, state, positionOf(message.id), kept.has(state.table));
-      await this.#apply({ stream, state, table, source, positionOf }, message.id, change);
+      await this.#noteRefusal(name, async () => {
+        const table = await this.#open(stream, state, change.op === "reset" ? change.columns : null);
+        if (table === null) return;
+        if (state.timeline !== batch.timeline) {
+          await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null);
+          const restoredAt = batch.ancestors?.length === 0 ? null : this.#now;
+          Object.assign(state, { timeline: batch.timeline, isStale: true, restoredAt, snapshot: null });
+        }
+        const source = sourceOf(stream.site, state, positionOf(message.id), kept.has(state.table));
+        await this.#apply({ stream, state, table, source, positionOf }, message.id, change);
+      });
     }
   }
 
   async flush(): Promise<void> {
-    for (const table of this.#tables.values()) if (table instanceof FleetTable) await table.flush();
+    for (const [name, table] of this.#tables)
+      if (table instanceof FleetTable) await this.#noteRefusal(name, () => table.flush());
+  }
+
+  #noteRefusal(name: string, act: () => Promise<void>): Promise<void> {
+    return act().catch((error: unknown) => {
+      if (isTrivetError(error, "value-refused"))
+        this.#refusals.set(name, error.message.slice(0, REASON_LENGTH_MAX));
+      throw error;
+    });
   }
 
   /** Returns null if head office has no such table, and cannot create it. `columns` are those of a reset. */
@@ -96,7 +127,12 @@ export class TableWriter {
   async #apply(target: Target, id: number, change: RowChange | TableChange): Promise<void> {
     const { stream, state, table, source } = target;
     const addColumns = async (columns: readonly Column[]): Promise<void> => {
-      stream.created.columns += await table.addColumns(columns, CREATED_MAX.columns - stream.created.columns);
+      const { created } = stream;
+      const room = Math.max(CROWDED.columns - table.columnCount, CROWDED.createdMax - created.columns);
+      created.columns += await table.addColumns(
+        columns,
+        Math.min(room, CREATED_MAX.columns - created.columns),
+      );
     };
     switch (change.op) {
       case "reset": {
@@ -104,10 +140,11 @@ export class TableWriter {
         await table.flush();
         await addColumns(change.columns);
         // The rows of a table that the site has dropped stay as they are, because the next step of a migration may bring it back.
-        const keyLength = change.key.length || state.keyLength;
-        const hasNewKey = state.snapshot?.hasNewKey === true || ![0, keyLength].includes(state.keyLength);
-        const snapshot = change.columns.length > 0 ? { since: id, rows: 0, hasNewKey } : null;
-        Object.assign(state, { isStale: false, problem: null, keyLength, snapshot });
+        const key =
+          change.key.length > 0 ? change.key.slice(0, KEY_COLUMNS_MAX).map(columnNameOf) : state.key;
+        state.hasNewKey ||= state.key.length > 0 && !isDeepStrictEqual(key, state.key);
+        const snapshot = change.columns.length > 0 ? { since: id, rows: 0 } : null;
+        Object.assign(state, { isStale: false, problem: null, key, snapshot });
         return;
       }
       case "add column":
@@ -129,18 +166,18 @@ export class TableWriter {
     { stream, state, table, source, positionOf }: Target,
     { since, rows }: Extract<TableChange, { op: "complete" }>,
   ): Promise<void> {
-    const { snapshot } = state;
+    const { snapshot, hasNewKey, restoredAt } = state;
     // If any part of the snapshot was lost, a row that has not arrived may still exist.
     if (snapshot?.since !== since || snapshot.rows !== rows) {
-      state.isStale = true;
+      if (state.problem === null && ++state.failures < FAILURES_MAX) state.isStale = true;
+      else giveUp(state, `the snapshots of ${tableNameOf(state.table)} keep arriving incomplete`);
       return;
     }
     // Under a new key, each old row has arrived again. Keeping it as purged would count it twice.
-    await table.sweep(
-      { ...source, keepsPurged: source.keepsPurged && !snapshot.hasNewKey },
-      positionOf(since),
-    );
-    Object.assign(state, { snapshot: null, isRestoring: false });
+    await table.sweep({ ...source, keepsPurged: source.keepsPurged && !hasNewKey }, positionOf(since));
+    if (hasNewKey && restoredAt !== null) await table.removeRekeyed(source, state.key, restoredAt);
+    await table.refit(source);
+    Object.assign(state, { snapshot: null, failures: 0, hasNewKey: false, restoredAt: null });
     if (rows > 0)
       this.events.push([
         stream.site,
@@ -174,10 +211,22 @@ export class TableWriter {
   }
 }
 
+/** Asks for no more snapshots or checksums, until a person has run `trivet fleet verify`. */
+function giveUp(state: TableState, reason: string): void {
+  Object.assign(state, { isStale: false, snapshot: null, check: null, failures: 0 });
+  state.problem ??= `${reason}: ${HELP}`;
+}
+
 function sourceOf(site: string, state: TableState, position: number, keepsPurged: boolean): Source {
-  const { check, isStale, isRestoring, snapshot } = state;
+  const { check, isStale, restoredAt, snapshot } = state;
   return {
-    ...{ site, position, keepsPurged, isRestoring, isComplete: !isStale && snapshot === null },
+    ...{
+      site,
+      position,
+      keepsPurged,
+      isRestoring: restoredAt !== null,
+      isComplete: !isStale && snapshot === null,
+    },
     onRepaired() {
       if (check !== null) check.repaired += 1;
     },

@@ -3,6 +3,8 @@ import { buffer } from "node:stream/consumers";
 import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
+import { SETTINGS } from "../../core/config/settings.ts";
+import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { connectToBroker } from "../../services/fleet/broker-stream.ts";
@@ -172,7 +174,19 @@ async function compare(path: string, broker: FleetBroker) {
     const now = { fleet: present.get("") ?? null, site: present.get(each) ?? null };
     return { before: now, after: site === undefined ? { ...now, fleet: wanted } : { ...now, site: wanted } };
   });
-  return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
+  const shown = [describeChanges(changes, sites.length), ...describeUncaptured(wanted)].join("\n");
+  return { text, wanted, before, changes, shown };
+}
+
+/** A typo in `keep-purged` would let a site's purge delete its rows at head office. It is no error, since other documents may capture more. */
+function describeUncaptured({ send, settings }: FleetDocument): readonly string[] {
+  const captured = SETTINGS.capture.kind.parse(settings?.["capture"])?.map(asciiLowerCase);
+  return (send?.["keep-purged"] ?? [])
+    .filter((table) => captured?.includes(asciiLowerCase(table)) === false)
+    .map(
+      (table) =>
+        `Warning: keep-purged names ${table}, which is not captured${didYouMean(table, captured ?? [])}`,
+    );
 }
 
 /** Throws if the document is for an unknown fleet or site. No site would accept it, but the broker could retain it over a valid one. */

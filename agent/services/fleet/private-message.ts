@@ -13,6 +13,7 @@ import {
   bool,
   json,
   list,
+  literal,
   nullable,
   object,
   optional,
@@ -64,15 +65,23 @@ export interface Batch extends Pick<Timeline, "ancestors"> {
 
 /** What the collector tells a site about one batch. */
 export interface Receipt {
-  /** Null if the batch is stored. Otherwise earlier messages are missing, and this has the collector's position on each timeline. */
-  readonly positions: readonly StreamPosition[] | null;
+  /**
+   * - `stored`: the collector has the batch.
+   * - `gap`: it lacks earlier messages. The site must go back.
+   * - `diverged`: it has other messages with the batch's ids. The site must begin a new timeline after the only entry of `positions`.
+   */
+  readonly outcome: (typeof OUTCOMES)[number];
+  /** The collector's position on each of the site's timelines, the newest last. */
+  readonly positions: readonly StreamPosition[];
   /** The scans that the collector wants: a snapshot if `buckets` is null, or else a check. See `StreamRequest`. */
   readonly scans: readonly { readonly table: string; readonly buckets: readonly number[] | null }[];
   /** The reason why head office's tables may be wrong about this site, or null. The site adds it to its report. */
   readonly problem: string | null;
 }
 
-export const STORED: Receipt = { positions: null, scans: [], problem: null };
+const OUTCOMES = ["stored", "gap", "diverged"] as const;
+
+export const STORED: Receipt = { outcome: "stored", positions: [], scans: [], problem: null };
 
 /** Message ids are below this number, so that the collector can combine one with a timeline's number. */
 export const ID_LIMIT = 2 ** 40;
@@ -108,7 +117,8 @@ const BATCH = json(
 const bucket = where(uint, "a bucket's number", (nth) => nth < BUCKETS);
 const RECEIPT = json(
   object<Receipt>({
-    positions: nullable(list(STREAM_POSITION)),
+    outcome: literal(OUTCOMES),
+    positions: list(STREAM_POSITION),
     scans: list(object({ table: text, buckets: nullable(list(bucket)) })),
     problem: nullable(text),
   }),

@@ -78,15 +78,19 @@ for (const [engine, database] of Object.entries(databases))
       await store.requestCheck("many", "t101");
       t.strictSame((await many("t101", []))?.scans, [{ table: "t101", buckets: null }]);
       t.equal((await many("t101", [reset("id")]))?.problem, null, "a person can allow more");
-      for (let nth = 0; nth < 6; nth++)
-        await wide(`t${1 + (nth % 3)}`, [
-          reset(...Array.from({ length: 400 }, (_, column) => `c${nth}_${column}`)),
-        ]);
-      t.strictSame(await rows("SELECT created_columns FROM trivet_stream WHERE site = 'wide'"), ["2000"]);
-      t.match(await wide("t3", [{ op: "insert", key: { c5_0: 1 }, row: { c5_0: 1 } }]), {
-        problem: /t3\.c5_0 cannot hold/,
+      const created = () => rows("SELECT created_columns FROM trivet_stream WHERE site = 'wide'");
+      const widen = (table: string, nth: number) =>
+        wide(table, [reset(...Array.from({ length: 400 }, (_, column) => `c${nth}_${column}`))]);
+      for (let nth = 0; nth < 3; nth++) await widen("t1", nth);
+      t.strictSame(await created(), ["499"]);
+      await many("t1", [reset("id", "honest")]);
+      await t.resolves(rows("SELECT honest FROM t1"), "the others can still add to that table");
+      for (const table of ["t2", "t3", "t4", "t5", "t6"]) await widen(table, 5);
+      t.strictSame(await created(), ["2000"]);
+      t.match(await wide("t6", [{ op: "insert", key: { c5_0: 1 }, row: { c5_0: 1 } }]), {
+        problem: /t6\.c5_0 cannot hold/,
       });
-      t.strictSame(await rows("SELECT _odd FROM t3"), ['{"c5_0":"1"}']);
+      t.strictSame(await rows("SELECT _odd FROM t6"), ['{"c5_0":"1"}']);
     });
 
     await t.test("a snapshot that lacks a part removes nothing", async (t) => {
@@ -142,6 +146,98 @@ for (const [engine, database] of Object.entries(databases))
       ]);
       t.strictSame(await rows("SELECT cents, till FROM sale WHERE site = 'rekeyed'"), ["5 2"]);
     });
+
+    await t.test("nor does a key in another order, or a restore that undoes the new key", async (t) => {
+      const header = { keepPurged: ["sale"] };
+      const snapshot = (since: number, key: readonly ("id" | "till")[]) => {
+        const row = { id: 1, till: 2, cents: 5 };
+        return [
+          { ...reset("id", "till", "cents"), key },
+          { op: "snapshot", key: Object.fromEntries(key.map((name) => [name, row[name]])), row },
+          { op: "complete", since, rows: 1 },
+        ];
+      };
+      const total = () => rows("SELECT sum(cents) FROM sale WHERE site = 'reordered'");
+      await siteOf("reordered", header)("sale", [
+        ...snapshot(1, ["id", "till"]),
+        ...snapshot(4, ["till", "id"]),
+      ]);
+      t.strictSame(await total(), ["5"]);
+      const restored = siteOf("reordered", {
+        ...header,
+        timeline: "b",
+        ancestors: [{ timeline: "a", id: 3 }],
+      });
+      await restored("sale", snapshot(1, ["id", "till"]));
+      t.strictSame(await total(), ["5"]);
+    });
+
+    await t.test("a row that a REPLACE has removed is not kept as purged", async (t) => {
+      await siteOf("retried", { keepPurged: ["sale"] })("sale", [
+        ...[reset("id", "cents"), put("insert", 1, 5), put("insert", 2, 5)],
+        { op: "delete", key: { id: 1 }, replaced: true },
+      ]);
+      t.strictSame(await rows("SELECT id FROM sale WHERE site = 'retried'"), ["2"]);
+    });
+
+    await t.test("a number in a text counts, or is a problem, also in a row that is purged", async (t) => {
+      const send = siteOf("texts", { keepPurged: ["price"] });
+      const insert = (id: number, cents: string) => ({ op: "insert", key: { id }, row: { id, cents } });
+      t.equal(
+        (await send("price", [reset("id", "cents"), insert(1, "007"), insert(2, "3.0")]))?.problem,
+        null,
+      );
+      t.match(await send("price", [insert(3, "0.50"), { op: "delete", key: { id: 3 } }]), {
+        problem: /price\.cents cannot hold/,
+      });
+      const snapshot = (since: number) =>
+        send("price", [reset("id", "cents"), { op: "complete", since, rows: 0 }]);
+      t.match(await snapshot(6), { problem: /price\.cents cannot hold/ });
+      await rows("ALTER TABLE price DROP COLUMN cents");
+      await rows("ALTER TABLE price ADD COLUMN cents numeric");
+      t.equal((await snapshot(8))?.problem, null);
+      t.strictSame(await rows("SELECT sum(cents) FROM price"), ["10.5"]);
+    });
+
+    await t.test("a row that the database refuses blocks neither its site nor its table", async (t) => {
+      const send = siteOf("refused");
+      await send("strict", [reset("id", "cents"), put("insert", 1, 5)]);
+      await rows("CREATE UNIQUE INDEX once ON strict (cents)");
+      t.match(await send("strict", [put("insert", 2, 5)]), {
+        outcome: "stored",
+        problem: /has refused a row of strict \(.*unique/i,
+      });
+      await send("strict", [put("insert", 3, 7)]);
+      t.strictSame(await rows("SELECT id FROM strict ORDER BY id"), ["1", "3"]);
+      t.strictSame(await rows("SELECT count(*) FROM trivet_message WHERE site = 'refused'"), ["4"]);
+    });
+
+    await t.test("head office stops asking for a snapshot that never arrives whole", async (t) => {
+      const send = siteOf("endless");
+      const attempt = (since: number) =>
+        send("sale", [reset("id", "cents"), { op: "complete", since, rows: 1 }]);
+      for (const since of [1, 3]) t.equal((await attempt(since))?.scans.length, 1);
+      t.match(await attempt(5), { scans: { length: 0 }, problem: /keep arriving incomplete/ });
+    });
+
+    await t.test("a table may have the name of an alias", async (t) => {
+      for (const name of ["v", "t", "excluded"]) {
+        const added = { op: "add column", column: { name: "vat", type: "INT" }, value: 3 };
+        await siteOf(`alias ${name}`)(name, [reset("id", "cents"), put("insert", 1, 5), added]);
+        t.strictSame(await rows(`SELECT cents, vat FROM "${name}"`), ["5 3"]);
+      }
+    });
+
+    if (engine === "PostgreSQL")
+      await t.test("a long query delays only the sites that add a column", async (t) => {
+        const [adder, seller] = [siteOf("adder"), siteOf("seller")];
+        for (const send of [adder, seller]) await send("sale", [reset("id", "cents")]);
+        await store.read(async ({ query }) => {
+          await query("SELECT count(*) FROM sale");
+          await t.rejects(adder("sale", [reset("id", "cents", "tip")]), /waits for a long query/);
+          t.match(await seller("sale", [put("insert", 1, 5)]), { outcome: "stored" });
+        });
+      });
 
     await t.test("a replayed batch does not release half of a transaction", async (t) => {
       const send = siteOf("replayed");

@@ -41,6 +41,7 @@ t.test("head office in PostgreSQL", async (t) => {
         await shop.sell(1, 1);
         await collector.untilLogged(reason, from);
         t.match(await metrics(), /^trivet_collector_database_up 0$/m);
+        if (nth === 1) await t.resolves(company.view("0421"), "the page can still read");
         await end();
         await company.untilRows("0421", TOTAL, `${27_001 + nth}`);
       }
@@ -131,7 +132,7 @@ t.test("head office in PostgreSQL", async (t) => {
     const errors: string[] = [];
     page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
     await page.goto(second.url);
-    await page.getByText("1 of 3 sites needs attention").waitFor();
+    await page.getByText("2 of 3 sites need attention").waitFor();
     t.strictSame(await page.getByRole("heading", { level: 2 }).allTextContents(), [
       "Health",
       "Documents",
@@ -139,7 +140,7 @@ t.test("head office in PostgreSQL", async (t) => {
       "Sites, worst first",
     ]);
     const sites = page.getByRole("region", { name: "Sites" }).getByRole("link");
-    t.strictSame(await sites.allTextContents(), ["0100", "0007", "0421"]);
+    t.strictSame(await sites.allTextContents(), ["0100", "0421", "0007"]);
     await page.getByRole("searchbox").fill("042");
     await sites.getByText("0007").waitFor({ state: "detached" });
     await sites.click();

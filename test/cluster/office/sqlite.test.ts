@@ -1,3 +1,4 @@
+import { writeFile } from "node:fs/promises";
 import { t } from "tap";
 import { operate } from "../../harness/key-cluster.ts";
 import { pathOf } from "../../harness/programs.ts";
@@ -6,7 +7,7 @@ import { run, Shop } from "./company.ts";
 import { tellStories } from "./stories.ts";
 
 t.test("head office in one SQLite file", async (t) => {
-  const [company, shop] = await tellStories(t, "SQLite");
+  const [company, shop, other] = await tellStories(t, "SQLite");
   const { office, collector, file } = company;
   const total = "SELECT sum(cents) AS cents FROM sale WHERE site = '0421'";
   const query = (sql: string) => office.try(`fleet sql --mode csv --file ${file}`, sql);
@@ -31,6 +32,30 @@ t.test("head office in one SQLite file", async (t) => {
     await recovered.sell(20, 1);
     await company.untilCurrent("0100", recovered);
     t.strictSame(await company.rows(states), ["6020 50"]);
+  });
+
+  await t.test("sales that only head office had are reported as lost if it restores a backup", async (t) => {
+    const [backup, sum] = [office.path("0007.db"), "SELECT sum(cents) FROM sale WHERE site = '0007'"];
+    await other.backUp(backup);
+    const restore = await company.backUp();
+    await other.sell(10, 100);
+    await company.untilRows("0007", sum, "6620");
+    await other.wipe();
+    await other.restore(backup);
+    await company.untilCurrent("0007", other);
+    await other.sell(1, 1);
+    await company.untilRows("0007", sum, "6621");
+    await restore();
+    await company.untilRows("0007", sum, "5621");
+    t.match(await office.until("fleet status 0007", /lost +1\d messages/), /degraded/);
+  });
+
+  await t.test("a typo in keep-purged gets a warning", async (t) => {
+    await writeFile(
+      office.path("typo.yaml"),
+      (await office.read("fleet.yaml")).replaceAll("[sale]", "[sales]"),
+    );
+    t.match(await office.run("fleet plan typo.yaml"), /keep-purged names sales, which is not captured.*sale/);
   });
 
   await t.test("a person can read the file at any time, and cannot harm it", async (t) => {

@@ -8,9 +8,11 @@ const SALE = "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)";
 const TOTAL = "SELECT sum(cents) FROM sale WHERE site = '0421'";
 const STATES =
   "SELECT count(*) - count(gone_at), count(gone_at), count(purged_at) FROM sale WHERE site = '0421'";
+/** A site shows this only if head office has no other problem with it. */
+const LOSS = /degraded.*some messages of the last day never reached head office/s;
 
-/** Tells the stories of docs/head-office.md, one after the other. Resolves with the running company and its site 0421. */
-export async function tellStories(t: Test, engine: Engine): Promise<readonly [Company, Shop]> {
+/** Tells the stories of docs/head-office.md, one after the other. Resolves with the running company and its sites 0421 and 0007. */
+export async function tellStories(t: Test, engine: Engine): Promise<readonly [Company, Shop, Shop]> {
   needRoot();
   const company = await Company.open(t, engine, { sites: ["0421", "0007", "0100"], diskMib: 400 });
   const { office, collector } = company;
@@ -223,8 +225,29 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
       t.strictSame(await company.rows("SELECT count(*) FROM stock WHERE count = -4"), ["2000"]);
       t.match(await history(), /Lost \d+ messages\..* Rows that it has inserted and deleted since are lost/);
       await office.until("fleet status 0421", /lost +\d+ messages never reached head office/);
+      await office.until("fleet status 0421", LOSS);
     },
   );
+
+  await step("a card that is flashed from an earlier copy counts as a restore", async (t) => {
+    const [{ box }, copy] = [other, office.path("card")];
+    const states = "SELECT sum(cents), count(gone_at) FROM sale WHERE site = '0007'";
+    const flash = async (from: string, to: string): Promise<void> => {
+      await box.kill();
+      await rm(to, { recursive: true, force: true });
+      await run("cp", ["-a", from, to]);
+      box.start();
+    };
+    // Head office probably gets this sale only after the copy is made.
+    await other.sell(1, 10);
+    await flash(box.directory, copy);
+    await other.sell(50, 100);
+    await company.untilRows("0007", states, "5600 0");
+    await flash(copy, box.directory);
+    await other.sell(20, 1);
+    await company.untilCurrent("0007", other);
+    t.strictSame(await company.rows(states), ["5620 50"]);
+  });
 
   await step("a number that its column cannot hold is a problem of the site", async () => {
     await shop.execute("INSERT INTO stock (sku, count) VALUES ('half', 0.5)");
@@ -240,7 +263,7 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
     );
     await office.run(`fleet verify 0421 stock --collector ${collector.url}`);
     await until("SELECT count, _odd FROM stock WHERE sku = 'half'", "0.5 -");
-    await office.until("fleet status 0421", /health +ok/);
+    await office.until("fleet status 0421", LOSS);
   });
 
   await step("while the disk is full, the collector says so, and nothing is lost", async (t) => {
@@ -256,5 +279,5 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
     await company.postgres?.start();
     await until(TOTAL, "27000");
   });
-  return [company, shop];
+  return [company, shop, other];
 }

@@ -23,6 +23,7 @@ import {
   ORIGIN_TABLE,
   readSavedOrigin,
   readTimelines,
+  splitTimeline,
 } from "../stream/timelines.ts";
 import { CommandRunner } from "./command-runner.ts";
 import { type Executed, type Guarded, ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
@@ -129,9 +130,12 @@ export class AppFile extends ReplicatedDatabase {
 
   #run(index: number, { request, timeMs }: StreamCommand): StatementResult {
     if (request.kind === "steps") return this.readers.run(request.steps, timeMs);
-    if (request.kind !== "fork") return this.capture.run(request, timeMs);
-    const history = historyAt(readTimelines(this.file), this.stream.view.revision);
-    this.#fork(history, `${index} ${request.member}`, timeMs);
+    if (request.kind === "fork") {
+      const history = historyAt(readTimelines(this.file), this.stream.view.revision);
+      this.#fork(history, `${index} ${request.member}`, timeMs);
+    } else if (request.kind !== "split") return this.capture.run(request, timeMs);
+    else if (splitTimeline(this.file, request.after, `${index} ${timeMs}`))
+      this.capture.reset(this.capture.formats.keys(), timeMs);
     return NOTHING_CHANGED;
   }
 

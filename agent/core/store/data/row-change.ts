@@ -23,7 +23,8 @@ export interface Column {
 
 export type RowChange =
   | { readonly op: "insert" | "update" | "snapshot"; readonly key: Row; readonly row: Row }
-  | { readonly op: "delete"; readonly key: Row };
+  /** `replaced` is present if a REPLACE has removed the row in favour of another. */
+  | { readonly op: "delete"; readonly key: Row; readonly replaced?: boolean | undefined };
 
 export type TableChange =
   /** Rows have changed without messages. Unless the table no longer exists, the message has its columns, and a snapshot follows. */

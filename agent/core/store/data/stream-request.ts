@@ -1,5 +1,5 @@
 import { bool, bytes, list, nullable, optional, struct, text, uint, union } from "../../../platform/codec.ts";
-import type { NewMessage, ReaderUpdate, StreamStep } from "./stream.ts";
+import { type NewMessage, type ReaderUpdate, STREAM_POSITION, type StreamStep } from "./stream.ts";
 import type { StreamRequest } from "./types.ts";
 
 const READER = { name: text, position: uint, lifeMs: nullable(uint), state: optional(bytes) };
@@ -20,6 +20,7 @@ export const STREAM_REQUEST = union<StreamRequest>({
   check: { table: text, buckets: list(uint) },
   scan: { table: text },
   fork: { member: text },
+  split: { after: STREAM_POSITION },
 });
 
 /** True if the request carries messages from a publisher. Messages on the topic `except` do not count. */

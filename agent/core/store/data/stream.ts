@@ -39,7 +39,8 @@ export const STREAM_POSITION = object<StreamPosition>({ timeline: text, id: uint
 
 /**
  * A part of the stream in which the site's data has never gone back, like a timeline in PostgreSQL. A new cluster, a restore and a
- * recovery each begin one. A message's id is unique only within its timeline, because a rebuilt site starts again at 1.
+ * recovery each begin one, and so does a disk that has gone back to an earlier image.
+ * A message's id is unique only within its timeline, because a rebuilt site starts again at 1.
  */
 export interface Timeline {
   readonly id: string;

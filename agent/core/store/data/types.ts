@@ -10,7 +10,7 @@ import {
   NO_CHANGES,
 } from "./kv.ts";
 import type { ObjectReadRequest, ObjectReadResponse, ObjectWrite } from "./objects.ts";
-import type { StreamReadRequest, StreamReadResponse, StreamStep } from "./stream.ts";
+import type { StreamPosition, StreamReadRequest, StreamReadResponse, StreamStep } from "./stream.ts";
 
 /** A value as SQLite stores it. Integers beyond 2^53 are BigInt. */
 export type SqlValue = null | number | bigint | string | Uint8Array;
@@ -132,6 +132,8 @@ export type StreamRequest =
   | { readonly kind: "scan"; readonly table: string }
   /** Begins a new timeline, because later messages may have been lost with other nodes. `member` is the node that continues. */
   | { readonly kind: "fork"; readonly member: string }
+  /** Moves the messages that follow `after` to a new timeline, because head office has other messages with their ids. */
+  | { readonly kind: "split"; readonly after: StreamPosition }
   /** The result has one row for each step: the index of its outcome in `STEP_OUTCOMES`, and the reader's `owner`. */
   | { readonly kind: "steps"; readonly steps: readonly StreamStep[] };
 

@@ -177,7 +177,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
   ];
   if (conflicts.length === 0) return always;
   const note = (conflict: string): string =>
-    `INSERT INTO ${NOTES} (topic, payload, ${slots}) SELECT ${topic}, ${deletion(shape, null)}, ${key.map(({ sql }) => sql)} ${from} ${conflict};`;
+    `INSERT INTO ${NOTES} (topic, payload, ${slots}) SELECT ${topic}, json_insert(${deletion(shape, null)}, '$.replaced', json('true')), ${key.map(({ sql }) => sql)} ${from} ${conflict};`;
   // Mention every column, because SQLite computes the generated columns of NEW from only the columns that a trigger mentions.
   const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column.name))};`;
   const others = conflicts.map((conflict) => note(`${conflict} AND NOT (${isSame(identity, "OLD")})`));

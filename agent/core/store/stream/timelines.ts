@@ -25,10 +25,31 @@ export function beginTimeline(
   seed: string,
 ): void {
   const earlier = readTimelines(file);
+  writeTimelines(file, [...earlier, follow(earlier, { after, ancestors }, seed)]);
+}
+
+/** Ends a timeline at the position `after`, and moves its later messages to a new one. Returns false if there is nothing to move. */
+export function splitTimeline(file: DatabaseFile, after: StreamPosition, seed: string): boolean {
+  const all = readTimelines(file);
+  const count = 1 + all.findIndex(({ id }) => id === after.timeline);
+  const [earlier, later] = [all.slice(0, count), all.slice(count)];
+  if (count === 0 || after.id >= (later[0]?.after ?? Infinity)) return false;
+  const added = follow(earlier, { after: after.id, ancestors: historyAt(earlier, after.id) }, seed);
+  writeTimelines(file, [...earlier, added, ...later]);
+  return true;
+}
+
+function follow(
+  earlier: readonly Timeline[],
+  { after, ancestors }: Omit<Timeline, "id">,
+  seed: string,
+): Timeline {
   const id = hash("sha256", `${earlier.at(-1)?.id} ${seed}`).slice(0, ID_LENGTH);
-  const known = ancestors !== null && ancestors.length <= ANCESTORS_MAX ? ancestors : null;
-  const timelines = [...earlier, { id, after, ancestors: known }].slice(-TIMELINES_MAX);
-  file.writeMeta("timelines", JSON.stringify(timelines));
+  return { id, after, ancestors: ancestors !== null && ancestors.length <= ANCESTORS_MAX ? ancestors : null };
+}
+
+function writeTimelines(file: DatabaseFile, timelines: readonly Timeline[]): void {
+  file.writeMeta("timelines", JSON.stringify(timelines.slice(-TIMELINES_MAX)));
 }
 
 /** Returns the ancestors of a timeline that would continue the newest of `timelines` after the message `id`. */

@@ -1,7 +1,12 @@
 import { isDeepStrictEqual } from "node:util";
 import { HEAD_OFFICE, type StreamService } from "../../../core/replica/stream-service.ts";
 import { matchesTopic } from "../../../core/replica/topic-filter.ts";
-import { AUDIT_TOPIC, type StreamPosition, type Timeline } from "../../../core/store/data/stream.ts";
+import {
+  AUDIT_TOPIC,
+  STREAM_POSITION,
+  type StreamPosition,
+  type Timeline,
+} from "../../../core/store/data/stream.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
 import type { Task } from "../../../platform/async/scope.ts";
@@ -30,6 +35,10 @@ const KBIT_PER_SECOND = 200;
 const LATE_MS = 600_000;
 /** The problem becomes part of this node's presence, which must stay small. */
 const PROBLEM_LENGTH_MAX = 300;
+/** A loss counts as a problem of the site for this long. */
+const LOSS_SHOWN_MS = 24 * 3_600_000;
+const LOSS =
+  'some messages of the last day never reached head office: see "When messages are lost" in docs/head-office.md';
 const TIMEOUT = { timeoutMs: 10_000 };
 const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
 
@@ -57,11 +66,22 @@ interface Progress {
   readonly confirmed: number | null;
   /** The number of messages that never reached head office. */
   readonly lost: number;
+  /** The Unix time in milliseconds of the last loss, or 0. */
+  readonly lostMs: number;
+  /** Head office's positions on the timelines that this cluster does not have, such as those from before a rebuild. */
+  readonly foreign: readonly StreamPosition[];
   /** The topic filters for which head office has missed no message. A table that is sent, but matches none of these, needs a snapshot. */
   readonly whole: readonly string[];
 }
 
-const PROGRESS = struct<Progress>({ start: uint, confirmed: nullable(uint), lost: uint, whole: list(text) });
+const PROGRESS = struct<Progress>({
+  start: uint,
+  confirmed: nullable(uint),
+  lost: uint,
+  lostMs: uint,
+  foreign: list(STREAM_POSITION),
+  whole: list(text),
+});
 
 interface Place extends Progress {
   readonly owner: number;
@@ -96,7 +116,7 @@ export class DataSender {
   /** False once a run has found no scan to advance. The next run may then wait for messages. */
   #mayHaveScans = true;
   /** See `Receipt.problem`. */
-  problem: string | null = null;
+  #officeProblem: string | null = null;
 
   constructor(options: DataSenderOptions) {
     const { scope, clock, random, logger, send } = options;
@@ -117,6 +137,13 @@ export class DataSender {
     const [sinceMs, lost] = [this.#unsentSinceMs ?? Infinity, this.#place?.lost];
     const isLate = this.#options.clock.wallMs() - sinceMs > LATE_MS;
     return { ...(isLate && { unsentSince: Math.floor(sinceMs / 1_000) }), ...(lost && { lost }) };
+  }
+
+  /** The reason why head office's tables may be wrong about this site, or null. */
+  get problem(): string | null {
+    const lostMs = this.#place?.lostMs;
+    const isLossRecent = lostMs && Math.abs(this.#options.clock.wallMs() - lostMs) < LOSS_SHOWN_MS;
+    return this.#officeProblem ?? (isLossRecent ? LOSS : null);
   }
 
   /** Sends a batch now: the one that has no receipt yet, or else the next, even if that is empty. Call this after a reconnect. */
@@ -155,7 +182,7 @@ export class DataSender {
 
   /** Sends one batch, saves the new position, and advances a scan. Resolves with the delay until the next run. */
   async #sendNext(send: SendConfig): Promise<number> {
-    const { stream, scope, clock, logger } = this.#options;
+    const { stream, scope, clock } = this.#options;
     this.#place ??= await this.#open(send);
     const place = this.#place;
     if (!(await this.#waitForWork(place.position))) return 0;
@@ -165,25 +192,25 @@ export class DataSender {
       (after) => stream.read({ after, waitMs: TIMEOUT.timeoutMs, signal: scope.signal }),
       (topic) => matchesAny([AUDIT_TOPIC, ...send.topics], topic),
     );
-    let [batch, { confirmed }] = [gathered, place];
+    let [batch, { confirmed, foreign }] = [gathered, place];
     if (gathered.messages.length > 0 || clock.nowMs() >= this.#dueMs) {
       // Read the timelines after the messages, so that the timeline of each message is known.
       const { timelines } = await stream.progress(CURRENT);
       const { sent, receipt } = await this.#deliver(gathered, { confirmed, end, timelines }, send);
       this.#wanted = receipt.scans;
-      this.problem = receipt.problem?.slice(0, PROBLEM_LENGTH_MAX) ?? null;
-      if (receipt.positions !== null) return this.#rewind(place, timelines, receipt.positions);
+      this.#officeProblem = receipt.problem?.slice(0, PROBLEM_LENGTH_MAX) ?? null;
+      if (receipt.outcome === "gap") return this.#rewind(place, timelines, receipt.positions);
+      if (receipt.outcome === "diverged") return this.#split(place, receipt.positions);
       // The rest of a partial transaction may be on other topics. The collector must still learn that it has ended.
       if (sent.isPartial) this.#dueMs = 0;
-      [batch, confirmed] = [sent, sent.last];
+      [batch, confirmed, foreign] = [sent, sent.last, foreignOf(receipt.positions, timelines)];
     }
     const losses = batch.messages.flatMap(({ loss }) => loss ?? []);
     const count = losses.reduce((sum, loss) => sum + loss.count, 0);
     const isTrimmed = losses.some(({ cause }) => cause === "trimmed");
     const whole = isTrimmed ? [] : place.whole.filter((filter) => send.topics.includes(filter));
-    const next = { ...place, position: batch.last, confirmed, lost: place.lost + count, whole };
+    const next = { ...this.#addLoss(place, count), position: batch.last, confirmed, foreign, whole };
     await this.#save(next);
-    if (count > 0) logger.log("warn", "Some messages never reached head office.", { count });
     this.#mayHaveScans = true;
     if (batch.hasMore) return 0;
     this.#mayHaveScans = await this.#advanceScans(next, send);
@@ -215,7 +242,14 @@ export class DataSender {
     const progress =
       state.length > 0
         ? PROGRESS.decode(state)
-        : { start: position, confirmed: null, lost: 0, whole: position === 0 ? topics : [] };
+        : {
+            start: position,
+            confirmed: null,
+            lost: 0,
+            lostMs: 0,
+            foreign: [],
+            whole: position === 0 ? topics : [],
+          };
     // An earlier run may have left a partial transaction at the collector.
     this.#dueMs = 0;
     return { ...progress, owner: result.owner, position };
@@ -238,17 +272,42 @@ export class DataSender {
     timelines: readonly Timeline[],
     positions: readonly StreamPosition[],
   ): Promise<number> {
+    const heldOf = (id: string): number => positions.find(({ timeline }) => timeline === id)?.id ?? 0;
     const known = timelines.map(({ id, after }, nth) => {
-      const held = positions.find(({ timeline }) => timeline === id)?.id ?? 0;
-      const end = Math.min(held, timelines[nth + 1]?.after ?? Infinity);
+      const end = Math.min(heldOf(id), timelines[nth + 1]?.after ?? Infinity);
       return end > after && end < (place.confirmed ?? 0) ? end : 0;
     });
     const position = Math.max(place.start, ...known);
     const message = "Head office lacks messages that it had confirmed. Sending them again.";
     this.#options.logger.log("warn", message, { after: position });
-    await this.#save({ ...place, position, confirmed: position > place.start ? position : null });
+    // Nobody can send the messages of a foreign timeline again.
+    const count = place.foreign.reduce(
+      (sum, { timeline, id }) => sum + Math.max(0, id - heldOf(timeline)),
+      0,
+    );
+    await this.#save({
+      ...this.#addLoss(place, count),
+      ...{ position, confirmed: position > place.start ? position : null },
+      foreign: foreignOf(positions, timelines),
+    });
     this.#dueMs = 0;
     return 0;
+  }
+
+  /** The site's disk has gone back, as when a card is flashed from a copy. To head office, that is a restore to the position `after`. */
+  async #split(place: Place, [after]: readonly StreamPosition[]): Promise<number> {
+    if (after === undefined) return BATCH_MS;
+    const message = "This site's data has gone back to an earlier state. Beginning a new timeline.";
+    this.#options.logger.log("warn", message, { after: after.id });
+    await this.#options.stream.write({ kind: "split", after }, TIMEOUT);
+    if (after.id > place.position) await this.#save({ ...place, position: after.id, confirmed: after.id });
+    return 0;
+  }
+
+  #addLoss(place: Place, count: number): Place {
+    if (count === 0) return place;
+    this.#options.logger.log("warn", "Some messages never reached head office.", { count });
+    return { ...place, lost: place.lost + count, lostMs: Math.floor(this.#options.clock.wallMs()) };
   }
 
   /** Begins the scans that head office needs, and takes one step of a scan. Resolves with false if there was none to take. */
@@ -329,6 +388,13 @@ export class DataSender {
     }
     return flight.receipt;
   }
+}
+
+function foreignOf(
+  positions: readonly StreamPosition[],
+  own: readonly Timeline[],
+): readonly StreamPosition[] {
+  return positions.filter(({ timeline }) => !own.some(({ id }) => id === timeline));
 }
 
 function matchesAny(filters: readonly string[], topic: string): boolean {
