@@ -32,10 +32,12 @@ class Walk {
   #data: Data = { sales: [], stock: {}, vat: null, past: [] };
   /** Every sale that a till has ever made, as the site last had it, by receipt. */
   readonly #ledger = new Map<string, Sale>();
-  readonly #backups: { readonly path: string; readonly data: Data }[] = [];
+  readonly #backups: { readonly path: string; readonly data: Data; readonly isUnseen: boolean }[] = [];
   #restoreOffice: (() => Promise<void>) | null = null;
   /** True while rows may have changed without messages. A row that the site loses before its snapshot cannot reach head office. */
   #needsSnapshot = true;
+  /** True if the backup that was restored last was made while a snapshot was due. It may have rows that head office got only later. */
+  #hasRestoredUnseen = false;
 
   constructor(company: Company, shop: Shop, rng: Rng) {
     this.#company = company;
@@ -131,13 +133,15 @@ class Walk {
     return `id % 3 = ${rest}`;
   }
 
-  #correct(): Promise<void> {
+  async #correct(): Promise<void> {
+    const replaces = this.#rng.below(2) === 1;
+    // Head office would take the REPLACE for a sale with a reused id. See "Limits" in docs/head-office.md.
+    if (replaces && this.#needsSnapshot && this.#hasRestoredUnseen) await this.compare();
     const some = this.#raiseSome();
-    return this.#shop.execute(
-      this.#rng.pick([
-        `UPDATE sale SET cents = cents + 1 WHERE ${some}`,
-        `REPLACE INTO sale (id, receipt, cents) SELECT id, receipt, cents + 1 FROM sale WHERE ${some}`,
-      ]),
+    await this.#shop.execute(
+      replaces
+        ? `REPLACE INTO sale (id, receipt, cents) SELECT id, receipt, cents + 1 FROM sale WHERE ${some}`
+        : `UPDATE sale SET cents = cents + 1 WHERE ${some}`,
     );
   }
 
@@ -192,7 +196,7 @@ class Walk {
 
   async #backUp(): Promise<void> {
     const path = this.#company.office.path(`site-${this.#backups.length}.db`);
-    this.#backups.push({ path, data: this.#data });
+    this.#backups.push({ path, data: this.#data, isUnseen: this.#needsSnapshot });
     await this.#shop.backUp(path);
   }
 
@@ -200,11 +204,12 @@ class Walk {
     if (this.#backups.length === 0) return this.#backUp();
     // A box that is wiped loses the messages that it has not sent.
     if (this.#needsSnapshot || isWiped) await this.compare();
-    const { path, data } = this.#rng.pick(this.#backups);
+    const { path, data, isUnseen } = this.#rng.pick(this.#backups);
     const undoesRestore = data.past.some((receipt) => !this.#data.past.includes(receipt));
     if (isWiped) await this.#shop.wipe();
     await this.#shop.restore(path);
     this.#set(data);
+    this.#hasRestoredUnseen = isUnseen;
     this.#needsSnapshot = true;
     // Head office has forgotten which rows were purged on the timeline to which the site returns. See "Limits" in docs/head-office.md.
     if (undoesRestore) await this.compare();
@@ -263,6 +268,12 @@ for (let seed = SEED; seed < SEED + SEEDS; seed++)
           await step();
         }
         await walk.compare();
+      } catch (error) {
+        const sales =
+          "SELECT receipt, id, _born, _exact, _changed, gone_at, purged_at FROM sale ORDER BY _born";
+        const timelines = "SELECT timelines FROM trivet_stream";
+        for (const sql of [sales, timelines]) t.comment([sql, ...(await company.rows(sql))].join("\n"));
+        throw error;
       } finally {
         t.comment(taken.join(", "));
       }
