@@ -113,7 +113,7 @@ t.test("row changes reach readers on any box", async (t) => {
       await reading;
       t.strictSame(
         seen.map(({ id, payload }) => [id, payload?.key?.id]),
-        Array.from({ length: sales }, (_, nth) => [5 + nth, 2 + nth]),
+        Array.from({ length: sales }, (_, nth) => [6 + nth, 2 + nth]),
       );
     },
   );
