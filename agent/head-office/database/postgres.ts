@@ -1,3 +1,4 @@
+import type { Duplex } from "node:stream";
 import pg from "pg";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { systemClock } from "../../platform/clock.ts";
@@ -76,9 +77,33 @@ const PARSERS = {
     oid === pg.types.builtins.BYTEA ? (text: string) => Buffer.from(text.slice(2), "hex") : String,
 } as pg.CustomTypesConfig;
 
+/** `pg` throws from its socket's listener if the server breaks the protocol. This client loses its connection instead of the process. */
+class GuardedClient extends pg.Client {
+  constructor(config?: pg.ClientConfig) {
+    super(config);
+    // `pg` calls this method with the TCP socket, or with the TLS socket over it.
+    const connection = this.connection as pg.Connection & { attachListeners(socket: Duplex): void };
+    const attach = connection.attachListeners.bind(connection);
+    connection.attachListeners = (socket) => {
+      const emit = socket.emit.bind(socket);
+      socket.emit = (event: string, ...args: unknown[]) => {
+        try {
+          return emit(event, ...args);
+        } catch (error) {
+          if (event !== "data") throw error;
+          socket.destroy(new Error(`the server has broken the protocol (${messageOf(error)})`));
+          return true;
+        }
+      };
+      attach(socket);
+    };
+  }
+}
+
 /** Returns a database that connects when it is first used, and again after each failure. `pg` also reads `PGPASSWORD` and `~/.pgpass`. */
 export function openPostgres(url: URL): Database {
   const pool = new pg.Pool({
+    Client: GuardedClient,
     connectionString: url.href,
     fallback_application_name: "trivet collector",
     max: CONNECTIONS_MAX,

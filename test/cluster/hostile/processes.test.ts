@@ -21,14 +21,13 @@ import { selfSigned } from "../network/self-signed.ts";
 import {
   type Attack,
   CONNACK,
-  ENDLESS_BODY,
   flood,
   type HostileServer,
+  hex,
   MQTT_ATTACKS,
   message,
   mqttSamples,
   mutations,
-  OK,
   politeBroker,
   redirect,
   SWITCH_PROTOCOLS,
@@ -112,7 +111,7 @@ async function startSite(t: Test, attack: Attack): Promise<AgentProcess> {
 
 async function startCollector(t: Test, broker: HostileServer, into: string): Promise<Victim> {
   const [program = "", ...args] = [...KILL_WITH_PARENT, ...NODE, BUNDLE, "fleet", "collect"];
-  const child = spawn(program, [...args, "--into", into], {
+  const child = spawn(program, [...args, "--into", into, "--http", "off"], {
     cwd: await enrol(t, broker),
   });
   t.teardown(() => void child.kill("SIGKILL"));
@@ -213,14 +212,24 @@ t.test("a site survives nonsense on all of its topics", async (t) => {
 
 t.test("the collector survives its broker, and reconnects", async (t) => {
   const broker = await serve(t, [TWO_BYTES, ...mutations(1, CONNACK, mqttSamples([TOPICS.data]))]);
-  await t.resolves(comesBack(await startCollector(t, broker, "-"), broker));
+  await t.resolves(comesBack(await startCollector(t, broker, "office.db"), broker));
 });
 
 t.test("the collector survives its database, and writes again", async (t) => {
-  const lie = send(`${OK}Connection: close\r\nContent-Length: 23\r\n\r\n{"results":[null,true]}`);
-  const database = await serve(t, [ENDLESS_BODY, SWITCH_PROTOCOLS, lie]);
-  const collector = await startCollector(t, await serve(t, [politeBroker]), `http://${database.host}`);
-  await logs(collector, /Is it another program/);
+  const ready = "52 00000008 00000000 5a 00000005 49";
+  const database = await serve(t, [
+    // An unknown way to log in, a message that is too short for its fields, a row before any query, and a web server.
+    send(hex("52 00000008 000000ff")),
+    send(hex("52 00000004")),
+    send(hex(`${ready} 44 0000000b 0001 00000001 61`)),
+    send("HTTP/1.1 400 Bad Request\r\n\r\n"),
+  ]);
+  const collector = await startCollector(
+    t,
+    await serve(t, [politeBroker]),
+    `postgres://trivet@${database.host}/shop`,
+  );
+  await logs(collector, /Cannot write to the database/);
   await t.resolves(comesBack(collector, database));
 });
 
