@@ -1,4 +1,5 @@
 # Each key becomes the resource trivet.local/KEY. To offer more devices, create another ConfigMap in kube-system with this label.
+# A device that both match belongs to that other ConfigMap.
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: trivet-devices, namespace: kube-system, labels: { trivet.local/devices: "true" } }

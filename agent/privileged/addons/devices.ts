@@ -7,20 +7,25 @@ import { setTimeout as delay } from "node:timers/promises";
 import { load } from "js-yaml";
 import { listenOnPath } from "../../platform/listen.ts";
 import { message, nested, repeated, text } from "../../platform/protobuf.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import type { GrpcMethod } from "../../services/etcd/grpc.ts";
 import { GrpcServer } from "../../services/etcd/grpc-server.ts";
 import { KubeMirror, type KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import { deletePods, idOf, isMovable, type Pod } from "../../services/kubernetes/node/move-pods.ts";
 import type { StartAddon } from "./addon.ts";
+import { type Device, findDevice, nameOf, overlaps, RESOURCE_PREFIX } from "./device.ts";
+import { watchHolders } from "./device-holders.ts";
 
 /**
  * A Kubernetes device plugin (k8s.io/kubelet/pkg/apis/deviceplugin/v1beta1). It offers the device files that match path patterns in
- * ConfigMaps, and the devices in the box's Container Device Interface (CDI) files. A device's id is its path or its CDI name.
+ * ConfigMaps, and the devices in the box's Container Device Interface (CDI) files.
  */
 
 const DIRECTORY = "/var/lib/kubelet/device-plugins";
 const KUBELET_SOCKET = `${DIRECTORY}/kubelet.sock`;
 const CDI_DIRECTORIES = ["/etc/cdi", "/run/cdi"];
+/** The ConfigMap in `configs/addons/devices.yaml`. */
+const BUILT_IN = "trivet-devices";
 const CDI_MS = 30_000;
 const POLL_MS = 1_000;
 const REGISTER_MS = 10_000;
@@ -43,7 +48,7 @@ export const startDevices: StartAddon = (context) => {
     ...context,
     path: "/api/v1/namespaces/kube-system/configmaps",
     labelSelector: "trivet.local/devices",
-    read: ({ data = {} }: KubeObject & { data?: Record<string, string> }) => Object.entries(data),
+    read: ({ metadata, data = {} }: KubeObject & Partial<Patterns>) => ({ name: metadata.name, data }),
   });
   // After a reboot, the kubelet rejects pods whose devices are not registered yet. Their controllers create replacements but leave the
   // rejected pods behind, so this add-on deletes them.
@@ -55,25 +60,38 @@ export const startDevices: StartAddon = (context) => {
       pod.status.reason === "UnexpectedAdmissionError" && isMovable(pod) ? idOf(pod) : null,
   });
   const servers = new Map<string, Server>();
-  const cdi = new Map<string, Devices>();
-  let devices: Devices = [];
+  const cdi = new Map<string, readonly CdiDevice[]>();
+  const checkHolders = watchHolders(context);
+  let offered: readonly Device[] = [];
   return () => {
+    // Without the patterns, every pod would seem to have lost its device.
+    if (!patterns.isKnown) return { isWorking: false };
     // Read each CDI file separately, so that a malformed file does not hide the devices in the other files.
     const paths = CDI_DIRECTORIES.flatMap(listDirectory).filter((path) => /\.(?:json|yaml)$/.test(path));
     const reads = paths.map((path) =>
       reconciler.ensure(`read ${path}`, null, async () => cdi.set(path, readCdi(path)), CDI_MS),
     );
-    devices = [...findFiles(patterns.all.flat()), ...paths.flatMap((path) => cdi.get(path) ?? [])];
+    const devices = paths
+      .flatMap((path) => cdi.get(path) ?? [])
+      .flatMap(({ kind, name, files }) => findDevice(kind, name, files));
+    // A file belongs to its CDI device, or else to the first pattern that matches it. CDI devices may share files, as parts of one GPU do.
+    for (const file of findFiles(patterns.all))
+      if (!devices.some((device) => overlaps(device, file))) devices.push(file);
+    const { isKnown, stale, problems } = checkHolders(devices);
+    // A device that a pod holds under an old name is offered again only once that pod has ended.
+    offered = isKnown ? devices.filter((device) => !stale.some((held) => overlaps(held, device))) : [];
     reconciler.ensure("delete rejected pods", rejected.all, () => deletePods(client, rejected.all));
     // On startup the kubelet deletes all plugin sockets and then creates its own, so register again whenever its socket's ctime changes.
     const kubelet = statSync(KUBELET_SOCKET, { throwIfNoEntry: false })?.ctimeMs;
-    const states = [...new Set(devices.map(([resource]) => resource))].map((resource) =>
+    const states = [...new Set(offered.map(({ resource }) => resource))].map((resource) =>
       reconciler.ensure(
         `offer ${resource}`,
         kubelet ?? 0,
         async () => {
           servers.get(resource)?.close();
-          const ids = () => [...new Set(devices.flatMap(([each, id]) => (each === resource ? [id] : [])))];
+          const ids = () => [
+            ...new Set(offered.flatMap((each) => (each.resource === resource ? [each.id] : []))),
+          ];
           const grpc = new GrpcServer({ ...context, methods: methodsFor(resource, ids) });
           const server = createServer((socket) => grpc.accept(socket, resource));
           servers.set(resource, server);
@@ -82,34 +100,58 @@ export const startDevices: StartAddon = (context) => {
         Number.POSITIVE_INFINITY,
       ),
     );
-    return { isWorking: patterns.isKnown && [...reads, ...states].every((state) => state === "done") };
+    return { isWorking: isKnown && [...reads, ...states].every((state) => state === "done"), problems };
   };
 };
 
-type Devices = readonly (readonly [resource: string, id: string])[];
+/** A ConfigMap. Each value is a space-separated list of paths, whose file names may end in `*`. */
+interface Patterns {
+  readonly name: string;
+  readonly data: Readonly<Record<string, string>>;
+}
 
-/** Returns the device files that match the patterns. Each `value` is a space-separated list of paths, whose file names may end in `*`. */
-function findFiles(patterns: readonly (readonly [name: string, value: string])[]): Devices {
+/** Returns the device files that match the patterns. The operator's ConfigMaps come first, sorted so that a restart changes nothing. */
+function findFiles(configMaps: readonly Patterns[]): readonly Device[] {
+  const rank = ({ name }: Patterns): string => `${name === BUILT_IN ? 1 : 0} ${name}`;
+  const patterns = [...configMaps]
+    .sort((a, b) => (rank(a) < rank(b) ? -1 : 1))
+    .flatMap(({ data }) => Object.entries(data));
   return patterns.flatMap(([name, value]) =>
     (value.match(/\/\S+/g) ?? []).flatMap((pattern) =>
       listDirectory(dirname(pattern))
         .filter((path) => (pattern.endsWith("*") ? path.startsWith(pattern.slice(0, -1)) : path === pattern))
-        .map((path) => [`trivet.local/${name}`, path] as const),
+        .flatMap((path) => findDevice(RESOURCE_PREFIX + name, path, [path])),
     ),
   );
 }
 
 interface CdiFile {
   readonly kind: string;
-  readonly devices: readonly { readonly name: string; readonly containerEdits: object }[];
+  readonly devices: readonly {
+    readonly name: string;
+    readonly containerEdits?: {
+      readonly deviceNodes?: readonly { readonly path: string; readonly hostPath?: string }[];
+    };
+  }[];
+}
+
+interface CdiDevice {
+  readonly kind: string;
+  /** The fully qualified name, such as `nvidia.com/gpu=0`. */
+  readonly name: string;
+  readonly files: readonly string[];
 }
 
 /** Returns each device in a CDI file once. NVIDIA's file lists each GPU twice (by index and by UUID), and also has an `all` entry. */
-function readCdi(path: string): Devices {
+function readCdi(path: string): readonly CdiDevice[] {
   const { kind, devices } = load(readFileSync(path, "utf8")) as CdiFile;
   const single = devices.filter(({ name }) => name !== "all");
-  const distinct = new Map(single.map(({ name, containerEdits }) => [JSON.stringify(containerEdits), name]));
-  return [...distinct.values()].map((name) => [kind, `${kind}=${name}`] as const);
+  const distinct = new Map(single.map((device) => [JSON.stringify(device.containerEdits), device]));
+  return [...distinct.values()].map(({ name, containerEdits }) => ({
+    kind,
+    name: `${kind}=${name}`,
+    files: (containerEdits?.deviceNodes ?? []).map(({ path, hostPath }) => hostPath ?? path),
+  }));
 }
 
 function listDirectory(directory: string): readonly string[] {
@@ -122,15 +164,21 @@ function listDirectory(directory: string): readonly string[] {
 }
 
 function methodsFor(resource: string, ids: () => readonly string[]): ReadonlyMap<string, GrpcMethod> {
-  const grant = ({ ids }: { readonly ids: readonly string[] }) => ({
-    variables: [
-      { name: `TRIVET_${basename(resource).toUpperCase().replace(/\W/g, "_")}`, value: ids.join() },
-    ],
-    files: ids
-      .filter((id) => id.startsWith("/"))
-      .map((id) => ({ containerPath: id, hostPath: id, permissions: "rw" })),
-    cdiDevices: ids.filter((id) => !id.startsWith("/")).map((name) => ({ name })),
-  });
+  const grant = (request: { readonly ids: readonly string[] }) => {
+    const names = request.ids.map((id) => nameOf({ id }));
+    // The kubelet's list lags behind, so it may ask for a device that has just gone to another resource.
+    if (!request.ids.every((id) => ids().includes(id)))
+      throw new TrivetError("not-found", `${names.join()} is no longer a ${resource}.`);
+    return {
+      variables: [
+        { name: `TRIVET_${basename(resource).toUpperCase().replace(/\W/g, "_")}`, value: names.join() },
+      ],
+      files: names
+        .filter((name) => name.startsWith("/"))
+        .map((path) => ({ containerPath: path, hostPath: path, permissions: "rw" })),
+      cdiDevices: names.filter((name) => !name.startsWith("/")).map((name) => ({ name })),
+    };
+  };
   const methods: Readonly<Record<string, GrpcMethod>> = {
     GetDevicePluginOptions: { unary: async () => new Uint8Array() },
     Allocate: {

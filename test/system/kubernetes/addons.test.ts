@@ -6,13 +6,14 @@ import { SITE, SITE_FLAGS } from "../failover/scene.ts";
 import { baseOf, makeBase } from "../hosts/debian-base.ts";
 import { BUSYBOX } from "./images.ts";
 import { checkNetworkPolicies } from "./network-policy.ts";
-import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
+import { type Box, eventually, OWN_DEV, Shop, stepsOf } from "./shop.ts";
 import { listOf, serviceOf, WEB } from "./workloads.ts";
 
-/** Gives the box its own `/dev` with a stand-in serial port and GPU. Both are this machine's `/dev/fuse`, which a plain pod cannot open. */
+/** Gives the box its own `/dev` with a stand-in serial port and GPU. They are `/dev/fuse` and `/dev/loop-control`, which a plain pod cannot open. */
 const DEVICES = `
-mkdir /run/dev /run/cdi; mount -t tmpfs dev /run/dev; cp -ax /dev/. /run/dev; mount --rbind /dev/pts /run/dev/pts; mount --rbind /run/dev /dev
-mknod -m 660 /dev/ttyUSB0 c 10 229; mknod -m 666 /dev/nvidia0 c 10 229; echo library > /run/libcuda.so
+${OWN_DEV}; mkdir /run/cdi
+mknod -m 660 /dev/ttyUSB0 c 10 229; mknod -m 666 /dev/nvidia0 c 10 237; echo library > /run/libcuda.so
+mkdir -p /dev/dri; ln -sf ../nvidia0 /dev/dri/renderD128
 cat > /run/cdi/nvidia.yaml << END
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu
@@ -169,6 +170,7 @@ t.test("add-ons", async (t) => {
         /"nvidia.com\/gpu":"1".*"trivet.local\/serial":"1"/,
       ),
     );
+    t.notMatch(await one.kubectl("describe node shop-2"), "trivet.local/dri", "the GPU is offered only once");
     await one.kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted");
     for (const name of ["scanner.yaml", "gpu.yaml"])
       await one.apply(example(name).replace(/command: .*/, 'command: [sleep, "3600"]'));
@@ -195,6 +197,8 @@ t.test("add-ons", async (t) => {
     t.ok(
       await one.untilShown("get node shop-2 -o jsonpath={.status.allocatable}", /"trivet.local\/serial":"0"/),
     );
+    await untilStatus(one, /default\/scanner-\S+ is waiting for a free trivet.local\/serial/);
+    await one.kubectl("delete deployment scanner");
   });
 
   await step("an unprivileged pod writes to a raw disk", async (t) => {

@@ -26,6 +26,9 @@ export const WAIT_MS = 240_000;
 /** Each poll starts a process, and frequent polls would slow down Kubernetes on two cores. */
 const POLL_MS = 500;
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
+/** A boot script that gives the box its own `/dev`, in which a test can create stand-in devices. */
+export const OWN_DEV =
+  "mkdir /run/dev; mount -t tmpfs dev /run/dev; cp -ax /dev/. /run/dev; mount --rbind /dev/pts /run/dev/pts; mount --rbind /run/dev /dev";
 
 // A box looks for the Kubernetes programs on the PATH.
 process.env["PATH"] = `${CONDA_BIN}:${process.env["PATH"]}`;

@@ -185,7 +185,7 @@ t.test("buildReport() says which pods wait for which box", async (t) => {
       rosterOf("one", "two"),
       states,
       volumes,
-      { nodeId: A, addons: [], problems: [], warnings: [] },
+      { nodeId: A, addons: [], problems: [], waiting: [], warnings: [] },
       { outageOf: () => null },
     ),
     {

@@ -4,7 +4,8 @@ import { text } from "node:stream/consumers";
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { PORTS } from "../box-spec.ts";
-import { collectionOf, type KubeClient, type KubeObject, type Manifest } from "./kube-client.ts";
+import { collectionOf, type KubeClient, KubeMirror, type KubeObject, type Manifest } from "./kube-client.ts";
+import { activePodsSelector, formatPodName, idOf, type Pod } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import type { Roster } from "./roster.ts";
 
@@ -85,6 +86,15 @@ interface Served extends KubeObject {
   readonly status?: { readonly loadBalancer?: { readonly ingress?: unknown } };
 }
 
+/** Returns a message if the scheduler finds no free device for the pod. Unlike CPU and memory, a device's resource has a domain. */
+function describeWait(pod: Pod): string | null {
+  const { message = "" } = pod.status.conditions?.find(({ type }) => type === "PodScheduled") ?? {};
+  const resource = /Insufficient (\S+\/\S*\w)/.exec(message)?.[1];
+  if (resource === undefined) return null;
+  return `The pod ${formatPodName(idOf(pod))} is waiting for a free ${resource}. Plug one in, or remove a workload that needs one.`;
+}
+
+const WAITING_MAX = 5;
 const CHECK_MS = 15_000;
 const RECHECK_MS = 500;
 const WARN_MS = 60_000;
@@ -102,8 +112,12 @@ export class LocalAddons {
   warnings: readonly string[] = [];
   /** False while Traefik's Service has no address, as when another Service has taken its ports. */
   hasIngressAddress = false;
+  /** One message for each of the first few pods that wait for a device. Such a pod has no box, so each agent reports it by itself. */
+  waiting: readonly string[] = [];
   isSteady = true;
   readonly #options: LoopContext & { readonly client: KubeClient };
+  /** Null until the add-on `devices` is first enabled, so that other sites are spared the watch. */
+  #unscheduled: KubeMirror<Pod, string> | null = null;
 
   constructor(options: LoopContext & { readonly client: KubeClient }) {
     this.#options = options;
@@ -121,6 +135,17 @@ export class LocalAddons {
       this.isSteady ? CHECK_MS : RECHECK_MS,
     );
     reconciler.ensure("look for objects that need an add-on", enabled, () => this.#warn(enabled), WARN_MS);
+    this.waiting = enabled.includes("devices") ? this.#findWaiting() : [];
+  }
+
+  #findWaiting(): readonly string[] {
+    this.#unscheduled ??= new KubeMirror({
+      ...this.#options,
+      path: "/api/v1/pods",
+      fieldSelector: activePodsSelector(""),
+      read: describeWait,
+    });
+    return this.#unscheduled.all.slice(0, WAITING_MAX);
   }
 
   async #check(hasIngress: boolean): Promise<void> {

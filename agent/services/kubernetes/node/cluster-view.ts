@@ -69,7 +69,10 @@ export function buildReport(
   roster: Roster,
   states: BoxStates,
   volumes: readonly LocalVolume[],
-  self: { readonly nodeId: string } & Pick<KubernetesReport, "addons" | "problems" | "warnings">,
+  self: { readonly nodeId: string; readonly waiting: readonly string[] } & Pick<
+    KubernetesReport,
+    "addons" | "problems" | "warnings"
+  >,
   takeovers: Pick<Takeovers, "outageOf">,
 ): KubernetesReport {
   const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
@@ -95,6 +98,7 @@ export function buildReport(
     ...(self.nodeId in roster.boxes ? [] : self.problems),
     ...boxes.flatMap(describeProblems),
     ...self.addons.flatMap((addon) => describeAddon(addon, boxes)),
+    ...self.waiting,
     ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map(
       (claim) =>
         `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,

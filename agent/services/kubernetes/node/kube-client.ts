@@ -24,6 +24,7 @@ export interface KubeObject {
     readonly deletionTimestamp?: string;
     readonly annotations?: Readonly<Record<string, string>>;
     readonly labels?: Readonly<Record<string, string>>;
+    readonly managedFields?: readonly { readonly fieldsV1?: { readonly "f:spec"?: object } }[];
     readonly ownerReferences?: readonly {
       readonly kind: string;
       readonly uid?: string;

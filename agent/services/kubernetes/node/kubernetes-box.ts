@@ -170,7 +170,8 @@ export class KubernetesBox implements Service {
       ...(this.#local?.addons.warnings ?? []),
       ...this.#secretKeys.warnings(this.#roster ?? EMPTY_ROSTER),
     ];
-    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, warnings };
+    const waiting = this.#local?.addons.waiting ?? [];
+    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, waiting, warnings };
     const volumes = this.#local?.storage.volumes ?? [];
     return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }

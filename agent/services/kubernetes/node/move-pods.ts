@@ -30,7 +30,11 @@ export interface Pod extends KubeObject {
     readonly phase: string;
     readonly reason?: string;
     readonly podIP?: string;
-    readonly conditions?: readonly { readonly type: string; readonly status: string }[];
+    readonly conditions?: readonly {
+      readonly type: string;
+      readonly status: string;
+      readonly message?: string;
+    }[];
     readonly containerStatuses?: readonly {
       readonly image: string;
       readonly imageID: string;
@@ -97,6 +101,18 @@ export function isMovable(pod: Pod): boolean {
       key === OUT_OF_SERVICE.key && effect === OUT_OF_SERVICE.effect && tolerationSeconds === undefined,
   );
   return controller !== undefined && !PER_NODE.includes(controller) && !stays;
+}
+
+/**
+ * True if the pod's controller would create a replacement that can wait for the scheduler. If the template sets `nodeName`, the scheduler
+ * is bypassed, and the controller creates pods as fast as the kubelet rejects them. The scheduler's own binding leaves no managed field.
+ */
+export function isReplaceable(pod: Pod): boolean {
+  const controller = controllerOf(pod);
+  const isPinned = pod.metadata.managedFields?.some(
+    ({ fieldsV1 }) => "f:nodeName" in (fieldsV1?.["f:spec"] ?? {}),
+  );
+  return controller !== undefined && controller !== "Node" && !isPinned;
 }
 
 /** True if the Node has Trivet's own taint, which means that its box was marked as out. */
@@ -209,11 +225,16 @@ async function writeEvent(
   });
 }
 
-/** Force-deletes the pods. A conflict is ignored, since it means that a new pod has taken the name. */
-export async function deletePods(client: KubeClient, pods: readonly PodId[]): Promise<void> {
+/** Deletes the pods, by force unless `isGraceful` is set. A conflict is ignored, since it means that a new pod has taken the name. */
+export async function deletePods(
+  client: KubeClient,
+  pods: readonly PodId[],
+  { isGraceful = false } = {},
+): Promise<void> {
+  const grace = isGraceful ? {} : { gracePeriodSeconds: 0 };
   const deleting = pods.map((pod) =>
     client
-      .request("DELETE", pathOf(pod), { gracePeriodSeconds: 0, preconditions: { uid: pod.uid } })
+      .request("DELETE", pathOf(pod), { ...grace, preconditions: { uid: pod.uid } })
       .catch(ignore("not-found", "conflict")),
   );
   await Promise.all(deleting);
