@@ -12,6 +12,8 @@ import type { Configuration, Entry, MemberId } from "./types.ts";
 
 /** The leader announces a new commit index within this time, even if it has nothing else to send. */
 const COMMIT_NOTICE_MS = 20;
+/** This replaces it for the first commit after such a time, because watchers on the followers are waiting, and no append is likely to follow. */
+const FIRST_NOTICE_MS = 1;
 
 type ProposeRefusal = "not-leader" | "overloaded" | "transferring";
 
@@ -48,6 +50,8 @@ export class Leader implements Role {
   #gatheredBytes = 0;
   #heartbeatMs: number;
   #checkQuorumMs: number;
+  /** The time of the last commit. */
+  #committedMs: number;
   /** The time at which a commit began to wait for a learner (see `Peers.secondReplicaMatch`), or null if no commit is waiting. */
   #awaitsLearnerSinceMs: number | null = null;
   readonly #pauses = new PauseSchedule();
@@ -64,6 +68,7 @@ export class Leader implements Role {
     this.#replicator = new Replicator(core, this.#peers);
     this.#handover = new Handover(core, this.#peers);
     this.#heartbeatMs = core.nowMs;
+    this.#committedMs = core.nowMs;
     this.#checkQuorumMs = core.nowMs + core.timing.electionMs;
     this.#firstIndex = core.log.lastIndex + 1;
     this.#append({ kind: "noop", index: this.#firstIndex, term: core.term });
@@ -298,7 +303,9 @@ export class Leader implements Role {
     this.#core.commitTo(index);
     const committed = log.slice(Math.max(commit + 1, this.#firstIndex), index);
     for (const entry of committed) this.#uncommittedBytes -= entryBytes(entry);
-    this.#heartbeatMs = Math.min(this.#heartbeatMs, nowMs + COMMIT_NOTICE_MS);
+    const noticeMs = nowMs - this.#committedMs > COMMIT_NOTICE_MS ? FIRST_NOTICE_MS : COMMIT_NOTICE_MS;
+    this.#heartbeatMs = Math.min(this.#heartbeatMs, nowMs + noticeMs);
+    this.#committedMs = nowMs;
   }
 
   #committable(): number {

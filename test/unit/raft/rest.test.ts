@@ -48,7 +48,7 @@ t.test("a write costs an append and a commit notice, and the notice starts a sho
     t,
     conversation,
   )(`
-    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 980
+    a -> b, c  heartbeat-request 2, commit 3, round 0, rest 999
     b: commit 3
     b -> a  heartbeat-response 2, round 0, resting
     c: commit 3

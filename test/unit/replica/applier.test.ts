@@ -44,8 +44,10 @@ t.test(
     t.equal(await after(() => applier.advance(6)), 6);
     t.equal(await after(() => applier.advance(7)), 6);
     t.equal(await after(() => clock.advance(50)), 7);
-    applier.isWatched = () => true;
+    applier.watched = () => "kv";
     t.equal(await after(() => applier.advance(8)), 7);
     t.equal(await after(() => clock.advance(10)), 8);
+    applier.watched = () => "stream";
+    t.equal(await after(() => applier.advance(9)), 9);
   },
 );

@@ -29,6 +29,8 @@ const PAGE_TIMEOUT_MS = 10_000;
 const READERS_MAX = 4;
 /** The delay before retrying a history read that failed because the store was busy. */
 const RETRY_MS = 100;
+/** A watcher that was woken still counts for this long. It is reading its changes, and will then wait for the next ones. */
+const BETWEEN_WAITS_MS = 100;
 
 interface ChangeFeedOptions extends Pick<Context, "scope" | "clock"> {
   readonly space: Space;
@@ -68,6 +70,7 @@ export class ChangeFeed {
   #since: number;
   #newest: number;
   #bytes = 0;
+  #wokenMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: ChangeFeedOptions) {
     const { space, store, scope, limits = LIMITS } = options;
@@ -91,7 +94,7 @@ export class ChangeFeed {
   }
 
   get isWatched(): boolean {
-    return this.#watchers.size > 0;
+    return this.#watchers.size > 0 || this.#options.clock.nowMs() < this.#wokenMs + BETWEEN_WAITS_MS;
   }
 
   async next(range: KeyRange, first: number, options: WatchOptions): Promise<KvChanges> {
@@ -171,6 +174,7 @@ export class ChangeFeed {
     return new Promise((resolve) => {
       const wake = (next: number): void => {
         this.#watchers.delete(watcher);
+        this.#wokenMs = this.#options.clock.nowMs();
         timer.cancel();
         signal.removeEventListener("abort", giveUp);
         resolve(watcher.missedFrom ?? next);

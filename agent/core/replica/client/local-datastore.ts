@@ -71,7 +71,8 @@ export class LocalDatastore implements Datastore {
     const newFeed = (space: Space) => new ChangeFeed({ ...options, space, assertServing, limits });
     this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv"), stream: newFeed("stream") };
     // Apply entries sooner while a client is watching. Object watches do not count, because the agent itself always watches objects.
-    replica.hurryWhile(() => this.#feeds.kv.isWatched || this.#feeds.stream.isWatched);
+    const { kv, stream } = this.#feeds;
+    replica.hurryWhile(() => (stream.isWatched ? "stream" : kv.isWatched ? "kv" : "nothing"));
     scope.defer(
       replica.onInstalled(() => {
         for (const feed of Object.values(this.#feeds)) feed.wakeAll();

@@ -16,10 +16,11 @@ const BATCH_MS = 500;
 const FIRST_BATCH_ENTRIES = 16;
 /** A batch may be at most this many times as large as the previous batch. */
 const BATCH_GROWTH_MAX = 8;
-/** If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. */
-const GATHER_MS = 50;
-/** Replaces `GATHER_MS` while a client is watching for changes. */
-const WATCHED_GATHER_MS = 10;
+/**
+ * If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. The interval depends on
+ * what clients are watching. The stream carries the devices' messages, for which a person at a switch may be waiting.
+ */
+const GATHER_MS = { nothing: 50, kv: 10, stream: 0 };
 
 interface ApplierOptions extends Pick<Context, "scope" | "clock"> {
   readonly store: Store;
@@ -43,8 +44,8 @@ export interface AppliedMembership extends MembershipRecord {
 
 /** Feeds committed entries to the store in order, one batch at a time. Once the scope closes, no new batch starts. */
 export class Applier {
-  /** Returns true while a client waits for changes on this member. */
-  isWatched = (): boolean => false;
+  /** Returns the most urgent changes for which a client waits on this member. */
+  watched = (): keyof typeof GATHER_MS => "nothing";
   readonly #options: ApplierOptions;
   readonly #gathering: Timeout;
   #appliedIndex: number;
@@ -93,7 +94,7 @@ export class Applier {
     this.#applicable = Math.max(this.#applicable, index);
     if (this.#applicable === this.#target) return;
     const { clock } = this.#options;
-    const leftMs = this.#targetSetMs + (this.isWatched() ? WATCHED_GATHER_MS : GATHER_MS) - clock.nowMs();
+    const leftMs = this.#targetSetMs + GATHER_MS[this.watched()] - clock.nowMs();
     if (leftMs <= 0 || this.#awaited > this.#target) this.#setTarget();
     else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#setTarget());
   }

@@ -226,9 +226,9 @@ export class Replica {
     return () => this.#installedListeners.delete(listener);
   }
 
-  /** Shortens the delay for batching entries while `isWatched` returns true, which means that a client is waiting for changes. */
-  hurryWhile(isWatched: () => boolean): void {
-    this.#applier.isWatched = isWatched;
+  /** Shortens the delay for batching entries while a client is waiting for changes. See `Applier.watched`. */
+  hurryWhile(watched: Applier["watched"]): void {
+    this.#applier.watched = watched;
   }
 
   /** Stops applying entries and cancels any snapshot download, until `resumeStoring`. Reads still work. */
